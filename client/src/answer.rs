@@ -226,6 +226,16 @@ pub struct History {
     pub receipt: Receipt,
 }
 
+/// The versions of a key, and who wrote them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AuthoredHistory {
+    /// The versions.
+    pub history: History,
+    /// The user behind each of them, in the same order; none: not known.
+    pub authors: Vec<Option<String>>,
+}
+
 /// What became of a write whose answer was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutcomeState {
@@ -389,6 +399,17 @@ impl From<v1::ScanResponse> for ScanPage {
             next_page_token: wire.next_page_token,
             at: Revision(wire.at_revision),
             receipt: receipt(wire.receipt),
+        }
+    }
+}
+
+impl From<v1::HistoryResponse> for AuthoredHistory {
+    fn from(wire: v1::HistoryResponse) -> Self {
+        let entries = wire.entries.iter().filter(|entry| entry.version.is_some());
+        let authors = entries.map(|entry| Some(entry.author.clone()).filter(|it| !it.is_empty()));
+        Self {
+            authors: authors.collect(),
+            history: wire.into(),
         }
     }
 }

@@ -276,8 +276,8 @@ mod writes;
 
 pub use admin::{Admin, KeyspaceChange};
 pub use answer::{
-    BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros, OperationDone,
-    Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
+    AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
+    OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
 };
 pub use client::Client;
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::{RequestHandle, Revision};
 
-use crate::answer::{Got, History, Outcome, Receipt, outcome, receipt};
+use crate::answer::{AuthoredHistory, Got, History, Outcome, Receipt, outcome, receipt};
 use crate::attempts::Call;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -66,6 +66,23 @@ impl Client {
         limit: u32,
         options: ReadOptions,
     ) -> Result<History, ClientError> {
+        Ok(self
+            .history_with_authors(key, limit, options)
+            .await?
+            .history)
+    }
+
+    /// The same, and who wrote each version.
+    ///
+    /// # Errors
+    ///
+    /// As [`get`](Self::get).
+    pub async fn history_with_authors(
+        &self,
+        key: impl Into<Bytes>,
+        limit: u32,
+        options: ReadOptions,
+    ) -> Result<AuthoredHistory, ClientError> {
         let request = Request::History(v1::HistoryRequest {
             keyspace: self.keyspace.to_string(),
             key: key.into(),

@@ -12,7 +12,7 @@ use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Planned, Seen, Update, beside, plan,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Ack, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
+use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
 use crate::dedup::{Begun, Remembered};
@@ -21,7 +21,7 @@ use crate::log_entry::Step;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Reach, Spread, Tally};
 use crate::read::{ReadRequest, Wanted};
-use crate::replica::{Replica, Written};
+use crate::replica::{Replica, Stamp, Written};
 use crate::replicate::{Progress, Replication, Stored, Waiter};
 use crate::seam::RangePlacement;
 
@@ -69,6 +69,8 @@ pub struct WriteRequest {
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.
     pub timestamp: Timestamp,
+    /// Who wrote it.
+    pub author: Author,
     /// The client's name for it, and when it was first tried.
     pub name: Option<(RequestId, Timestamp)>,
     /// Until when the log of the range is tried first, in a ladder that begins with it.
@@ -261,7 +263,11 @@ impl EventualNode {
         primary: bool,
         wanted: u8,
     ) -> Result<Taken, EventualError> {
-        let times = (request.timestamp, request.expiry);
+        let stamp = Stamp {
+            timestamp: request.timestamp,
+            expiry: request.expiry,
+            author: request.author,
+        };
         let mut view = KeyState::default();
         let make = |held: &KeyState, actor, last| {
             view = held.clone();
@@ -269,9 +275,9 @@ impl EventualNode {
             planned(request, place, &view, actor, last)
         };
         let written = if primary {
-            replica.write(&request.key, make, times)?
+            replica.write(&request.key, make, stamp)?
         } else {
-            replica.write_hints(&request.key, wanted, make, times)?
+            replica.write_hints(&request.key, wanted, make, stamp)?
         };
         let witness = &self.inner.options.witness;
         witness.saw(request.range, &request.key, &written.deltas);

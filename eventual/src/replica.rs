@@ -15,7 +15,7 @@ use quorate_types::causal::{
     Actor, Clock, Delta, Dot, Dots, KeyState, Planned, Record, Unsettled, accept, join_key, settle,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Timestamp};
+use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
 
 use crate::error::EventualError;
@@ -77,6 +77,14 @@ impl Synced {
 
 /// Keys with what is known of them, the base of the clock, and where to go on.
 pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
+
+/// What all deltas of one write have in common.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stamp {
+    pub(crate) timestamp: Timestamp,
+    pub(crate) expiry: Option<Timestamp>,
+    pub(crate) author: Author,
+}
 
 /// A write that its coordinator has named and taken in.
 pub(crate) struct Written {
@@ -356,11 +364,16 @@ impl Replica {
                 value,
                 causal: None,
             },
+            author: Author::NONE,
         }
     }
 
     fn remove(&self, key: Bytes, revision: u64) -> Change {
-        Change::Delete { key, revision }
+        Change::Delete {
+            key,
+            revision,
+            author: Author::NONE,
+        }
     }
 
     fn put_record(
@@ -582,7 +595,7 @@ impl Replica {
         &self,
         key: &Bytes,
         make: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<Planned>, EventualError>,
-        times: (Timestamp, Option<Timestamp>),
+        stamp: Stamp,
     ) -> Result<Written, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -591,7 +604,7 @@ impl Replica {
         let view = self.view_of(state, &before, committed.clone());
         let planned = make(&view, self.actor, state.counter)?;
         let folds = planned.iter().any(|planned| planned.folds);
-        let deltas = self.named(state, planned, times);
+        let deltas = self.named(state, planned, stamp);
         let begins = before.is_seed() && !deltas.is_empty();
         let seed = begins.then(|| self.seeded(state, key.clone(), &before.record));
         let (index, mut changes) = (state.index + 1, Vec::new());
@@ -625,14 +638,14 @@ impl Replica {
         key: &Bytes,
         wanted: u8,
         make: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<Planned>, EventualError>,
-        times: (Timestamp, Option<Timestamp>),
+        stamp: Stamp,
     ) -> Result<Written, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let mut held = self.hinted(state, key)?.unwrap_or_default();
         let planned = make(&held, self.actor, state.counter)?;
         let folds = planned.iter().any(|planned| planned.folds);
-        let deltas = self.named(state, planned, times);
+        let deltas = self.named(state, planned, stamp);
         let encoded: Vec<(Dot, Bytes)> = deltas
             .iter()
             .map(|delta| (delta.dot, delta.encode()))
@@ -655,15 +668,14 @@ impl Replica {
     }
 
     /// Gives planned deltas their names and times.
-    fn named(
-        &self,
-        state: &mut State,
-        planned: Vec<Planned>,
-        (timestamp, expiry): (Timestamp, Option<Timestamp>),
-    ) -> Vec<Delta> {
+    fn named(&self, state: &mut State, planned: Vec<Planned>, stamp: Stamp) -> Vec<Delta> {
         let named = planned.into_iter().map(|planned| {
             state.counter += 1;
-            planned.delta(Dot::new(self.actor, state.counter), timestamp, expiry)
+            let dot = Dot::new(self.actor, state.counter);
+            Delta {
+                author: stamp.author,
+                ..planned.delta(dot, stamp.timestamp, stamp.expiry)
+            }
         });
         named.collect()
     }

@@ -298,6 +298,8 @@ pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, Eventual
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::Author;
+
     use quorate_types::Timestamp;
     use quorate_types::causal::{Actor, Dot, Value};
 
@@ -312,6 +314,7 @@ mod tests {
             payload: Bytes::from_static(b"v"),
             timestamp: Timestamp(1),
             expiry: None,
+            author: Author::NONE,
         };
         KeyState::of([(dot(counter), value)], Dots::new())
     }

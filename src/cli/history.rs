@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use quorate_client::AuthoredHistory;
 use quorate_types::Timestamp;
 
 use super::consistency::LevelArgs;
@@ -20,6 +21,9 @@ pub(super) struct HistoryArgs {
     /// At most so many versions
     #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
     limit: u32,
+    /// Show who wrote each version, before its value [default: on a terminal, where somebody is known]
+    #[arg(long)]
+    authors: bool,
     #[command(flatten)]
     level: LevelArgs,
 }
@@ -27,21 +31,32 @@ pub(super) struct HistoryArgs {
 pub(super) async fn run(args: HistoryArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let history = client
-        .history_with(key.clone(), args.limit, args.level.read()?)
+    let AuthoredHistory {
+        history, authors, ..
+    } = client
+        .history_with_authors(key.clone(), args.limit, args.level.read()?)
         .await?;
     args.level.remember(&history.receipt)?;
     if history.entries.is_empty() {
         return Err(get::not_found(&key, client.keyspace_name(), None));
     }
-    for version in &history.entries {
+    // Scripts that know of no users find the value in the third column.
+    let shows_authors = args.authors || output.is_terminal() && authors.iter().any(Option::is_some);
+    for (version, author) in history.entries.iter().zip(&authors) {
         if output.is_json() {
-            output.object(json::version(version), &history.receipt)?;
+            let mut object = json::version(version);
+            if let Some(author) = author {
+                object.insert("author".to_owned(), author.as_str().into());
+            }
+            output.object(object, &history.receipt)?;
             continue;
         }
         let revision = version.entry.revision.0;
         let when = Timestamp(revision).to_rfc3339();
         output.bytes(format!("{revision}\t{when}\t").as_bytes())?;
+        if shows_authors {
+            output.bytes(format!("{}\t", author.as_deref().unwrap_or("-")).as_bytes())?;
+        }
         if version.deleted {
             output.bytes(b"(deleted)")?
         } else {

@@ -35,6 +35,7 @@ fn open(disk: &SimDisk) -> (Engine, RangeTable) {
 /// deletes, history on both sides of a floor.
 fn fill(table: &RangeTable) -> Model {
     let mut model = Model::default();
+    model.is_anonymous = true;
     for number in 0..60_u64 {
         let value = (number % 6 != 0).then_some(number);
         let mut changes = vec![model.write(number % 8, 1 << 23, value)];

@@ -9,6 +9,7 @@ use engine_kit::{Model, Opened, RANGE, bytes, interval, options};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::engine::{Change, EngineError, Heir, Position, RangeTable, ScanRequest};
+use quorate_types::Author;
 
 const KEYS: u64 = 40;
 /// Heirs of the model's range. Their numbers would put one of them into another file.
@@ -99,6 +100,7 @@ async fn heirs_have_the_keys_and_their_past() {
     let late = Change::Delete {
         key: model.key(1),
         revision: model.revision + 1,
+        author: Author::NONE,
     };
     let at = Position {
         term: 99,

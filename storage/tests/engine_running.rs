@@ -16,6 +16,7 @@ use quorate_storage::disk::{RealDisk, SimDisk};
 use quorate_storage::engine::{
     Change, Engine, EngineError, EngineOptions, Position, RangeTable, ScanRequest, Version,
 };
+use quorate_types::Author;
 
 fn put(key: Bytes, revision: u64, value: Bytes) -> Change {
     let version = Version {
@@ -24,7 +25,11 @@ fn put(key: Bytes, revision: u64, value: Bytes) -> Change {
         value,
         causal: None,
     };
-    Change::Put { key, version }
+    Change::Put {
+        key,
+        version,
+        author: Author::NONE,
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,6 +197,7 @@ async fn readers_beside_flushes_see_whole_positions() {
             0 => Change::Delete {
                 key: key.clone(),
                 revision: index << 20,
+                author: Author::NONE,
             },
             _ => put(
                 key.clone(),

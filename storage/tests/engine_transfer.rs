@@ -11,6 +11,7 @@ use quorate_storage::disk::sim::Dice;
 use quorate_storage::engine::{
     Change, EngineError, Export, Position, RangeTable, ScanRequest, Version,
 };
+use quorate_types::Author;
 
 const KEYS: u64 = 40;
 const CHUNK_BYTES_MAX: usize = 256 << 10;
@@ -208,6 +209,7 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
     let change = Change::Put {
         key: model.key(1),
         version,
+        author: Author::NONE,
     };
     opened.table.apply(
         Position {

@@ -54,6 +54,22 @@ decimal_id! {
 }
 
 decimal_id! {
+    /// Who wrote something: the number under which the catalog keeps a user's name, also once that user
+    /// is removed.
+    Author(u32), "author"
+}
+
+impl Author {
+    /// Nobody who is known: a client that is no user, or the cluster itself. It takes no room on disk.
+    pub const NONE: Author = Author(0);
+
+    /// Whether it is a user.
+    pub const fn is_known(self) -> bool {
+        self.0 != 0
+    }
+}
+
+decimal_id! {
     /// A range, and the Raft group that replicates it.
     RangeId(u64), "range id"
 }

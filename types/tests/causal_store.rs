@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{Binding, Context, ContextError, Delta, Dots, Intervals, RangeStore};
-use quorate_types::{Actor, Dot, Timestamp};
+use quorate_types::{Actor, Author, Dot, Timestamp};
 
 /// Identities as long as they get.
 const DISK: u64 = u64::MAX - 100;
@@ -24,6 +24,7 @@ fn delta(dot: Dot, context: Dots, value: Option<&str>) -> Delta {
         value: value.map(key),
         timestamp: Timestamp(1_795_000_000_000_000 + dot.counter),
         expiry: None,
+        author: Author::NONE,
     }
 }
 

@@ -12,6 +12,8 @@ use crate::version::{ACCESS_VERSION, all_know};
 
 /// Users of one cluster.
 pub const USERS_MAX: usize = 5_000;
+/// Names that users of one cluster have ever had: stored versions name their authors by them.
+pub const AUTHORS_MAX: usize = 50_000;
 /// Roles of one cluster.
 pub const ROLES_MAX: usize = 1_000;
 /// Grants of one role.
@@ -263,6 +265,14 @@ impl Editing for wire::CatalogAccess {
             return Err(refused(format!("a cluster has at most {USERS_MAX} users")));
         }
         roles.iter().try_for_each(|role| self.has_role(role))?;
+        if !self.authors.iter().any(|known| known == name) {
+            if self.authors.len() >= AUTHORS_MAX {
+                return Err(refused(format!(
+                    "users of this cluster have had {AUTHORS_MAX} names, which is the most: use one again"
+                )));
+            }
+            self.authors.push(name.to_owned());
+        }
         let mut roles = roles.to_vec();
         roles.sort();
         roles.dedup();

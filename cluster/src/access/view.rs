@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_types::Timestamp;
 use quorate_types::config_keys::config_folders;
+use quorate_types::{Author, Timestamp};
 use thiserror::Error;
 
 use super::keys::Keys;
@@ -140,6 +140,7 @@ impl Granted {
 #[derive(Clone, Debug)]
 pub struct User {
     name: String,
+    author: Author,
     generation: u64,
     password: String,
     granted: Vec<Granted>,
@@ -157,6 +158,11 @@ impl User {
     /// The name.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// What stands for the name in stored versions.
+    pub fn author(&self) -> Author {
+        self.author
     }
 
     /// Counts passwords; sessions of another one are over.
@@ -242,6 +248,7 @@ pub struct AccessView {
     /// By their ids.
     tokens: HashMap<String, Token>,
     session_key: Bytes,
+    authors: Vec<String>,
 }
 
 impl AccessView {
@@ -266,9 +273,12 @@ impl AccessView {
             };
             user.roles.iter().flat_map(of_role).collect()
         };
+        let authors: HashMap<&String, Author> =
+            access.authors.iter().zip((1..).map(Author)).collect();
         let users = access.users.iter().map(|user| {
             let view = User {
                 name: user.name.clone(),
+                author: authors.get(&user.name).copied().unwrap_or_default(),
                 generation: user.generation,
                 password: user.password.clone(),
                 granted: granted(user),
@@ -292,6 +302,7 @@ impl AccessView {
             users: users.collect(),
             tokens: tokens.collect(),
             session_key: access.session_key.clone(),
+            authors: access.authors.clone(),
         }
     }
 
@@ -303,6 +314,12 @@ impl AccessView {
     /// A user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
+    }
+
+    /// The name of somebody who is or was a user.
+    pub fn name_of(&self, author: Author) -> Option<&str> {
+        let at = author.0.checked_sub(1)?;
+        self.authors.get(at as usize).map(String::as_str)
     }
 
     /// What sessions are signed with; empty: nobody has a password yet.

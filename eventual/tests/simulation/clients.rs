@@ -12,7 +12,7 @@ use quorate_eventual::{
     WriteRequest, WriteRung,
 };
 use quorate_types::causal::{Dots, Update};
-use quorate_types::{Ack, ClientId, Copies, Effect, RangeId, RequestId, Timestamp};
+use quorate_types::{Ack, Author, ClientId, Copies, Effect, RangeId, RequestId, Timestamp};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -40,6 +40,7 @@ pub fn write_of(range: RangeId, key: Bytes, update: Update, rung: WriteRung) -> 
         timestamp: Timestamp(1_700_000_000_000_000),
         name: None,
         rungs: vec![rung],
+        author: Author::NONE,
     }
 }
 

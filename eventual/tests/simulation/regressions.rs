@@ -9,7 +9,7 @@ use quorate_proto::internal::{
     eventual_response::Response,
 };
 use quorate_types::causal::{Actor, Clock, Delta, Dot, Dots, Update};
-use quorate_types::{Copies, NodeId, RangeId, Timestamp};
+use quorate_types::{Author, Copies, NodeId, RangeId, Timestamp};
 
 use crate::clients::{key, read, rung, write_of};
 use crate::network::Quality;
@@ -45,6 +45,7 @@ fn delta(counter: u64, value: Option<&'static str>) -> Bytes {
         value: value.map(|value| Bytes::from_static(value.as_bytes())),
         timestamp: Timestamp(1),
         expiry: None,
+        author: Author::NONE,
     };
     delta.encode()
 }

@@ -4,7 +4,7 @@
 
 use quorate_cluster::access::Permission::{self, Read, Write};
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::{Need, Refusal};
+use quorate_cluster::access::view::{Need, Refusal, User};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::LEASE_KEYS_MAX;
@@ -72,7 +72,8 @@ impl Gateway {
             Request::LeaseShow(show) => Some(show.keyspace.clone()),
             _ => None,
         };
-        let response = self.serve(request, context).await?;
+        let author = self.of_user(asker, User::author).unwrap_or_default();
+        let response = self.serve(request, Context { author, ..context }).await?;
         if let (Some(keyspace), Response::LeaseShow(shown)) = (keyspace, &response) {
             self.permit_attached(asker, &keyspace, shown.id, &shown.keys, Read)?;
         }

@@ -23,7 +23,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use parking_lot::Mutex;
 use quorate_cluster::access::secret;
-use quorate_cluster::access::view::{AccessView, Claim, Need, Refusal};
+use quorate_cluster::access::view::{AccessView, Claim, Need, Refusal, User};
 use quorate_tls::{Caller, Certificate};
 use quorate_types::Timestamp;
 
@@ -257,6 +257,19 @@ impl Gateway {
             return Ok(());
         }
         Ok(judged(&|need| user.may(need))?)
+    }
+
+    /// Something of the user who asks; none: it is nobody who is known.
+    pub(crate) fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
+        if matches!(asker.shown, Shown::Process | Shown::Nobody) {
+            return None;
+        }
+        let catalog = self.node().catalog();
+        catalog
+            .access()
+            .identify(asker.claim(), self.node().now())
+            .ok()
+            .map(what)
     }
 
     /// Checks one need.

@@ -38,9 +38,7 @@ const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
 impl Gateway {
     /// The name of whoever asks; none: nobody who is known.
     fn name_of_asker(&self, asker: &Asker) -> Option<String> {
-        let catalog = self.node().catalog();
-        let user = catalog.access().identify(asker.claim(), self.node().now());
-        user.ok().map(|user| user.name().to_owned())
+        self.of_user(asker, |user| user.name().to_owned())
     }
 
     /// Whether it is about the caller alone, and proved by more than an access token: that must not

@@ -115,6 +115,7 @@ impl Question {
             let entry = version.version.clone().unwrap_or_default();
             json!({
                 "deleted": version.deleted,
+                "author": version.author,
                 "revision": entry.revision,
                 "value": bytes_shown(&entry.value, PREVIEW_BYTES),
             })

@@ -72,8 +72,7 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        self.0.permit(&request)?;
-        let store = &self.0;
+        let store = self.0.permit_change(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = store.lease_or_new(lease).await?;
         let standing = store.stand(&name, lease, value.clone()).await?;
@@ -83,7 +82,7 @@ impl Election for ElectionService {
             rev: standing.revision,
             lease,
         };
-        let waiting = Waiting::new(store, &standing);
+        let waiting = Waiting::new(&store, &standing);
         if standing.before.as_ref().is_some_and(|kv| kv.value != value) {
             store.proclaim(leader.clone(), value).await?;
         }
@@ -104,9 +103,9 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
-        let header = self.0.proclaim(named(leader)?, value).await?;
+        let header = store.proclaim(named(leader)?, value).await?;
         Ok(Response::new(ProclaimResponse {
             header: Some(header),
         }))
@@ -145,9 +144,9 @@ impl Election for ElectionService {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let leader = named(request.into_inner().leader)?;
-        let header = self.0.leave(leader.key, leader.rev).await?;
+        let header = store.leave(leader.key, leader.rev).await?;
         Ok(Response::new(ResignResponse {
             header: Some(header),
         }))

@@ -11,7 +11,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::etcd_command::Request as Change;
-use quorate_proto::internal::{EtcdCommand, command};
+use quorate_proto::internal::{Command, EtcdCommand, command};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -153,7 +153,11 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<Answered, Status> {
         self.heed_alarms(&operation)?;
-        self.call(Call::Command(unnamed(operation)), deadline).await
+        let command = Command {
+            author: self.author.0,
+            ..unnamed(operation)
+        };
+        self.call(Call::Command(command), deadline).await
     }
 
     /// The response, with a whole header: of the outermost message only, as etcd has it.
@@ -263,9 +267,9 @@ impl Kv for KvService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
-        let response = self.0.put(request.into_inner(), deadline).await?;
+        let response = store.put(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -273,16 +277,16 @@ impl Kv for KvService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
-        let response = self.0.delete_range(request.into_inner(), deadline).await?;
+        let response = store.delete_range(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
-        let response = self.0.txn(request.into_inner(), deadline).await?;
+        let response = store.txn(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 

@@ -178,9 +178,9 @@ impl Lease for LeaseService {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        self.0.permit(&request)?;
-        self.0.permit_end(&request, deadline).await?;
-        let response = self.0.lease_revoke(request.into_inner(), deadline).await?;
+        let store = self.0.permit_change(&request)?;
+        store.permit_end(&request, deadline).await?;
+        let response = store.lease_revoke(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 

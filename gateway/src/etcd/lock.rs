@@ -16,12 +16,11 @@ pub(super) struct LockService(pub(super) EtcdStore);
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        self.0.permit(&request)?;
-        let store = &self.0;
+        let store = self.0.permit_change(&request)?;
         let LockRequest { name, lease } = request.into_inner();
         let lease = store.lease_or_new(lease).await?;
         let standing = store.stand(&name, lease, Default::default()).await?;
-        let waiting = Waiting::new(store, &standing);
+        let waiting = Waiting::new(&store, &standing);
         store.wait_turn(&name, &standing).await?;
         let own = RangeRequest {
             key: standing.key.clone(),
@@ -42,12 +41,12 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        self.0.permit(&request)?;
+        let store = self.0.permit_change(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
-        let response = self.0.delete_range(delete, step()).await?;
+        let response = store.delete_range(delete, step()).await?;
         Ok(Response::new(UnlockResponse {
             header: response.header,
         }))

@@ -37,7 +37,7 @@ use quorate_proto::etcd::etcdserverpb::ResponseHeader;
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::{EtcdCall, EtcdLook, EtcdLooked};
-use quorate_types::{Api, NodeId, RangeId, stable_hash, user_interval};
+use quorate_types::{Api, Author, NodeId, RangeId, stable_hash, user_interval};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -61,6 +61,8 @@ pub(crate) struct EtcdStore {
     keyspace: String,
     /// How its members are reached: `http` or `https`.
     scheme: &'static str,
+    /// Whose the changes are that are made through it.
+    author: Author,
 }
 
 /// An answer, and how far the store was.
@@ -108,6 +110,7 @@ impl EtcdStore {
             gateway,
             keyspace,
             scheme: if is_secure { "https" } else { "http" },
+            author: Author::NONE,
         }
     }
 

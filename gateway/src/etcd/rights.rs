@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_cluster::access::Permission::{self, Admin, Read, Write};
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::{Need, Refusal};
+use quorate_cluster::access::view::{Need, Refusal, User};
 use quorate_proto::etcd::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -56,6 +56,23 @@ impl EtcdStore {
     /// In etcd's words, that it is not permitted.
     pub(super) fn permit<T: Wants>(&self, request: &Request<T>) -> Result<(), Status> {
         self.permit_message(&Asker::of_call(request.extensions()), request.get_ref())
+    }
+
+    /// The same for a call that changes keys. Returns the store with the caller as its author.
+    pub(super) fn permit_change<T: Wants>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<EtcdStore, Status> {
+        let asker = Asker::of_call(request.extensions());
+        self.permit_message(&asker, request.get_ref())?;
+        let author = self
+            .gateway
+            .of_user(&asker, User::author)
+            .unwrap_or_default();
+        Ok(EtcdStore {
+            author,
+            ..self.clone()
+        })
     }
 
     /// The same for one message of a stream.

@@ -239,6 +239,7 @@ impl Gateway {
                 .and_then(|forwarded| forwarded.sent_at),
             expiry,
             timestamp: now,
+            author: context.author,
             name: Some((write.name.id, write.name.first_tried)),
             strong,
             rungs: rungs.collect(),

@@ -1,6 +1,6 @@
 //! What travels with a request through the gateway besides its own fields.
 
-use quorate_types::{NodeId, RangeId, Timestamp};
+use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
 /// Where a request came from and when it must be answered.
@@ -15,6 +15,8 @@ pub struct Context {
     pub forwarded: Option<Forwarded>,
     /// A write's name is ours, for another attempt: its client has given it none.
     pub is_named_here: bool,
+    /// Whose it is, as the node with its client has found.
+    pub author: Author,
 }
 
 /// Who sent a request on, and to which range.
@@ -36,6 +38,7 @@ impl Context {
             deadline,
             forwarded: None,
             is_named_here: false,
+            author: Author::NONE,
         }
     }
 

@@ -80,8 +80,7 @@ pub(crate) fn command_of(name: &WriteName, operation: command::Operation) -> Com
         client: name.id.client.0,
         sequence: name.id.sequence,
         first_tried: name.first_tried.0,
-        proposed: 0,
-        operation: Some(operation),
+        ..unnamed(operation)
     }
 }
 

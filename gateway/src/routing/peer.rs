@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_cluster::transport::{CallError, PeerRequest, SendError};
 use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, pipeline_request::Request};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{Author, NodeId, RangeId};
 
 use crate::gateway::Gateway;
 
@@ -50,9 +50,11 @@ impl Gateway {
         node: NodeId,
         range: RangeId,
         request: Request,
+        author: Author,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
-        self.forward_again(node, range, request, [timeout; 2]).await
+        self.forward_again(node, range, request, author, [timeout; 2])
+            .await
     }
 
     /// The same for who may ask again before the peer's time is up: it has the first time, and its answer
@@ -62,6 +64,7 @@ impl Gateway {
         node: NodeId,
         range: RangeId,
         request: Request,
+        author: Author,
         [timeout, wait]: [Duration; 2],
     ) -> Result<ForwardResponse, CallError> {
         let forward = Forward {
@@ -73,6 +76,7 @@ impl Gateway {
                 timeout_ms: 0,
             }),
             sent_at: self.node().clock().0,
+            author: author.0,
         };
         self.ask_peer(node, range, forward, wait).await
     }

@@ -9,7 +9,7 @@ use quorate_proto::internal::{
 };
 use quorate_proto::v1::{self, pipeline_response::Response};
 use quorate_raft::ForwardHandler;
-use quorate_types::{NodeId, RangeId, Timestamp};
+use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
@@ -57,6 +57,7 @@ impl ForwardHandler for Handler {
                 sent_at: (forward.sent_at > 0).then_some(Timestamp(forward.sent_at)),
             }),
             is_named_here: false,
+            author: Author(forward.author),
         };
         match gateway.serve(request, context).await {
             Ok(response) => answered(id, response),

@@ -4,11 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
+use quorate_cluster::access::view::AccessView;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_proto::etcd::mvccpb;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_storage::engine::HistoryEntry;
-use quorate_types::{Copies, Effect, Mode, Operation, ReadLevel, Revision};
+use quorate_types::{Api, Copies, Effect, Mode, Operation, ReadLevel, Revision};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -18,7 +21,7 @@ use crate::request::consistency::{self, ReadPlan, ReadRung};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::stored;
-use crate::request::key::{KeyRef, keyspace, range_of};
+use crate::request::key::{KeyRef, any_keyspace, keyspace, range_of};
 use crate::request::receipt::receipt;
 use crate::request::response::{Answer, key_value};
 use crate::request::validate;
@@ -295,7 +298,7 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::HistoryResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let limit = validate::history_limit(request.limit)?;
         let consistency = request.consistency;
@@ -323,7 +326,10 @@ impl Gateway {
                 let (session, standing) = (&read.session, stood.await?);
                 let receipt =
                     || self.read_receipt(session, &group, standing, Saw::Values, level, &context);
-                told(read, user_key, &group, limit, receipt).map_err(Unserved::Refused)
+                let catalog = self.node().catalog();
+                let shown =
+                    |entry| entry_of(user_key, keyspace.options.api, catalog.access(), entry);
+                told(read, &group, limit, shown, receipt).map_err(Unserved::Refused)
             };
             let resend = || {
                 Request::History(v1::HistoryRequest {
@@ -347,17 +353,14 @@ impl Gateway {
 
 fn told(
     read: &Read<'_>,
-    user_key: &Bytes,
     group: &Group,
     limit: usize,
+    shown: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
     receipt: impl FnOnce() -> v1::Receipt,
 ) -> Result<v1::HistoryResponse, GatewayError> {
     group.count_request(Some(&read.key));
     let entries = group.table().history(&read.key, limit).map_err(stored)?;
-    let entries = entries
-        .into_iter()
-        .map(|entry| entry_of(user_key, entry))
-        .collect();
+    let entries = entries.into_iter().map(shown).collect::<Result<_, _>>()?;
     let floor = group.table().floor();
     Ok(v1::HistoryResponse {
         entries,
@@ -366,9 +369,14 @@ fn told(
     })
 }
 
-fn entry_of(user_key: &Bytes, entry: HistoryEntry) -> v1::history_response::Entry {
+fn entry_of(
+    user_key: &Bytes,
+    api: Api,
+    access: &AccessView,
+    entry: HistoryEntry,
+) -> Result<v1::history_response::Entry, GatewayError> {
     let deleted = entry.value.is_none();
-    let version = match entry.value {
+    let mut version = match entry.value {
         Some(version) => key_value(user_key.clone(), version),
         None => v1::KeyValue {
             key: user_key.clone(),
@@ -376,8 +384,16 @@ fn entry_of(user_key: &Bytes, entry: HistoryEntry) -> v1::history_response::Entr
             ..v1::KeyValue::default()
         },
     };
-    v1::history_response::Entry {
+    if api == Api::Etcd {
+        // What etcd's clients have put is stored together with its counters.
+        let kept = mvccpb::KeyValue::decode(version.value);
+        version.value = kept
+            .map_err(|error| GatewayError::internal(error.to_string()))?
+            .value;
+    }
+    Ok(v1::history_response::Entry {
         version: Some(version),
         deleted,
-    }
+        author: access.name_of(entry.author).unwrap_or_default().to_owned(),
+    })
 }

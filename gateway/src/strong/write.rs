@@ -70,8 +70,12 @@ impl Write<'_> {
             .then(|| self.session.consistency(Vec::new()))
     }
 
-    fn command(&self, operation: command::Operation) -> Command {
-        command_of(&self.name, operation)
+    /// An operation under the write's name, and by its author.
+    pub(crate) fn command(&self, operation: command::Operation) -> Command {
+        Command {
+            author: self.context.author.0,
+            ..command_of(&self.name, operation)
+        }
     }
 }
 

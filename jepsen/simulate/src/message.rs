@@ -475,6 +475,8 @@ fn first_word(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::Author;
+
     use super::*;
 
     fn names() -> Names {
@@ -537,6 +539,7 @@ mod tests {
             value: Some(Bytes::from_static(b"41")),
             timestamp: quorate_types::Timestamp(1),
             expiry: None,
+            author: Author::NONE,
         };
         let store = wire::Store {
             key: encoded("key-2"),

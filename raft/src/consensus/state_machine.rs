@@ -17,7 +17,7 @@ use quorate_storage::engine::{
     Change, EngineError, Heir, Position, RangeTable, ScanPage, ScanRequest, Version,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, Revision};
+use quorate_types::{Author, LeaseId, Revision};
 use tokio::sync::watch;
 
 use crate::consensus::snapshot::SnapshotData;
@@ -362,6 +362,7 @@ struct Staged<'a> {
     table: &'a RangeTable,
     done: Vec<Change>,
     own: Vec<Change>,
+    author: Author,
     position: Option<Position>,
     changed: bool,
     /// What followers are told; none: nobody follows.
@@ -374,6 +375,7 @@ impl<'a> Staged<'a> {
             table,
             done: Vec::new(),
             own: Vec::new(),
+            author: Author::NONE,
             position: None,
             changed: false,
             events: is_followed.then(Vec::new),
@@ -414,12 +416,12 @@ impl<'a> Staged<'a> {
 
 fn event_of(change: &Change) -> Event {
     match change {
-        Change::Put { key, version } => Event {
+        Change::Put { key, version, .. } => Event {
             key: key.clone(),
             revision: Revision(version.revision),
             version: Some(version.clone()),
         },
-        Change::Delete { key, revision } => Event {
+        Change::Delete { key, revision, .. } => Event {
             key: key.clone(),
             revision: Revision(*revision),
             version: None,
@@ -451,7 +453,9 @@ impl Store for Staged<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
         for change in self.own.iter().rev() {
             match change {
-                Change::Put { key: k, version } if k == key => return Ok(Some(version.clone())),
+                Change::Put {
+                    key: k, version, ..
+                } if k == key => return Ok(Some(version.clone())),
                 Change::Delete { key: k, .. } if k == key => return Ok(None),
                 Change::Put { .. } | Change::Delete { .. } => {}
             }
@@ -520,13 +524,22 @@ impl Store for Staged<'_> {
         Ok(bytes)
     }
 
+    fn set_author(&mut self, author: Author) {
+        self.author = author;
+    }
+
     fn put(&mut self, key: Bytes, version: Version) {
-        self.own.push(Change::Put { key, version });
+        self.own.push(Change::Put {
+            key,
+            version,
+            author: self.author,
+        });
     }
 
     fn delete(&mut self, key: Bytes, revision: Revision) {
         self.own.push(Change::Delete {
             key,
+            author: self.author,
             revision: revision.0,
         });
     }
@@ -682,10 +695,12 @@ mod tests {
                 value: Bytes::new(),
                 causal: None,
             },
+            author: Author::NONE,
         };
         let delete = |number| Change::Delete {
             key: key(number),
             revision: 2,
+            author: Author::NONE,
         };
         let at = |index| Position { term: 1, index };
         table.apply(at(1), (0..GONE + 3).map(put).collect());

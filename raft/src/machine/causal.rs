@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative};
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::Revision;
 use quorate_types::causal::{Actor, Clock, Committed, Delta, Dot, Dots, KeyState, Stored, Value};
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Author, Revision};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -76,6 +76,16 @@ fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
     live.iter().position(|(dot, _)| dot.actor == Actor::LOG)
 }
 
+/// Who wrote the latest of the live values that were not there before. Where values have only gone,
+/// nothing says by whom.
+fn author_of_news(before: &[Dot], live: &[(Dot, Value)]) -> Author {
+    let news = live
+        .iter()
+        .filter(|(dot, _)| before.binary_search(dot).is_err());
+    let latest = news.max_by_key(|(dot, value)| (value.timestamp, *dot));
+    latest.map_or(Author::NONE, |(_, value)| value.author)
+}
+
 impl Machine {
     /// What the log knows of writes beside the values in the table.
     pub fn causal(&self) -> &Committed {
@@ -121,7 +131,9 @@ impl Machine {
                 continue;
             };
             let live = live_values(&item.key, store.get(&item.key)?)?;
+            let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
             if let Some(live) = self.causal.join(revision, &item.key, live, &view) {
+                store.set_author(author_of_news(&before, &live));
                 self.show(revision, item.key, &live, store)?;
             }
         }
@@ -153,6 +165,7 @@ impl Machine {
         for delta in &deltas {
             if let Some(now) = self.causal.accept(revision, &key, live.clone(), delta) {
                 (live, changed) = (now, true);
+                store.set_author(delta.author);
             }
         }
         if changed {

@@ -161,6 +161,7 @@ mod tests {
             first_tried: 1,
             proposed: 100,
             operation: Some(Operation::Put(write)),
+            author: 0,
         }
     }
 

@@ -105,6 +105,7 @@ mod tests {
             first_tried: 1,
             proposed,
             operation: Some(operation),
+            author: 0,
         }
     }
 

@@ -26,7 +26,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::Committed;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ClientId, KeyInterval, Revision};
+use quorate_types::{Author, ClientId, KeyInterval, Revision};
 
 pub use self::causal::live_values;
 use self::expiry::ExpiryIndex;
@@ -232,7 +232,9 @@ impl Machine {
             first_tried,
             proposed,
             operation,
+            author,
         } = command;
+        store.set_author(Author(author));
         let least = least_revision(operation.as_ref());
         let revision = self.next_revision(Revision(proposed).max(least));
         if let Some(command::Operation::CloseRequest(request)) = &operation {

@@ -9,7 +9,7 @@ use quorate_proto::v1::{Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Dot, Dots, Stored, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyInterval, Revision, Timestamp};
+use quorate_types::{Author, KeyInterval, Revision, Timestamp};
 
 use super::transactions::claims;
 use super::window::hull;
@@ -179,6 +179,7 @@ impl Machine {
                 payload: write.value.clone(),
                 timestamp: Timestamp(revision.0),
                 expiry: expiry.map(Timestamp),
+                author: Author::NONE,
             };
             Stored::pack(&[(log_dot(entry), value)], revision)
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::Revision;
+use quorate_types::{Author, Revision};
 
 use super::Store;
 
@@ -43,6 +43,8 @@ impl Store for Plain {
             .map(|(key, v)| (key.len() + v.value.len()) as u64)
             .sum())
     }
+    fn set_author(&mut self, _: Author) {}
+
     fn put(&mut self, key: Bytes, version: Version) {
         self.0.insert(key, version);
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::Revision;
+use quorate_types::{Author, Revision};
 
 /// The keys of one range, as of all changes made so far.
 pub trait Store {
@@ -22,6 +22,8 @@ pub trait Store {
     ) -> Result<(), EngineError>;
     /// Bytes of all live keys and values.
     fn stored_bytes(&mut self) -> Result<u64, EngineError>;
+    /// Says whose the puts and deletes are that follow.
+    fn set_author(&mut self, author: Author);
     /// Writes a key.
     fn put(&mut self, key: Bytes, version: Version);
     /// Removes a key.

@@ -16,8 +16,8 @@ use quorate_proto::internal::{
     TransactionOperation, transaction_operation,
 };
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Author, Revision};
 
 use super::operations::holds;
 use super::{Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store, TxnResult};
@@ -467,6 +467,7 @@ impl Machine {
                 otherwise: part.otherwise,
                 compared: keys.collect(),
                 is_mixed: prepare.is_mixed,
+                author: prepare.author,
             };
             if is_planted(Bug::ReserveOnlyWrites) {
                 reservation.compared.clear();
@@ -551,6 +552,7 @@ impl Machine {
             let decided = Revision(finish.revision);
             let is_named = reservation.is_mixed && !is_planted(Bug::NameByDecision);
             let entry = if is_named { revision } else { decided };
+            store.set_author(Author(reservation.author));
             self.run_as(decided, entry, list, store)?;
         }
         Ok(ApplyOutcome::Nothing)

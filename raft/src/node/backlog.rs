@@ -199,6 +199,7 @@ mod tests {
     use bytes::Bytes;
     use quorate_storage::disk::SimDisk;
     use quorate_storage::engine::{Change, EngineOptions, Position, RangeTable, Version};
+    use quorate_types::Author;
 
     use super::*;
 
@@ -221,7 +222,14 @@ mod tests {
                 term: 1,
                 index: *index,
             };
-            table.apply(position, vec![Change::Put { key, version }]);
+            table.apply(
+                position,
+                vec![Change::Put {
+                    key,
+                    version,
+                    author: Author::NONE,
+                }],
+            );
         }
     }
 

@@ -342,6 +342,7 @@ impl Source<'_> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use quorate_types::Author;
     use std::collections::BTreeMap;
     use std::path::Path;
 
@@ -364,12 +365,20 @@ mod tests {
             causal: None,
         };
         let key = Bytes::copy_from_slice(key.as_bytes());
-        Change::Put { key, version }
+        Change::Put {
+            key,
+            version,
+            author: Author::NONE,
+        }
     }
 
     fn delete(key: &str, revision: u64) -> Change {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        Change::Delete { key, revision }
+        Change::Delete {
+            key,
+            revision,
+            author: Author::NONE,
+        }
     }
 
     /// All that was written after `above`, by revision and key, in steps of `keys_max` keys.

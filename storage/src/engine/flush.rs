@@ -9,6 +9,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use quorate_types::Author;
 use redb::{Table, WriteTransaction};
 
 use super::error::EngineError;
@@ -193,15 +194,23 @@ impl Rows<'_, '_> {
     fn flush_key(&mut self, key: &[u8], slots: &Slots) -> Result<(), EngineError> {
         let old = match &slots.newest().version() {
             Some(version) => {
-                record_of(version).encode(key, &mut self.buffer);
+                record_of(version, slots.newest().author).encode(key, &mut self.buffer);
                 self.current.insert(key, self.buffer.as_slice())?
             }
             None => self.current.remove(key)?,
         };
         let slots = slots.as_slice();
-        let ending = |at: usize| Ending {
-            revision: slots[at].revision,
-            by_delete: slots[at].version().is_none(),
+        let ending = |at: usize| {
+            let by_delete = slots[at].version().is_none();
+            Ending {
+                revision: slots[at].revision,
+                by_delete,
+                deleter: if by_delete {
+                    slots[at].author
+                } else {
+                    Author::NONE
+                },
+            }
         };
         // Newest first, as a run has them.
         for (at, slot) in (1..slots.len()).zip(slots).rev() {
@@ -209,7 +218,8 @@ impl Rows<'_, '_> {
                 return Ok(());
             }
             if let Some(version) = slot.version() {
-                self.run.add(key, record_of(&version), ending(at))?;
+                self.run
+                    .add(key, record_of(&version, slot.author), ending(at))?;
             }
         }
         if let Some(old) = old
@@ -222,8 +232,9 @@ impl Rows<'_, '_> {
     }
 }
 
-fn record_of(version: &super::Version) -> Record<'_> {
+fn record_of(version: &super::Version, author: Author) -> Record<'_> {
     Record {
+        author,
         revision: version.revision,
         expiry: version.expiry,
         causal: version.causal.as_deref(),

@@ -467,6 +467,7 @@ pub(super) fn alive_at<'a>(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use quorate_types::Author;
     use redb::{Database, ReadableDatabase, backends::InMemoryBackend};
 
     use super::*;
@@ -525,10 +526,12 @@ mod tests {
                 causal: None,
                 ending: None,
                 value: &[1; 100],
+                author: Author::NONE,
             };
             let ending = Ending {
                 revision: !complement + 10,
                 by_delete: false,
+                deleter: Author::NONE,
             };
             run.add(key, record, ending).unwrap();
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use quorate_types::Author;
 
 use super::{Change, Version};
 
@@ -23,6 +24,7 @@ const COPY_BYTES_MAX: usize = 1024;
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) revision: u64,
+    pub(super) author: Author,
     expiry: Option<u64>,
     /// Boxed, since few versions have one.
     causal: Option<Box<Bytes>>,
@@ -136,8 +138,13 @@ impl MemTable {
     /// Takes a change. What ended at or below `floor` is dropped at once.
     pub(super) fn push(&mut self, change: Change, floor: u64) {
         let (key, slot) = match change {
-            Change::Put { key, version } => {
+            Change::Put {
+                key,
+                version,
+                author,
+            } => {
                 let slot = Slot {
+                    author,
                     revision: version.revision,
                     expiry: version.expiry,
                     causal: version.causal.map(|causal| Box::new(own(causal))),
@@ -145,8 +152,13 @@ impl MemTable {
                 };
                 (key, slot)
             }
-            Change::Delete { key, revision } => {
+            Change::Delete {
+                key,
+                revision,
+                author,
+            } => {
                 let slot = Slot {
+                    author,
                     revision,
                     expiry: None,
                     causal: None,
@@ -212,7 +224,14 @@ mod tests {
             causal: None,
         };
         let key = Bytes::from_static(b"k");
-        table.push(Change::Put { key, version }, floor);
+        table.push(
+            Change::Put {
+                key,
+                version,
+                author: Author::NONE,
+            },
+            floor,
+        );
     }
 
     fn revisions(table: &MemTable) -> Vec<u64> {

@@ -38,6 +38,7 @@ mod view;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_types::Author;
 
 pub use changes::{Changes, Written};
 pub use error::EngineError;
@@ -84,6 +85,8 @@ pub enum Change {
         key: Bytes,
         /// Its new newest version.
         version: Version,
+        /// Who wrote it.
+        author: Author,
     },
     /// The key is gone. Without effect where it is not there.
     Delete {
@@ -91,6 +94,8 @@ pub enum Change {
         key: Bytes,
         /// Revision of the delete.
         revision: u64,
+        /// Who deleted it.
+        author: Author,
     },
 }
 
@@ -101,6 +106,8 @@ pub struct HistoryEntry {
     pub revision: u64,
     /// What it wrote; None: it deleted the key.
     pub value: Option<Version>,
+    /// Who did it.
+    pub author: Author,
 }
 
 /// Settings of an [`Engine`].

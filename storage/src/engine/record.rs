@@ -4,6 +4,7 @@
 //! key it was stored under. Byte by byte: docs/FORMAT-ENGINE.md.
 
 use bytes::Bytes;
+use quorate_types::Author;
 
 use super::error::EngineError;
 use super::{Position, Version};
@@ -15,7 +16,10 @@ const HAS_EXPIRY: u8 = 1;
 const HAS_CAUSAL: u8 = 2;
 const HAS_ENDING: u8 = 4;
 const ENDED_BY_DELETE: u8 = 8;
-const KNOWN_FLAGS: u8 = HAS_EXPIRY | HAS_CAUSAL | HAS_ENDING | ENDED_BY_DELETE;
+const HAS_AUTHOR: u8 = 16;
+const HAS_DELETER: u8 = 32;
+const KNOWN_FLAGS: u8 =
+    HAS_EXPIRY | HAS_CAUSAL | HAS_ENDING | ENDED_BY_DELETE | HAS_AUTHOR | HAS_DELETER;
 
 /// When and how a version stopped being the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +28,8 @@ pub(super) struct Ending {
     pub(super) revision: u64,
     /// Whether that write was a delete.
     pub(super) by_delete: bool,
+    /// Who did that delete: it has no record of its own.
+    pub(super) deleter: Author,
 }
 
 /// One version as it is stored.
@@ -31,6 +37,7 @@ pub(super) struct Ending {
 pub(super) struct Record<'a> {
     pub(super) revision: u64,
     pub(super) expiry: Option<u64>,
+    pub(super) author: Author,
     /// Names of the writes that it shows, where they are not this one alone.
     pub(super) causal: Option<&'a [u8]>,
     /// Only in history.
@@ -68,6 +75,11 @@ impl Record<'_> {
         out.extend(self.expiry.map(u64::to_le_bytes).into_iter().flatten());
         let ending = self.ending.map(|ending| ending.revision.to_le_bytes());
         out.extend(ending.into_iter().flatten());
+        for author in [self.author, self.deleter()] {
+            if author.is_known() {
+                out.extend(author.0.to_le_bytes());
+            }
+        }
         if let Some(causal) = self.causal {
             let len = u32::try_from(causal.len()).expect("names are bounded far below 4 GiB");
             out.extend(len.to_le_bytes());
@@ -78,8 +90,22 @@ impl Record<'_> {
         out.extend(sum);
     }
 
+    fn deleter(&self) -> Author {
+        self.ending.map_or(Author::NONE, |ending| ending.deleter)
+    }
+
     fn flags(&self) -> u8 {
         let mut flags = 0;
+        flags |= if self.author.is_known() {
+            HAS_AUTHOR
+        } else {
+            0
+        };
+        flags |= if self.deleter().is_known() {
+            HAS_DELETER
+        } else {
+            0
+        };
         flags |= if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
         flags |= if self.causal.is_some() { HAS_CAUSAL } else { 0 };
         if let Some(ending) = self.ending {
@@ -109,16 +135,23 @@ pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, Eng
     let ended_at = (flags & HAS_ENDING != 0)
         .then(|| fields.number())
         .transpose()?;
+    let mut author_of = |flag: u8| match flags & flag {
+        0 => Ok(Author::NONE),
+        _ => fields.array().map(u32::from_le_bytes).map(Author),
+    };
+    let (author, deleter) = (author_of(HAS_AUTHOR)?, author_of(HAS_DELETER)?);
     let causal = (flags & HAS_CAUSAL != 0)
         .then(|| fields.run())
         .transpose()?;
     Ok(Record {
         revision,
         expiry,
+        author,
         causal,
         ending: ended_at.map(|revision| Ending {
             revision,
             by_delete: flags & ENDED_BY_DELETE != 0,
+            deleter,
         }),
         value: fields.rest,
     })
@@ -342,6 +375,7 @@ mod tests {
         let ending = Ending {
             revision: 99,
             by_delete: true,
+            deleter: Author(9),
         };
         for (expiry, causal, ending) in [
             (None, None, None),
@@ -354,6 +388,7 @@ mod tests {
                 causal,
                 ending,
                 value: b"value",
+                author: Author::NONE,
             };
             let mut bytes = Vec::new();
             record.encode(b"key", &mut bytes);
@@ -369,6 +404,7 @@ mod tests {
             causal: None,
             ending: None,
             value: b"value",
+            author: Author::NONE,
         };
         let mut bytes = Vec::new();
         record.encode(b"key", &mut bytes);

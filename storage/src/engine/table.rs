@@ -349,6 +349,7 @@ impl RangeTable {
             entries.extend(slots.iter().rev().map(|slot| HistoryEntry {
                 revision: slot.revision,
                 value: slot.version(),
+                author: slot.author,
             }));
         }
         let (view, past) = (state.view.clone(), state.past(self.range.id));

@@ -159,10 +159,11 @@ impl FileView {
         out: &mut Vec<HistoryEntry>,
     ) -> Result<(), EngineError> {
         if let Some(stored) = self.current.get(key)? {
-            let version = record::decode(key, stored.value())?.version();
+            let record = record::decode(key, stored.value())?;
             out.push(HistoryEntry {
-                revision: version.revision,
-                value: Some(version),
+                revision: record.revision,
+                value: Some(record.version()),
+                author: record.author,
             });
         }
         let mut runs = self.runs_above(past, floor)?;
@@ -183,6 +184,7 @@ impl FileView {
                     out.push(HistoryEntry {
                         revision: ending.revision,
                         value: None,
+                        author: ending.deleter,
                     });
                 }
                 let version = record.version();
@@ -191,6 +193,7 @@ impl FileView {
                 out.push(HistoryEntry {
                     revision: version.revision,
                     value: Some(version),
+                    author: record.author,
                 });
             }
         }

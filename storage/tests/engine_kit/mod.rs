@@ -14,6 +14,7 @@ use quorate_storage::engine::{
     Change, Engine, EngineError, EngineOptions, HistoryEntry, Position, RangeTable, ScanRequest,
     Version,
 };
+use quorate_types::Author;
 
 /// The folder of every engine here.
 pub const DIR: &str = "/engine";
@@ -68,6 +69,7 @@ impl Opened {
                 let change = Change::Put {
                     key: bytes(key),
                     version,
+                    author: Author::NONE,
                 };
                 neighbour.apply(Position { term: 1, index: at }, vec![change]);
             }
@@ -88,9 +90,20 @@ pub struct Model {
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<Version>>>,
     floor: u64,
     no_history: bool,
+    /// No write has an author, as in the files of the first release.
+    pub is_anonymous: bool,
 }
 
 impl Model {
+    /// Two writes of three have one.
+    fn author_of(&self, revision: u64) -> Author {
+        if self.is_anonymous {
+            Author::NONE
+        } else {
+            Author((revision % 3) as u32 * 70_000)
+        }
+    }
+
     /// Keys of several lengths, some the beginning of others.
     pub fn key(&self, number: u64) -> Bytes {
         let tail = ["", "\0", "a", "a\0\u{7f}"][(number % 4) as usize];
@@ -122,8 +135,16 @@ impl Model {
         let versions = self.versions.entry(key.clone()).or_default();
         versions.insert(revision, version.clone());
         match version {
-            Some(version) => Change::Put { key, version },
-            None => Change::Delete { key, revision },
+            Some(version) => Change::Put {
+                key,
+                version,
+                author: self.author_of(revision),
+            },
+            None => Change::Delete {
+                key,
+                revision,
+                author: self.author_of(revision),
+            },
         }
     }
 
@@ -139,7 +160,11 @@ impl Model {
         };
         let versions = self.versions.entry(key.clone()).or_default();
         versions.insert(revision, Some(version.clone()));
-        Change::Put { key, version }
+        Change::Put {
+            key,
+            version,
+            author: self.author_of(revision),
+        }
     }
 
     pub fn set_floor(&mut self, floor: u64) {
@@ -205,12 +230,14 @@ impl Model {
                     Some((end, _)) if end <= self.floor() => break,
                     Some((end, true)) => entries.push(HistoryEntry {
                         revision: end,
+                        author: self.author_of(end),
                         value: None,
                     }),
                     Some((_, false)) | None => {}
                 }
                 entries.push(HistoryEntry {
                     revision: *revision,
+                    author: self.author_of(*revision),
                     value: Some(version.clone()),
                 });
             }

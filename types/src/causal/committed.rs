@@ -14,6 +14,7 @@ use super::encoding::{DecodeError, Reader, Writer};
 use super::intervals::Intervals;
 use super::record::{Live, Record, Value};
 use super::{Actor, Clock, Delta, Dot, Dots, KeyState, Outcome, Unsettled, accept, join_key};
+use crate::ids::Author;
 use crate::time::{Revision, Timestamp};
 
 const STORED_VERSION: u8 = 1;
@@ -87,6 +88,7 @@ impl Stored {
                 payload: self.value.clone(),
                 timestamp: Timestamp(revision.0),
                 expiry: self.expiry.map(Timestamp),
+                author: Author::NONE,
             };
             return Ok(vec![(log_dot(revision), value)]);
         };

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::encoding::{DecodeError, Reader, Writer};
 use super::record::{KeyState, LIVE_USUAL_BYTES, Value};
 use super::{Dot, Dots};
+use crate::ids::Author;
 use crate::time::Timestamp;
 
 const VERSION: u8 = 1;
@@ -24,6 +25,8 @@ pub struct Delta {
     pub timestamp: Timestamp,
     /// From when on its value is hidden. A delete has none.
     pub expiry: Option<Timestamp>,
+    /// Who wrote it.
+    pub author: Author,
 }
 
 impl Delta {
@@ -33,6 +36,7 @@ impl Delta {
             payload,
             timestamp: self.timestamp,
             expiry: self.expiry,
+            author: self.author,
         })
     }
 
@@ -43,8 +47,8 @@ impl Delta {
         KeyState::of(self.live_value().map(|value| (self.dot, value)), context)
     }
 
-    /// Version byte, dot, context, then a byte 0 and the timestamp for a delete, or what a
-    /// record holds of a value.
+    /// Version byte, dot, context, then a byte 0 and the timestamp for a delete (a byte 2, if its
+    /// author follows), or a byte 1 and what a record holds of a value.
     pub fn encode(&self) -> Bytes {
         let payload = self.value.as_ref().map_or(0, Bytes::len);
         let mut to = Writer::with_room(VERSION, 2 * LIVE_USUAL_BYTES + payload);
@@ -56,8 +60,9 @@ impl Delta {
                 value.encode(&mut to);
             }
             None => {
-                to.byte(0);
+                to.byte(if self.author.is_known() { 2 } else { 0 });
                 to.number(self.timestamp.0);
+                to.author(self.author);
             }
         }
         to.finish()
@@ -73,12 +78,13 @@ impl Delta {
         let dot = from.dot()?;
         let context = Dots::decode(&mut from)?;
         let delta = match from.byte("delta")? {
-            0 => Self {
+            kind @ (0 | 2) => Self {
                 dot,
                 context,
                 value: None,
                 timestamp: Timestamp(from.number("timestamp")?),
                 expiry: None,
+                author: from.author(kind == 2)?,
             },
             1 => {
                 let value = Value::decode(&mut from)?;
@@ -88,6 +94,7 @@ impl Delta {
                     value: Some(value.payload),
                     timestamp: value.timestamp,
                     expiry: value.expiry,
+                    author: value.author,
                 }
             }
             _ => return Err(DecodeError::Number("kind of delta")),

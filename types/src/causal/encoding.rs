@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use thiserror::Error;
 
 use super::{Actor, Dot};
+use crate::ids::Author;
 
 /// Seven bits of a number a byte, lowest first (LEB128).
 const VARINT_MAX_BYTES: usize = 10;
@@ -90,6 +91,13 @@ impl Writer {
         self.number(dot.actor.disk);
         self.number(u64::from(dot.actor.start));
         self.number(dot.counter);
+    }
+
+    /// Nothing where nobody is known.
+    pub(super) fn author(&mut self, author: Author) {
+        if author.is_known() {
+            self.number(u64::from(author.0));
+        }
     }
 
     pub(super) fn finish(self) -> Bytes {
@@ -199,6 +207,17 @@ impl Reader {
             return Err(DecodeError::Number("dot"));
         }
         Ok(Dot::new(Actor { disk, start }, counter))
+    }
+
+    /// An author, where what came before says that there is one.
+    pub(super) fn author(&mut self, is_there: bool) -> Result<Author, DecodeError> {
+        if !is_there {
+            return Ok(Author::NONE);
+        }
+        match self.number_u32("author")? {
+            0 => Err(DecodeError::Number("author")),
+            number => Ok(Author(number)),
+        }
     }
 
     /// All that is left.

@@ -7,10 +7,15 @@ use bytes::Bytes;
 
 use super::encoding::{DecodeError, Reader, Writer};
 use super::{Clock, Dot, Dots};
+use crate::ids::Author;
 use crate::time::Timestamp;
 
 const RECORD_VERSION: u8 = 1;
 const STATE_VERSION: u8 = 1;
+
+/// Flags of an encoded value.
+const HAS_EXPIRY: u8 = 1;
+const HAS_AUTHOR: u8 = 2;
 
 /// Fewest bytes that a live value takes with its dot: what bounds the count of an encoding.
 const LIVE_MIN_BYTES: usize = 6;
@@ -26,6 +31,8 @@ pub struct Value {
     pub timestamp: Timestamp,
     /// From when on it is hidden.
     pub expiry: Option<Timestamp>,
+    /// Who wrote it. Of the log's own writes the table says that.
+    pub author: Author,
 }
 
 impl Value {
@@ -34,31 +41,39 @@ impl Value {
         self.expiry.is_none_or(|expiry| now < expiry)
     }
 
-    /// Timestamp, a byte 1 and the expiry or a byte 0, the payload with its length in front.
+    /// Timestamp, a byte of flags, expiry and author where the flags say so, the payload with its
+    /// length in front.
     pub(super) fn encode(&self, to: &mut Writer) {
         to.number(self.timestamp.0);
-        match self.expiry {
-            Some(expiry) => {
-                to.byte(1);
-                to.number(expiry.0);
-            }
-            None => to.byte(0),
+        let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
+        let has_author = if self.author.is_known() {
+            HAS_AUTHOR
+        } else {
+            0
+        };
+        to.byte(has_expiry | has_author);
+        if let Some(expiry) = self.expiry {
+            to.number(expiry.0);
         }
+        to.author(self.author);
         to.bytes(&self.payload);
     }
 
     pub(super) fn decode(from: &mut Reader) -> Result<Self, DecodeError> {
         let timestamp = Timestamp(from.number("timestamp")?);
-        let expiry = match from.byte("expiry")? {
-            0 => None,
-            1 => Some(Timestamp(from.number("expiry")?)),
-            _ => return Err(DecodeError::Number("expiry")),
-        };
+        let flags = from.byte("expiry")?;
+        if flags & !(HAS_EXPIRY | HAS_AUTHOR) != 0 {
+            return Err(DecodeError::Number("expiry"));
+        }
+        let expiry = (flags & HAS_EXPIRY != 0).then(|| from.number("expiry"));
+        let expiry = expiry.transpose()?.map(Timestamp);
+        let author = from.author(flags & HAS_AUTHOR != 0)?;
         let payload = from.bytes("payload")?;
         Ok(Self {
             payload,
             timestamp,
             expiry,
+            author,
         })
     }
 }

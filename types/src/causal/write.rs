@@ -13,6 +13,7 @@ use super::encoding::Writer;
 use super::part::{MAP_DEPTH_MAX, Part};
 use super::record::{KeyState, Value};
 use super::{Actor, Delta, Dot, Dots};
+use crate::ids::Author;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
 
@@ -125,7 +126,7 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// The delta, with its name and time. A delete has no expiry.
+    /// The delta, with its name and time, by nobody who is known. A delete has no expiry.
     pub fn delta(self, dot: Dot, timestamp: Timestamp, expiry: Option<Timestamp>) -> Delta {
         Delta {
             dot,
@@ -133,6 +134,7 @@ impl Planned {
             expiry: expiry.filter(|_| self.value.is_some()),
             value: self.value,
             timestamp,
+            author: Author::NONE,
         }
     }
 }
@@ -277,6 +279,7 @@ pub fn beside(
         value: Some(value.payload.clone()),
         timestamp: value.timestamp,
         expiry: value.expiry,
+        author: value.author,
     });
     deltas.collect()
 }

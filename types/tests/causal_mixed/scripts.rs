@@ -4,7 +4,7 @@
 //! Not here: the rules (see `primary`).
 
 use quorate_types::causal::{Clock, Delta, Dots};
-use quorate_types::{Actor, Dot, Revision, Timestamp};
+use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
 use crate::course::{Course, Kind, Mistake};
 use crate::exact::{DotSet, ExactDelta};
@@ -38,6 +38,7 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
             value: value.map(|value| Kind::Values.payload(value)),
             timestamp: Timestamp(1),
             expiry: None,
+            author: Author::NONE,
         },
     }
 }

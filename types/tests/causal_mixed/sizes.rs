@@ -4,7 +4,7 @@
 //! Not here: whether what is kept is right (see `world`).
 
 use quorate_types::causal::{Binding, Clock, Context, Delta, KeyState};
-use quorate_types::{Revision, Timestamp};
+use quorate_types::{Author, Revision, Timestamp};
 
 use crate::course::{Course, Kind};
 use crate::exact::{DotSet, ExactDelta};
@@ -57,6 +57,7 @@ impl Range {
             value: Some(Kind::Values.payload(dot.counter)),
             timestamp: Timestamp(self.at),
             expiry: None,
+            author: Author::NONE,
         };
         let message = Message {
             key,

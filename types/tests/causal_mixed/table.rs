@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::causal::{Clock, Committed, Delta, Dots, KeyState, Stored, Value, log_dot};
-use quorate_types::{Actor, Dot, Revision, Timestamp};
+use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
 use crate::course::{Course, Mistake};
 use crate::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
@@ -239,6 +239,7 @@ impl Table {
             payload: course.kind.payload(value),
             timestamp: Timestamp(self.at.0),
             expiry: course.kind.expiry_of(value),
+            author: Author::NONE,
         });
         let live: Live = value
             .into_iter()

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::causal::{Clock, Delta, Dots, KeyState, RangeImage, RangeStore};
-use quorate_types::{Actor, Dot, Timestamp};
+use quorate_types::{Actor, Author, Dot, Timestamp};
 
 use crate::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
 use crate::random::Random;
@@ -291,6 +291,7 @@ impl World {
                 value: value.map(payload),
                 timestamp: Timestamp(step),
                 expiry: None,
+                author: Author::NONE,
             },
         }
     }

@@ -5,7 +5,7 @@ use quorate_types::causal::{
     Delta, Dots, EvaluateError, Limits, Part, Planned, RangeStore, Seen, Update, WriteError,
     evaluate, plan,
 };
-use quorate_types::{Actor, ConflictPolicy, Dot, Timestamp};
+use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
 use crate::{KEY, NOW};
 
@@ -49,6 +49,7 @@ fn store_of(payloads: impl IntoIterator<Item = Bytes>) -> RangeStore {
             value: Some(payload),
             timestamp: Timestamp(counter),
             expiry: None,
+            author: Author::NONE,
         };
         let _ = store.accept(&KEY, &delta);
     }

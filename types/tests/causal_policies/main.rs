@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Limits, RangeStore, Reading, Seen, Update, evaluate, plan};
-use quorate_types::{Actor, ConflictPolicy, Dot, Timestamp};
+use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 use random::Random;
 
 const KEY: Bytes = Bytes::from_static(b"key");
@@ -297,6 +297,7 @@ fn an_expired_winner_gives_way_before_and_after_it_dies() {
         value: Some(Bytes::from_static(value)),
         timestamp: Timestamp(timestamp),
         expiry,
+        author: Author::NONE,
     };
     let _ = store.accept(&KEY, &put(1, 10, None, b"stays"));
     let _ = store.accept(&KEY, &put(2, 20, Some(Timestamp(100)), b"expires"));

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Dots, KeyState, RangeStore};
-use quorate_types::{Actor, Dot, Timestamp};
+use quorate_types::{Actor, Author, Dot, Timestamp};
 
 use crate::for_all;
 use crate::random::Random;
@@ -41,6 +41,7 @@ pub fn deltas(random: &mut Random) -> Vec<(Bytes, Delta)> {
                 .and_then(|_| (random.below(4) == 0).then_some(Timestamp(9))),
             value,
             timestamp: Timestamp(random.below(5) as u64),
+            author: Author::NONE,
         };
         all.push((Bytes::from_static(KEYS[random.below(KEYS.len())]), delta));
     }

@@ -263,7 +263,7 @@ impl Gateway {
             elsewhere: across.others.iter().map(|part| part.key.clone()).collect(),
             part: Some(across.home.transaction.clone()),
         };
-        let command = command_of(&across.write.name, command::Operation::Decide(decide));
+        let command = across.write.command(command::Operation::Decide(decide));
         let proposed = match group.propose(command, deadline).await {
             // It may be decided still: then its parts must be there.
             Err(ProposeError::Unknown) if !is_planted(Bug::LiftUndecided) => {
@@ -302,6 +302,7 @@ impl Gateway {
                 home: across.home.key.clone(),
                 part: Some(part.transaction.clone()),
                 is_mixed: across.is_mixed(),
+                author: across.write.context.author.0,
             };
             if queues {
                 Step::Queue(prepare)

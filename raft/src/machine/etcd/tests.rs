@@ -12,6 +12,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use quorate_proto::internal::{
     Command, LeaseGrant, LeaseRevoke, PrefixLimits, RangeOptions, command::Operation,
 };
+use quorate_types::Author;
 
 use super::*;
 use crate::machine::Applied;
@@ -66,6 +67,8 @@ impl Store for Kept {
     fn stored_bytes(&mut self) -> Result<u64, EngineError> {
         Ok(0)
     }
+    fn set_author(&mut self, _: Author) {}
+
     fn put(&mut self, key: Bytes, version: Version) {
         let versions = self.versions.entry(key).or_default();
         versions.push((version.revision, Some(version)));

@@ -58,6 +58,7 @@ fn prepare(number: u64, compared: &'static str, written: &'static str) -> Operat
         home: key("z"),
         part: part(compared, written),
         is_mixed: false,
+        author: 0,
     })
 }
 

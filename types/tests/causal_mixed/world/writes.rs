@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quorate_types::causal::{
     Delta, Dots, KeyState, Limits, Part, Planned, Seen as PlanSeen, Update, log_dot, plan,
 };
-use quorate_types::{Actor, ConflictPolicy, Dot, Revision};
+use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision};
 
 use super::{CLIENTS, Hint, PRIMARIES, STAND_INS, W, World};
 use crate::course::{Kind, Mistake};
@@ -190,6 +190,7 @@ impl World {
             value: value.map(|value| kind.payload(value)),
             timestamp: kind.timestamp_of(value.unwrap_or(self.step)),
             expiry: value.and_then(|value| kind.expiry_of(value)),
+            author: Author::NONE,
         };
         Message {
             key,
