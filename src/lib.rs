@@ -13,6 +13,7 @@ pub mod cli;
 pub mod config;
 pub mod connection;
 pub mod dev;
+pub mod jwt_keys;
 pub mod node_load;
 pub mod notify;
 pub mod planted;

@@ -36,6 +36,7 @@ use tokio::sync::watch;
 use crate::address::{HostPort, is_outside_loopback};
 use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
+use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, Progress};
 
@@ -122,6 +123,8 @@ pub struct ServerOptions {
     pub in_flight_max_bytes: u64,
     /// Which requests have a line in the audit log.
     pub audit: AuditPolicy,
+    /// Whose JWTs it accepts.
+    pub jwt: Option<JwtSource>,
 }
 
 /// Why a node did not start, or stopped.
@@ -533,6 +536,9 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         eventual.clone(),
         GatewayOptions { client, limits },
     );
+    if let Some(source) = &options.jwt {
+        jwt_keys::follow(gateway.clone(), source.clone());
+    }
     if !options.audit.is_off() {
         let dir = options.dir.join(AUDIT_FOLDER);
         let log = AuditLog::open(&dir, AuditLimits::default());

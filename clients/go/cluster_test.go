@@ -78,7 +78,7 @@ type cluster struct {
 	ended   chan struct{}
 
 	// As the ready file has it.
-	CertsDir string `json:"certs_dir"`
+	CertsDir string `json:"certs"`
 	Nodes    []struct {
 		ID       uint64
 		PID      int

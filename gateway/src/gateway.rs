@@ -15,6 +15,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use crate::access::Audit;
+use crate::access::jwt::Jwts;
+use crate::access::limits::Accounts;
 use crate::access::passwords::Passwords;
 use crate::admin::recent_latencies::RecentLatencies;
 use crate::background::transactions::OwnAttempts;
@@ -65,6 +67,8 @@ struct Shared {
     schemas: Schemas,
     attempts: OwnAttempts,
     passwords: Passwords,
+    accounts: Accounts,
+    jwts: Jwts,
     audit: OnceLock<Audit>,
     newest_asked: Mutex<Option<Instant>>,
     served_by: RwLock<HashMap<RangeId, NodeId>>,
@@ -100,6 +104,8 @@ impl Gateway {
             schemas: Schemas::default(),
             attempts: OwnAttempts::default(),
             passwords: Passwords::default(),
+            accounts: Accounts::default(),
+            jwts: Jwts::default(),
             audit: OnceLock::new(),
             newest_asked: Mutex::default(),
             served_by: RwLock::default(),
@@ -124,6 +130,16 @@ impl Gateway {
     /// Passwords that are looked at.
     pub(crate) fn passwords(&self) -> &Passwords {
         &self.shared.passwords
+    }
+
+    /// What each user takes of this node.
+    pub(crate) fn accounts(&self) -> &Accounts {
+        &self.shared.accounts
+    }
+
+    /// The JWTs that it accepts.
+    pub(crate) fn jwts(&self) -> &Jwts {
+        &self.shared.jwts
     }
 
     /// Its audit log, once it has one.
@@ -352,7 +368,7 @@ impl WeakGateway {
 }
 
 /// Bytes of keys and values that a request carries.
-fn request_bytes(request: &Request) -> usize {
+pub(crate) fn request_bytes(request: &Request) -> usize {
     let of = |operations: &[v1::Operation]| -> usize {
         operations.iter().map(validate::operation_bytes).sum()
     };

@@ -30,7 +30,7 @@ mod strong;
 mod watch;
 
 pub use access::rules::http_paths;
-pub use access::{AuditPolicy, AuditSink};
+pub use access::{AuditPolicy, AuditSink, JwtKeys, JwtKeysError, JwtOptions};
 pub use admin::as_json::{advice_as_json, explain_as_json, status_as_json};
 pub use etcd::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
 pub use eventual::raft_adapter::start_eventual;

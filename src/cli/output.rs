@@ -10,6 +10,7 @@ use std::path::Path;
 use clap::ValueEnum;
 use quorate_client::Receipt;
 use quorate_client::atomic_file;
+use quorate_proto::v1::AdminReceipt;
 use serde_json::{Map, Value};
 
 use super::error::CliError;
@@ -17,6 +18,9 @@ use super::json;
 
 /// Bytes of output that are gathered before they are written.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
+/// A node that has not heard of the catalog for so long may have missed changes.
+const CATALOG_AGE_MAX_MILLISECONDS: u64 = 5_000;
 
 /// Puts `bytes` in the place of a file, as a whole.
 ///
@@ -46,6 +50,8 @@ pub struct Output {
     pub receipt: bool,
     writer: BufWriter<Box<dyn Write + Send>>,
     terminal: bool,
+    /// Goes with the next JSON object.
+    admin_receipt: Option<Value>,
 }
 
 impl Output {
@@ -62,6 +68,7 @@ impl Output {
             receipt,
             writer: BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, writer),
             terminal,
+            admin_receipt: None,
         }
     }
 
@@ -90,7 +97,12 @@ impl Output {
     ///
     /// As [`Output::line`].
     pub fn json(&mut self, value: &Value) -> Result<(), CliError> {
-        self.line(value)
+        let Some(receipt) = self.admin_receipt.take() else {
+            return self.line(value);
+        };
+        let mut object = value.clone();
+        object["receipt"] = receipt;
+        self.line(object)
     }
 
     /// Writes a result: the object for programs, or the text for people.
@@ -126,6 +138,34 @@ impl Output {
     pub fn remark_receipt(&self, receipt: &Receipt) {
         if self.receipt && !self.is_json() {
             self.remark(&json::receipt_line(receipt));
+        }
+    }
+
+    /// Shows by which catalog the next result is: where receipts are wanted, or the catalog is old.
+    pub fn admin_receipt(&mut self, receipt: Option<AdminReceipt>) {
+        let Some(AdminReceipt {
+            node,
+            catalog_epoch,
+            catalog_age_ms,
+        }) = receipt
+        else {
+            return;
+        };
+        if self.receipt && self.is_json() {
+            self.admin_receipt = Some(serde_json::json!({
+                "node": node,
+                "catalog_epoch": catalog_epoch,
+                "catalog_age_ms": catalog_age_ms,
+            }));
+        } else if self.receipt {
+            self.remark(&format!(
+                "by node {node}, catalog epoch {catalog_epoch}, {catalog_age_ms} ms old"
+            ));
+        } else if catalog_age_ms > CATALOG_AGE_MAX_MILLISECONDS {
+            let seconds = catalog_age_ms / 1000;
+            self.remark(&format!(
+                "warning: node {node} has heard no majority for {seconds} s: this may be outdated"
+            ));
         }
     }
 

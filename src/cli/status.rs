@@ -21,6 +21,7 @@ pub(super) struct StatusArgs {}
 pub(super) async fn run(session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let status = client.admin().status().await?;
+    output.admin_receipt(status.receipt);
     if output.is_json() {
         output.json(&status_as_json(&status))?;
         return output.flush();

@@ -161,7 +161,7 @@ fn description(topology: &Topology, pids: &[u32]) -> Value {
         "nodes": nodes.collect::<Vec<_>>(),
     });
     if let Some(dir) = &topology.certs_dir {
-        description["certs_dir"] = json!(dir);
+        description["certs"] = json!(dir);
         description["user"] = json!(DEV_USER);
     }
     description

@@ -189,11 +189,10 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one node that writes an audit log, and waits until it serves.
-    pub async fn start_audited(policy: &str) -> Cluster {
+    /// Starts one node with more arguments, and waits until it serves.
+    pub async fn start_with(more: &[String]) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None, beside());
-        let audit = vec![format!("--audit={policy}")];
-        cluster.found(&[(1, free_address())], |_| audit.clone());
+        cluster.found(&[(1, free_address())], |_| more.to_vec());
         cluster.ready().await;
         cluster
     }

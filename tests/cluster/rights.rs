@@ -41,7 +41,7 @@ impl Dev {
         let text = |name: &str| self.ready[name].as_str().unwrap();
         let mut command = program();
         command
-            .env("QUORATE_CERTS_DIR", text("certs_dir"))
+            .env("QUORATE_CERTS_DIR", text("certs"))
             .env("QUORATE_USER", text("user"))
             .env(
                 "QUORATE_ENDPOINTS",
@@ -56,7 +56,7 @@ impl Dev {
 
     /// Runs a command that has no certificate, and knows the CA alone.
     async fn run_bare(&self, token: Option<&str>, line: &str, stdin: &str) -> Ran {
-        let certs = Path::new(self.ready["certs_dir"].as_str().unwrap());
+        let certs = Path::new(self.ready["certs"].as_str().unwrap());
         let bare = tempfile::tempdir().unwrap();
         std::fs::copy(certs.join("ca.crt"), bare.path().join("ca.crt")).unwrap();
         let mut command = program();
@@ -96,7 +96,7 @@ async fn a_log_in_is_saved(dev: &Dev) {
     let home: TempDir = tempfile::tempdir().unwrap();
     let certs = home.path().join("certs");
     std::fs::create_dir(&certs).unwrap();
-    let ca = Path::new(dev.ready["certs_dir"].as_str().unwrap()).join("ca.crt");
+    let ca = Path::new(dev.ready["certs"].as_str().unwrap()).join("ca.crt");
     std::fs::copy(ca, certs.join("ca.crt")).unwrap();
     let run = async |line: &str, stdin: &str| {
         let mut command = program();
@@ -211,6 +211,26 @@ async fn users_do_what_their_roles_allow() {
         "{wrong:?}"
     );
 
+    let history = dev.done(None, "history app/k --authors").await.text();
+    let authors: Vec<_> = history
+        .lines()
+        .map(|line| line.split('\t').nth(2))
+        .collect();
+    assert_eq!(authors, [Some("bob"), Some("admin")]);
+    dev.done(None, "user limit bob --requests-per-second 5000")
+        .await;
+    dev.done(None, "user limit bob --requests-in-flight 50")
+        .await;
+    let shown = dev
+        .done(None, "user get bob -o json --receipt")
+        .await
+        .json();
+    assert_eq!(
+        shown["limits"],
+        json!({"requests_per_second": 5000, "requests_in_flight": 50})
+    );
+    assert_eq!(shown["receipt"]["catalog_age_ms"], 0);
+
     a_log_in_is_saved(&dev).await;
 
     let tokens = dev.done(None, "token list -o json").await.json();
@@ -239,4 +259,57 @@ async fn users_do_what_their_roles_allow() {
     dev.refused(None, "auth enable", "quorate user add NAME --role root")
         .await;
     dev.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
+    let keys = include_str!("../../gateway/tests/jwt/keys.json");
+    let tokens: Vec<&str> = include_str!("../../gateway/tests/jwt/tokens.txt")
+        .lines()
+        .collect();
+    let (by_rsa, by_curve) = (tokens[0], tokens[8]);
+    let dir: TempDir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("jwks.json");
+    std::fs::write(&file, keys).unwrap();
+    let mut cluster = Cluster::start_with(&[
+        format!("--jwt-keys={}", file.display()),
+        "--jwt-issuer=issuer".to_owned(),
+    ])
+    .await;
+    let run = async |cluster: &Cluster, token: &str, line: &str| {
+        let mut command = cluster.command();
+        command
+            .env("QUORATE_ACCESS_TOKEN", token)
+            .args(line.split(' '));
+        finish(command, b"").await
+    };
+    wait_until("the first user", READY_MAX, async || {
+        cluster
+            .run(&["user", "create", "app", "--role", "root"])
+            .await
+            .code
+            == 0
+    })
+    .await;
+    assert_eq!(run(&cluster, by_rsa, "auth enable").await.code, 0);
+
+    std::fs::write(&file, "{").unwrap();
+    wait_until("the log to tell", READY_MAX, async || {
+        cluster
+            .node(1)
+            .log_end()
+            .contains("the last ones still are")
+    })
+    .await;
+    assert_eq!(run(&cluster, by_rsa, "put k v").await.code, 0);
+
+    std::fs::write(&file, keys.replace("RSA", "other")).unwrap();
+    wait_until("the key to be gone", READY_MAX, async || {
+        run(&cluster, by_rsa, "get k")
+            .await
+            .stderr
+            .contains("no key of --jwt-keys")
+    })
+    .await;
+    assert_eq!(run(&cluster, by_curve, "get k").await.text(), "v");
 }

@@ -98,6 +98,97 @@ const CALLS: &[(&str, Kind)] = &[
     ("auth status", Whole),
 ];
 
+/// Of users and roles. `ROOT` and `APP` are names with their passwords.
+const AUTH_CALLS: &[(&str, Kind)] = &[
+    ("auth enable", Whole),
+    ("--user a:b put k v", Whole),
+    ("user add root:pw", Whole),
+    ("user add root:other", Whole),
+    ("user add app:pw", Whole),
+    ("user add bare --no-password", Whole),
+    ("user get missing", Whole),
+    ("user delete missing", Whole),
+    ("user grant-role app missing", Whole),
+    ("user grant-role missing root", Whole),
+    ("user revoke-role app missing", Whole),
+    ("role add app", Whole),
+    ("role add app", Whole),
+    ("role get missing", Whole),
+    ("role delete missing", Whole),
+    ("role grant-permission missing read k", Whole),
+    ("role grant-permission app readwrite app/ --prefix", Whole),
+    ("role grant-permission app readwrite one", Whole),
+    ("role grant-permission app read one", Whole),
+    ("role grant-permission app write c f", Whole),
+    ("role grant-permission app read f c", Whole),
+    ("role grant-permission app read x --from-key", Whole),
+    ("role revoke-permission app other", Whole),
+    ("role get app", Whole),
+    ("role list", Whole),
+    ("user grant-role app app", Whole),
+    ("user grant-role app app", Whole),
+    ("user get app --detail", Whole),
+    ("user list", Whole),
+    ("auth enable", Whole),
+    ("get one", Whole),
+    ("put one v", Whole),
+    ("user list", Whole),
+    ("lease grant 60", Whole),
+    ("--user app:wrong get one", Whole),
+    ("--user missing:pw get one", Whole),
+    ("ROOT role list", Whole),
+    ("ROOT role get root", Whole),
+    ("ROOT user get root", Whole),
+    ("ROOT put one v", Whole),
+    ("ROOT user delete root", Whole),
+    ("ROOT role delete root", Whole),
+    ("ROOT user revoke-role root root", Whole),
+    ("ROOT auth enable", Whole),
+    ("APP put app/k v", Whole),
+    ("APP get app/ --prefix", Whole),
+    ("APP get app --prefix", Whole),
+    ("APP get one", Whole),
+    ("APP get one --prefix", Whole),
+    ("APP get one2", Whole),
+    ("APP put one w", Whole),
+    ("APP put d v", Whole),
+    ("APP put d v --prev-kv", Whole),
+    ("APP put f v", Whole),
+    ("APP get d", Whole),
+    ("APP del c f", Whole),
+    ("APP del c g", Whole),
+    ("APP get y --from-key", Whole),
+    ("APP get w --from-key", Whole),
+    ("APP watch other", Whole),
+    ("APP lock app/m echo held", Whole),
+    ("APP lock m echo held", Whole),
+    ("APP user get app", Whole),
+    ("APP user get root", Whole),
+    ("APP role get app", Whole),
+    ("APP role get root", Whole),
+    ("APP user add eve:pw", Whole),
+    ("APP user grant-role app root", Whole),
+    ("APP auth disable", Whole),
+    ("APP lease grant 600", Whole),
+    ("ROOT put other v --lease=LEASE", Whole),
+    ("APP lease timetolive LEASE --keys", Whole),
+    ("APP lease revoke LEASE", Whole),
+    ("ROOT role revoke-permission app app/ --prefix", Whole),
+    ("APP get app/k", Whole),
+    ("ROOT user passwd app --interactive=false", Input("new\n")),
+    ("APP get one", Whole),
+    ("--user app:new get one", Whole),
+    ("ROOT role delete app", Whole),
+    ("ROOT user get app", Whole),
+    ("--user app:new get one", Whole),
+    ("ROOT user delete app", Whole),
+    ("--user app:new get one", Whole),
+    ("ROOT auth disable", Whole),
+    ("get one", Whole),
+    ("role delete root", Whole),
+    ("user get root", Whole),
+];
+
 /// A server as etcdctl sees it.
 struct Seen<'a> {
     program: &'a Path,
@@ -112,6 +203,8 @@ impl Seen<'_> {
     fn call(&mut self, call: &str, kind: Kind) -> String {
         let call = call
             .replace("LEASE", &self.lease)
+            .replace("ROOT", "--user root:pw")
+            .replace("APP", "--user app:pw")
             .replace("DIR", &self.dir.path().display().to_string());
         let endpoints = if call.starts_with("move-leader") {
             &self.all
@@ -185,6 +278,15 @@ fn mask_line(line: &str) -> String {
 
 #[test]
 fn etcdctl_sees_no_difference() {
+    compare(CALLS);
+}
+
+#[test]
+fn etcdctl_sees_no_difference_in_users_and_roles() {
+    compare(AUTH_CALLS);
+}
+
+fn compare(calls: &[(&str, Kind)]) {
     let etcd = find("etcd", "QUORATE_ETCD");
     let etcdctl = find("etcdctl", "QUORATE_ETCDCTL");
     let (Some(etcd), Some(etcdctl)) = (etcd, etcdctl) else {
@@ -200,7 +302,7 @@ fn etcdctl_sees_no_difference() {
     };
     let mut sides = [seen(&etcd.endpoints), seen(&quorate.endpoints)];
     let mut different = 0;
-    for (call, kind) in CALLS {
+    for (call, kind) in calls {
         let [first, second] = &mut sides;
         let (wanted, found) = (first.call(call, *kind), second.call(call, *kind));
         if wanted != found {
@@ -208,8 +310,8 @@ fn etcdctl_sees_no_difference() {
             eprintln!("DIFFERENT: etcdctl {call}\netcd: {wanted}\nQuorate: {found}\n");
         }
     }
-    assert_eq!(different, 0, "of {} calls, see above", CALLS.len());
-    eprintln!("{} calls, no difference", CALLS.len());
+    assert_eq!(different, 0, "of {} calls, see above", calls.len());
+    eprintln!("{} calls, no difference", calls.len());
 }
 
 /// The negative control of the masks: what they leave is still compared.

@@ -124,11 +124,11 @@ async fn what_is_not_served_is_refused_with_words() {
     let refused = refused.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
     assert!(refused.message().contains("--listen"), "{refused}");
-    let users = send(endpoint, "POST /v3/auth/user/add", "{}").unwrap();
-    assert_eq!(users.status, 501);
-    let says = users.text().unwrap();
+    let member = send(endpoint, "POST /v3/cluster/member/add", "{}").unwrap();
+    assert_eq!(member.status, 501);
+    let says = member.text().unwrap();
     assert!(
-        says.contains("UserAdd") && says.contains("quorate user"),
+        says.contains("MemberAdd") && says.contains("--join"),
         "{says}"
     );
 }

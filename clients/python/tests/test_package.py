@@ -55,7 +55,7 @@ def test_the_examples_of_the_readme_run(cluster, number):
 
 def test_a_cluster_with_certificates_is_used_with_them(start_cluster):
     cluster = start_cluster("--secure", "--nodes", "1")
-    certs_dir = Path(cluster.ready["certs_dir"])
+    certs_dir = Path(cluster.ready["certs"])
     with quorate.connect(cluster.endpoints, certs_dir=certs_dir) as client:
         client.put("k", "v")
         assert client.get("k").text == "v"

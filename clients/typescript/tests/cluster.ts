@@ -23,7 +23,7 @@ for (const name of Object.keys(process.env)) if (name.startsWith("QUORATE_")) de
 interface Ready {
   endpoints: string[];
   nodes: { id: number; pid: number }[];
-  certs_dir?: string;
+  certs?: string;
 }
 
 export class Cluster {

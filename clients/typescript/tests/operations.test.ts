@@ -253,7 +253,7 @@ describe("a cluster", { skip }, () => {
 test("a cluster with certificates is used with them", { skip }, async () => {
   const cluster = await Cluster.start("--secure", "--nodes", "1");
   const { endpoints } = cluster;
-  const certsDir = cluster.ready.certs_dir!;
+  const certsDir = cluster.ready.certs!;
   const caAlone = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
   copyFileSync(join(certsDir, "ca.crt"), join(caAlone, "ca.crt"));
   const [client, nobody, plain] = [{ certsDir }, { certsDir: caAlone }, {}].map((it) => connect({ endpoints, ...it }));

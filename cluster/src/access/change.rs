@@ -53,6 +53,15 @@ pub enum Change {
         /// Random bytes, in case that nobody had a password before.
         session_key: Bytes,
     },
+    /// Other limits; those that are not named stay.
+    SetLimits {
+        /// Whose.
+        user: String,
+        /// 0: none any more.
+        limits: v1::UserLimits,
+    },
+    /// All of these, or none.
+    Several(Vec<Change>),
     /// A user gets a role.
     GrantRole {
         /// The user.
@@ -120,6 +129,7 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     let epoch = next.epoch;
     let access = next.access.get_or_insert_default();
     access.make(change, epoch)?;
+    access.changes += 1;
     let view = AccessView::new(access);
     if view.is_enabled() && !view.has_administrator() {
         return Err(refused(format!(
@@ -181,6 +191,12 @@ impl Editing for wire::CatalogAccess {
                 }
                 user.roles.retain(|has| has != role);
             }
+            Change::SetLimits { user, limits } => set_limits(self.user(user)?, limits),
+            Change::Several(changes) => {
+                changes
+                    .iter()
+                    .try_for_each(|change| self.make(change, epoch))?;
+            }
             Change::AddRole(name) => self.add_role(name)?,
             Change::RemoveRole(name) => {
                 self.role(name)?;
@@ -239,7 +255,7 @@ impl Editing for wire::CatalogAccess {
                  certificate, or with what `quorate token create USER` answers",
             ));
         };
-        let asking = view.identify(Claim::Certificate(by), Timestamp(0));
+        let asking = view.identify(Claim::Proved(by), Timestamp(0));
         if asking
             .and_then(|user| user.may(&Need::Everything(Permission::Admin)))
             .is_err()
@@ -315,6 +331,18 @@ impl Editing for wire::CatalogAccess {
     }
 }
 
+fn set_limits(user: &mut wire::CatalogUser, new: &v1::UserLimits) {
+    let old = user.limits.unwrap_or_default();
+    let either = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
+    let limits = v1::UserLimits {
+        requests_per_second: either(new.requests_per_second, old.requests_per_second),
+        bytes_per_second: either(new.bytes_per_second, old.bytes_per_second),
+        requests_in_flight: either(new.requests_in_flight, old.requests_in_flight),
+        bytes_in_flight: either(new.bytes_in_flight, old.bytes_in_flight),
+    };
+    user.limits = (limits != v1::UserLimits::default()).then_some(limits);
+}
+
 fn no_role(name: &str) -> CatalogError {
     refused(format!(
         "there is no role `{name}`; `quorate role list` shows all, `quorate role add` makes one"
@@ -329,6 +357,11 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
         return Err(refused(format!(
             "a prefix has at most {PREFIX_MAX_BYTES} bytes"
         )));
+    }
+    if let Some(end) = grant.end.as_ref().filter(|end| !end.is_empty())
+        && (*end <= grant.prefix || end.len() > PREFIX_MAX_BYTES + 1)
+    {
+        return Err(refused("the end of a grant is a key behind its first one"));
     }
     let is_known = |it: &i32| {
         Permission::ALL
@@ -371,8 +404,9 @@ fn take_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalo
     Ok(())
 }
 
-fn is_on_same(one: &v1::Grant, other: &v1::Grant) -> bool {
-    one.keyspace == other.keyspace && one.prefix == other.prefix
+/// Whether two grants are for the same keys.
+pub fn is_on_same(one: &v1::Grant, other: &v1::Grant) -> bool {
+    one.keyspace == other.keyspace && one.prefix == other.prefix && one.end == other.end
 }
 
 fn add_token(

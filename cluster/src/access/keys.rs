@@ -1,8 +1,9 @@
-//! Keys that a request is about, and whether prefixes that were granted cover them.
+//! Keys that a request is about, and whether those that were granted cover them.
 
 use std::fmt;
 
 use bytes::Bytes;
+use quorate_proto::v1;
 use quorate_types::prefix_end;
 
 /// Bytes of a key that a refusal shows.
@@ -23,30 +24,50 @@ impl Keys {
     /// All of a keyspace.
     pub const ALL: Keys = Keys::Prefix(Bytes::new());
 
-    /// Whether prefixes cover them whole, one alone or several together.
-    pub fn are_within<'a>(&self, granted: impl Iterator<Item = &'a Bytes> + Clone) -> bool {
-        let (start, end) = match self {
-            Keys::One(key) => return granted.clone().any(|prefix| key.starts_with(prefix)),
+    /// The keys of a grant.
+    pub fn of_grant(grant: &v1::Grant) -> Keys {
+        let start = grant.prefix.clone();
+        match &grant.end {
+            None => Keys::Prefix(start),
+            Some(end) if end.strip_suffix(&[0]) == Some(&start) => Keys::One(start),
+            Some(end) => Keys::Interval(start, end.clone()),
+        }
+    }
+
+    /// The first of them, and the key behind the last; empty: there is none.
+    pub fn bounds(&self) -> (Bytes, Bytes) {
+        match self {
+            Keys::One(key) => (key.clone(), [key, &[0][..]].concat().into()),
             Keys::Prefix(prefix) => (prefix.clone(), prefix_end(prefix)),
             Keys::Interval(start, end) => (start.clone(), end.clone()),
-        };
-        let mut covered = start;
-        // Each round comes further than the one before it: a prefix ends behind all that it holds.
-        loop {
-            let holds_it = granted.clone().filter(|prefix| covered.starts_with(prefix));
-            // The shortest reaches furthest.
-            let Some(prefix) = holds_it.min_by_key(|prefix| prefix.len()) else {
-                return false;
-            };
-            covered = prefix_end(prefix);
+        }
+    }
+
+    fn contain(&self, key: &Bytes) -> bool {
+        match self {
+            Keys::One(one) => key == one,
+            Keys::Prefix(prefix) => key.starts_with(prefix),
+            Keys::Interval(start, end) => key >= start && (end.is_empty() || key < end),
+        }
+    }
+
+    /// Whether others cover them whole, one alone or several together.
+    pub fn are_within<'a>(&self, granted: impl Iterator<Item = &'a Keys> + Clone) -> bool {
+        let holder = |key: &Bytes| granted.clone().find(|keys| keys.contain(key));
+        if let Keys::One(key) = self {
+            return holder(key).is_some();
+        }
+        let (mut covered, end) = self.bounds();
+        // Each round comes further than the one before it: keys end behind all that they hold.
+        while let Some(holder) = holder(&covered) {
+            covered = holder.bounds().1;
             if covered.is_empty() || (!end.is_empty() && covered >= end) {
                 return true;
             }
         }
+        false
     }
-}
 
-impl Keys {
     /// Whether some of them may begin with a prefix.
     pub fn meets(&self, prefix: &Bytes) -> bool {
         let (start, end) = match self {
@@ -91,15 +112,28 @@ mod tests {
     use super::*;
 
     fn check(keys: &Keys, granted: &[&'static str]) -> bool {
-        let granted: Vec<Bytes> = granted
+        let granted: Vec<Keys> = granted
             .iter()
-            .map(|it| Bytes::from_static(it.as_bytes()))
+            .map(|it| Keys::Prefix(Bytes::from_static(it.as_bytes())))
             .collect();
         keys.are_within(granted.iter())
     }
 
     fn interval(start: &'static str, end: &'static str) -> Keys {
         Keys::Interval(start.into(), end.into())
+    }
+
+    #[test]
+    fn single_keys_and_intervals_cover_no_more_than_they_name() {
+        let granted = [
+            Keys::One("a".into()),
+            interval("c", "e"),
+            Keys::Prefix("e".into()),
+        ];
+        let is_within = |keys: Keys| keys.are_within(granted.iter());
+        assert!(is_within(Keys::One("a".into())) && is_within(interval("d", "f")));
+        assert!(!is_within(Keys::One("ab".into())) && !is_within(Keys::Prefix("a".into())));
+        assert!(!is_within(interval("b", "d")) && !is_within(interval("d", "f0")));
     }
 
     #[test]
@@ -138,6 +172,6 @@ mod tests {
         assert!(check(&Keys::Prefix("\u{7f}".into()), &["\u{7f}"]));
         let to_the_end = Keys::Interval(Bytes::from_static(&[0xff, 1]), Bytes::new());
         let last = [Bytes::from_static(&[0xff])];
-        assert!(to_the_end.are_within(last.iter()));
+        assert!(to_the_end.are_within(last.map(Keys::Prefix).iter()));
     }
 }

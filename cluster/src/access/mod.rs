@@ -70,12 +70,12 @@ pub fn validate_name(field: &'static str, text: &str) -> Result<(), FieldError> 
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text
             .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-._@".contains(&byte));
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte));
     if is_name {
         return Ok(());
     }
     let problem = format!(
-        "`{text}` is no {field}; wanted: up to {NAME_MAX_BYTES} letters, digits, `-`, `.`, `_` and `@`, \
+        "`{text}` is no {field}; wanted: up to {NAME_MAX_BYTES} letters, digits, `-`, `.`, `_`, `:` and `@`, \
          beginning with a letter or digit"
     );
     Err(FieldError::new(field, problem))

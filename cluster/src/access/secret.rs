@@ -9,6 +9,8 @@ use subtle::ConstantTimeEq;
 const TOKEN: &str = "qt";
 const SESSION: &str = "qs";
 const SEPARATOR: char = '_';
+/// Of a token's id.
+const ID_DIGITS: usize = 12;
 /// Bits of a token's id and secret, in 64-bit words.
 const SECRET_WORDS: usize = 4;
 
@@ -24,7 +26,7 @@ pub struct NewToken {
 impl NewToken {
     /// Of random bits.
     pub fn of(mut random: impl FnMut() -> u64) -> NewToken {
-        let id = format!("{:012x}", random() >> 16);
+        let id = format!("{:0ID_DIGITS$x}", random() >> 16);
         let secret: String = (0..SECRET_WORDS)
             .map(|_| format!("{:016x}", random()))
             .collect();
@@ -56,7 +58,7 @@ pub(super) fn read(text: &str) -> Option<Shown<'_>> {
     match kind {
         TOKEN => {
             let (id, _) = rest.split_once(SEPARATOR)?;
-            Some(Shown::Token { id })
+            (id.len() <= ID_DIGITS).then_some(Shown::Token { id })
         }
         SESSION => {
             // The user's name stands last: it may have separators in it.

@@ -51,6 +51,7 @@ fn grant(role: &str, keyspace: &str, prefix: &'static str, permissions: &[Permis
             keyspace: keyspace.to_owned(),
             prefix: prefix.into(),
             permissions: permissions.iter().map(|it| it.to_wire() as i32).collect(),
+            end: None,
         },
     }
 }

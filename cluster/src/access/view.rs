@@ -19,8 +19,8 @@ use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT};
 pub enum Claim<'a> {
     /// Nothing.
     Nobody,
-    /// A certificate of this name, which has been proved.
-    Certificate(&'a str),
+    /// A name that a certificate or a JWT has proved.
+    Proved(&'a str),
     /// An access token, or a session's text.
     Secret(&'a str),
 }
@@ -40,12 +40,18 @@ pub enum Refusal {
          `quorate token create` makes one, `quorate login USER` a session"
     )]
     BadSecret,
+    /// A JWT that does not hold.
+    #[error("the JWT is not accepted: {why}")]
+    BadJwt {
+        /// What is wrong with it.
+        why: &'static str,
+    },
     /// A login that failed.
     #[error("there is no such user, or the password is another one")]
     BadPassword,
-    /// A certificate without a user.
+    /// A certificate or a JWT without a user.
     #[error(
-        "there is no user `{user}`, whom the certificate names: `quorate user add {user}` makes one"
+        "there is no user `{user}`, whom the certificate or JWT names: `quorate user add {user}` makes one"
     )]
     NoUser {
         /// As the certificate has it.
@@ -100,7 +106,7 @@ impl Need<'_> {
 struct Granted {
     /// None: all keyspaces.
     keyspace: Option<String>,
-    prefix: Bytes,
+    keys: Keys,
     permissions: Vec<Permission>,
 }
 
@@ -109,16 +115,19 @@ impl Granted {
         let is_granted = |it: &Permission| grant.permissions.contains(&(it.to_wire() as i32));
         Granted {
             keyspace: (grant.keyspace != EVERY_KEYSPACE).then(|| grant.keyspace.clone()),
-            prefix: grant.prefix.clone(),
+            keys: Keys::of_grant(grant),
             permissions: Permission::ALL.into_iter().filter(is_granted).collect(),
         }
     }
 
     /// The same for the steps of configuration that is kept in these keys.
     fn for_configuration(&self) -> impl Iterator<Item = Granted> {
-        let folders = config_folders(&self.prefix).into_iter();
-        folders.map(|prefix| Granted {
-            prefix,
+        let folders = match &self.keys {
+            Keys::Prefix(prefix) => Some(config_folders(prefix)),
+            Keys::One(_) | Keys::Interval(..) => None,
+        };
+        folders.into_iter().flatten().map(|prefix| Granted {
+            keys: Keys::Prefix(prefix),
             ..self.clone()
         })
     }
@@ -126,7 +135,7 @@ impl Granted {
     fn everything() -> Granted {
         Granted {
             keyspace: None,
-            prefix: Bytes::new(),
+            keys: Keys::ALL,
             permissions: Permission::ALL.to_vec(),
         }
     }
@@ -144,6 +153,7 @@ pub struct User {
     generation: u64,
     password: String,
     granted: Vec<Granted>,
+    limits: Option<v1::UserLimits>,
 }
 
 /// An access token, as far as a text can be compared with it.
@@ -163,6 +173,11 @@ impl User {
     /// What stands for the name in stored versions.
     pub fn author(&self) -> Author {
         self.author
+    }
+
+    /// What the user may take of each node; none: whatever there is.
+    pub fn limits(&self) -> Option<v1::UserLimits> {
+        self.limits
     }
 
     /// Counts passwords; sessions of another one are over.
@@ -185,7 +200,7 @@ impl User {
             Need::User => return Ok(()),
             Need::Keys(keyspace, keys, permission) => {
                 let granted = self.granted_in(keyspace, *permission);
-                if keys.are_within(granted.map(|granted| &granted.prefix)) {
+                if keys.are_within(granted.map(|granted| &granted.keys)) {
                     return Ok(());
                 }
                 let what = format!("{keys} in keyspace `{keyspace}`");
@@ -226,7 +241,7 @@ impl User {
     fn has_everywhere(&self, permission: Permission) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
-            it.keyspace.is_none() && it.prefix.is_empty() && it.permissions.contains(&permission)
+            it.keyspace.is_none() && it.keys == Keys::ALL && it.permissions.contains(&permission)
         })
     }
 
@@ -234,7 +249,7 @@ impl User {
     pub fn knows_of(&self, keyspace: &str, prefix: &[u8]) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
-            let meets = it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
+            let meets = it.keys.meets(&Bytes::copy_from_slice(prefix));
             it.is_for(keyspace) && !it.permissions.is_empty() && meets
         })
     }
@@ -282,6 +297,7 @@ impl AccessView {
                 generation: user.generation,
                 password: user.password.clone(),
                 granted: granted(user),
+                limits: user.limits,
             };
             (user.name.clone(), view)
         });
@@ -341,7 +357,7 @@ impl AccessView {
     pub fn identify(&self, claim: Claim<'_>, now: Timestamp) -> Result<&User, Refusal> {
         match claim {
             Claim::Nobody => Err(Refusal::Unknown),
-            Claim::Certificate(name) => self.user(name).ok_or_else(|| Refusal::NoUser {
+            Claim::Proved(name) => self.user(name).ok_or_else(|| Refusal::NoUser {
                 user: name.to_owned(),
             }),
             Claim::Secret(text) => self.holder(text, now).ok_or(Refusal::BadSecret),

@@ -129,7 +129,7 @@ impl AuditPolicy {
         let of = |rule: &&Rule| rule.keyspace.as_deref().is_none_or(|of| of == keyspace);
         let rules = self.rules.iter().filter(of);
         let (around, others): (Vec<&Rule>, Vec<&Rule>) =
-            rules.partition(|rule| keys.are_within([&rule.prefix].into_iter()));
+            rules.partition(|rule| keys.are_within([Keys::Prefix(rule.prefix.clone())].iter()));
         let closest = around
             .into_iter()
             .max_by_key(|rule| (rule.keyspace.is_some(), rule.prefix.len()));
@@ -155,6 +155,8 @@ pub(super) struct Notes {
     pub(super) about: Option<String>,
     /// It is of requests that are told one by one.
     pub(super) is_told: bool,
+    /// Why it was refused, where etcd's clients are told another code.
+    pub(super) refusal: Option<Code>,
 }
 
 /// The line of a call but for who made it, and its end.
@@ -187,7 +189,7 @@ impl Gateway {
     }
 
     /// Adds the line of a call whose needs were found out on its way.
-    pub(super) fn tell_noted(&self, asker: &Asker, call: &str, end: (Instant, Code)) {
+    pub(super) fn tell_noted(&self, asker: &Asker, call: &str, (began, code): (Instant, Code)) {
         let Some(notes) = asker.noted.as_ref().map(|noted| noted.lock()) else {
             return;
         };
@@ -195,6 +197,7 @@ impl Gateway {
             return;
         }
         let (needs, about) = (&*notes.needs, notes.about.as_deref());
+        let end = (began, notes.refusal.unwrap_or(code));
         self.tell_audit(asker, &Line { call, needs, about }, end);
     }
 
@@ -214,13 +217,14 @@ impl Gateway {
         if !is_refused && !needs.iter().any(|need| audit.policy.wants(need)) {
             return;
         }
-        let catalog = self.node().catalog();
-        let (user, by) = asker.named(catalog.access(), self.node().now());
+        let user = self
+            .name_of_asker(asker)
+            .or_else(|| asker.certificate_name());
         let told = needs.iter().take(TOLD_MAX).map(shown);
         let line = json!({
             "at": self.node().now().to_rfc3339(),
             "user": user,
-            "by": by,
+            "by": asker.known_by(),
             "from": asker.from.map(|from| from.to_string()),
             "call": line.call,
             "about": line.about,

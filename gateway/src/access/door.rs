@@ -23,7 +23,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::Asker;
-use super::rules::{Rule, lasts, rule, rule_of_others};
+use super::metered::{serve_stranger, serve_user, small_body};
+use super::rules::{Rule, is_metered, lasts, rule, rule_of_others};
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
 
@@ -65,7 +66,63 @@ impl Door {
         self.gateway.permit_one(asker, &need)
     }
 
-    fn refuse(&self, error: GatewayError) -> Response {
+    /// Has its service answer a call that may come in, within the caller's limits.
+    async fn pass(
+        &self,
+        asker: &Asker,
+        (rpc, rule): (Option<Rpc>, Rule),
+        call: Request,
+        next: Next,
+    ) -> Response {
+        let accounts = self.gateway.accounts();
+        let passed = async {
+            if rule == Rule::Open {
+                let in_flight = asker.from.map(|from| accounts.admit_stranger(from.ip()));
+                return Box::pin(serve_stranger(in_flight.transpose()?, call, next)).await;
+            }
+            let admitted = rpc
+                .filter(|rpc| is_metered(*rpc))
+                .and_then(|_| self.gateway.of_user(asker, |user| accounts.admit(user, 1)));
+            Ok(match admitted.transpose()?.flatten() {
+                Some(in_flight) => {
+                    Box::pin(serve_user(in_flight, rpc.is_some_and(lasts), call, next)).await
+                }
+                None => next.run(call).await,
+            })
+        };
+        passed
+            .await
+            .unwrap_or_else(|error| self.refuse(asker, error))
+    }
+
+    /// The body of a call that is read before it comes to the door, as JSON is: no more of it than the door
+    /// would read. None: its caller is to be refused unread.
+    ///
+    /// # Errors
+    ///
+    /// It is more than somebody who is not known may send.
+    pub(crate) async fn readable(
+        &self,
+        asker: &Asker,
+        path: &str,
+        body: Body,
+    ) -> Result<Option<Body>, Status> {
+        if Rpc::of_path(path).map(rule) != Some(Rule::Open) {
+            return Ok(self
+                .gateway
+                .permit_one(asker, &Need::User)
+                .is_ok()
+                .then_some(body));
+        }
+        let in_flight = asker
+            .from
+            .map(|from| self.gateway.accounts().admit_stranger(from.ip()));
+        let _in_flight = in_flight.transpose().map_err(self.refused)?;
+        small_body(body).await.map(Some).map_err(self.refused)
+    }
+
+    fn refuse(&self, asker: &Asker, error: GatewayError) -> Response {
+        asker.note_refusal(&error);
         (self.refused)(error).into_http::<Body>()
     }
 }
@@ -102,26 +159,26 @@ async fn let_in(
 ) -> Response {
     if !rpc.is_some_and(lasts) {
         if let Err(error) = door.admit(&asker, rule) {
-            return door.refuse(error);
+            return door.refuse(&asker, error);
         }
-        call.extensions_mut().insert(asker);
-        return next.run(call).await;
+        call.extensions_mut().insert(asker.clone());
+        return door.pass(&asker, (rpc, rule), call, next).await;
     }
     asker.held = Some(Arc::default());
     // From before the first check on: no change is missed.
     let catalogs = door.gateway.node().watch_catalog();
     if let Err(error) = door.admit(&asker, rule) {
-        return door.refuse(error);
+        return door.refuse(&asker, error);
     }
     call.extensions_mut().insert(asker.clone());
-    let mut lost = lost(door.gateway.downgrade(), asker, catalogs).boxed();
+    let mut lost = lost(door.gateway.downgrade(), asker.clone(), catalogs).boxed();
     tokio::select! {
         biased;
-        answer = next.run(call) => {
+        answer = door.pass(&asker, (rpc, rule), call, next) => {
             let refused = door.refused;
             answer.map(|body| Body::new(Held { body, lost, refused, is_over: false }))
         }
-        error = &mut lost => door.refuse(error),
+        error = &mut lost => door.refuse(&asker, error),
     }
 }
 

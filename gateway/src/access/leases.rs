@@ -12,11 +12,12 @@ use quorate_types::{LeaseId, RequestHandle};
 
 use super::Asker;
 use super::audit::{Line, code_of};
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, request_bytes};
 use crate::metrics::OperationLabel;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
+use crate::request::response::payload_bytes;
 
 impl Gateway {
     /// Checks a client's request, and serves it.
@@ -51,6 +52,17 @@ impl Gateway {
         context: Context,
     ) -> Result<Response, GatewayError> {
         self.permit(asker, &request)?;
+        let admit = |user: &User| {
+            let in_flight = match operations_of(&request) {
+                Some(operations) => self.accounts().admit(user, operations)?,
+                None => None,
+            };
+            Ok::<_, GatewayError>((user.author(), in_flight))
+        };
+        let (author, mut in_flight) = self.of_user(asker, admit).transpose()?.unwrap_or_default();
+        if let Some(in_flight) = &mut in_flight {
+            in_flight.carries(request_bytes(&request));
+        }
         if let Some(name) = keyspace_of(&request)
             && self.node().catalog().keyspace(name).is_none()
         {
@@ -72,8 +84,10 @@ impl Gateway {
             Request::LeaseShow(show) => Some(show.keyspace.clone()),
             _ => None,
         };
-        let author = self.of_user(asker, User::author).unwrap_or_default();
         let response = self.serve(request, Context { author, ..context }).await?;
+        if let Some(in_flight) = in_flight {
+            in_flight.meter.charge(payload_bytes(&response));
+        }
         if let (Some(keyspace), Response::LeaseShow(shown)) = (keyspace, &response) {
             self.permit_attached(asker, &keyspace, shown.id, &shown.keys, Read)?;
         }
@@ -167,5 +181,16 @@ impl Gateway {
             Some(keyspace) => self.permit_one(asker, &Need::Any((&*keyspace.name).into(), Write)),
             None => Ok(()),
         }
+    }
+}
+
+/// As how many a request counts for its user's limits. None: it always passes, since a lease that ends
+/// makes more work, not less.
+fn operations_of(request: &Request) -> Option<usize> {
+    match request {
+        Request::LeaseKeepAlive(_) => None,
+        Request::Batch(batch) => Some(batch.operations.len()),
+        Request::Txn(txn) => Some(txn.then.len().max(txn.otherwise.len())),
+        _ => Some(1),
     }
 }

@@ -4,14 +4,18 @@
 //! port: it finds out who asks, refuses what can be refused without reading the request, and ends
 //! streams whose right is gone. What depends on the request's keys its service asks for
 //! ([`Gateway::permit`]), as `demands` says for each message; `leases` has what a lease's keys add.
-//! `service` is the API of users and roles, `passwords` the slow part of a login.
+//! `service` is the API of users and roles, `passwords` the slow part of a login, `jwt` tokens that
+//! others have signed. `limits` and `metered` hold users to their share of a node.
 //!
 //! Each node judges by the catalog that it has. Requests that other nodes send on were checked there.
 
 mod audit;
 mod demands;
 pub(crate) mod door;
+pub(crate) mod jwt;
 mod leases;
+pub(crate) mod limits;
+mod metered;
 pub(crate) mod passwords;
 pub(crate) mod rules;
 pub(crate) mod service;
@@ -25,18 +29,20 @@ use parking_lot::Mutex;
 use quorate_cluster::access::secret;
 use quorate_cluster::access::view::{AccessView, Claim, Need, Refusal, User};
 use quorate_tls::{Caller, Certificate};
-use quorate_types::Timestamp;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
 pub(crate) use self::audit::Audit;
 pub use self::audit::{AuditPolicy, AuditSink};
+pub use self::jwt::{JwtKeys, JwtKeysError, JwtOptions};
 
 /// Rights that one stream rests on; a client that asks for more opens another.
 const HELD_MAX: usize = 4096;
 /// What stands before a token in its header.
 const BEARER: &str = "bearer ";
+/// The header in which etcd's clients show theirs.
+const ETCD_TOKEN: &str = "token";
 
 /// What a message needs, as far as the message alone says it.
 pub(crate) trait Demands {
@@ -86,7 +92,10 @@ impl Asker {
 
     /// Whoever sends these headers over a connection: a token counts before a certificate.
     pub(crate) fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
-        let shown = match (headers.get(AUTHORIZATION), caller) {
+        let token = headers
+            .get(AUTHORIZATION)
+            .or_else(|| headers.get(ETCD_TOKEN));
+        let shown = match (token, caller) {
             (Some(text), _) => {
                 let text = text.to_str().unwrap_or_default();
                 let is_bearer = text.get(..BEARER.len());
@@ -134,21 +143,29 @@ impl Asker {
     /// Takes note of what a call needs, for its line in the audit log.
     fn note(&self, need: Need<'static>) {
         if let Some(noted) = &self.noted {
-            noted.lock().needs.push(need);
+            let needs = &mut noted.lock().needs;
+            if needs.last() != Some(&need) {
+                needs.push(need);
+            }
         }
     }
 
-    /// The user's name, and by what that is known.
-    fn named(&self, access: &AccessView, now: Timestamp) -> (Option<String>, String) {
-        let user = access.identify(self.claim(), now).ok();
-        let user = user.map(|user| user.name().to_owned());
-        let by = match &self.shown {
+    /// Takes note of why a call is refused.
+    fn note_refusal(&self, error: &GatewayError) {
+        if let Some(noted) = &self.noted {
+            noted.lock().refusal = Some(error.code());
+        }
+    }
+
+    /// By what it is known, for the audit log.
+    fn known_by(&self) -> String {
+        match &self.shown {
             Shown::Process => "process".to_owned(),
             Shown::Nobody => "nothing".to_owned(),
             Shown::Certificate(_) => "certificate".to_owned(),
+            Shown::Secret(text) if jwt::is_jwt(text) => "jwt".to_owned(),
             Shown::Secret(text) => secret::kind(text),
-        };
-        (user.or_else(|| self.certificate_name()), by)
+        }
     }
 
     /// Whether it is known by something that ends by itself.
@@ -157,7 +174,7 @@ impl Asker {
     }
 
     fn shows_token(&self) -> bool {
-        matches!(&self.shown, Shown::Secret(text) if secret::is_token(text))
+        matches!(&self.shown, Shown::Secret(text) if secret::is_token(text) || jwt::is_jwt(text))
     }
 
     /// As its certificate has it, whether there is such a user or not.
@@ -165,14 +182,6 @@ impl Asker {
         match &self.shown {
             Shown::Certificate(certificate) => Some(certificate.name.clone()),
             Shown::Process | Shown::Nobody | Shown::Secret(_) => None,
-        }
-    }
-
-    fn claim(&self) -> Claim<'_> {
-        match &self.shown {
-            Shown::Process | Shown::Nobody => Claim::Nobody,
-            Shown::Certificate(certificate) => Claim::Certificate(&certificate.name),
-            Shown::Secret(text) => Claim::Secret(text),
         }
     }
 
@@ -252,11 +261,24 @@ impl Gateway {
         if !access.is_enabled() && !asker.is_unproved {
             return Ok(());
         }
-        let user = access.identify(asker.claim(), self.node().now())?;
+        let user = self.identify(access, asker)?;
         if !access.is_enabled() {
             return Ok(());
         }
         Ok(judged(&|need| user.may(need))?)
+    }
+
+    fn identify<'a>(&self, access: &'a AccessView, asker: &Asker) -> Result<&'a User, Refusal> {
+        let now = self.node().now();
+        let claim = match &asker.shown {
+            Shown::Process | Shown::Nobody => Claim::Nobody,
+            Shown::Certificate(certificate) => Claim::Proved(&certificate.name),
+            Shown::Secret(text) if jwt::is_jwt(text) => {
+                return access.identify(Claim::Proved(&self.jwts().user_of(text, now)?), now);
+            }
+            Shown::Secret(text) => Claim::Secret(text),
+        };
+        access.identify(claim, now)
     }
 
     /// Something of the user who asks; none: it is nobody who is known.
@@ -265,11 +287,7 @@ impl Gateway {
             return None;
         }
         let catalog = self.node().catalog();
-        catalog
-            .access()
-            .identify(asker.claim(), self.node().now())
-            .ok()
-            .map(what)
+        self.identify(catalog.access(), asker).ok().map(what)
     }
 
     /// Checks one need.
@@ -288,7 +306,7 @@ impl Gateway {
         if !access.is_enabled() || matches!(asker.shown, Shown::Process) {
             return true;
         }
-        let user = access.identify(asker.claim(), self.node().now());
+        let user = self.identify(access, asker);
         user.is_ok_and(|user| user.knows_of(keyspace, prefix))
     }
 

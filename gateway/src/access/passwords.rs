@@ -3,15 +3,17 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
 use parking_lot::Mutex;
-use quorate_types::Effect;
+use quorate_types::stable_hash;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::limits::overloaded;
 use crate::request::errors::GatewayError;
 
 /// Hashes in work at the same time; each takes 19 MiB and a processor.
@@ -29,19 +31,20 @@ const TRIES_MAX_ENTRIES: usize = 10_000;
 /// Of whoever has no password: it takes the same time to refuse them.
 const NO_SALT: [u8; 16] = [0; 16];
 
-type Guesser = (Option<IpAddr>, Option<String>);
+/// An address, and the hash of a name: whoever guesses chooses how long that is.
+type Guesser = (Option<IpAddr>, Option<u64>);
 
 /// Passwords in work, and wrong ones of late.
 #[derive(Debug)]
 pub(crate) struct Passwords {
-    turns: Semaphore,
+    turns: Arc<Semaphore>,
     tries: Mutex<HashMap<Guesser, (Instant, u32)>>,
 }
 
 impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
-            turns: Semaphore::new(HASHES_MAX),
+            turns: Arc::new(Semaphore::new(HASHES_MAX)),
             tries: Mutex::default(),
         }
     }
@@ -49,14 +52,6 @@ impl Default for Passwords {
 
 fn argon2id() -> Argon2<'static> {
     Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::DEFAULT)
-}
-
-fn overloaded(what: &'static str, limit: String) -> GatewayError {
-    GatewayError::Overloaded {
-        what,
-        limit: limit.into(),
-        effect: Effect::None,
-    }
 }
 
 impl Passwords {
@@ -89,7 +84,10 @@ impl Passwords {
         password: String,
         hash: Option<String>,
     ) -> Result<bool, GatewayError> {
-        let guessers = [(address, Some(user.to_owned())), (address, None)];
+        let guessers = [
+            (address, Some(stable_hash(user.as_bytes()))),
+            (address, None),
+        ];
         let limits = [TRIES_OF_USER_MAX, TRIES_OF_ADDRESS_MAX];
         for (guesser, limit) in guessers.iter().zip(limits) {
             if self.tries_of(guesser) >= limit {
@@ -114,13 +112,19 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, GatewayError> {
-        let turn = tokio::time::timeout(TURN_WAIT_MAX, self.turns.acquire()).await;
-        let Ok(_turn) = turn else {
+        let turn =
+            tokio::time::timeout(TURN_WAIT_MAX, Arc::clone(&self.turns).acquire_owned()).await;
+        let Ok(turn) = turn else {
             let limit = HASHES_MAX.to_string();
             return Err(overloaded(
                 "the number of passwords that are looked at",
                 limit,
             ));
+        };
+        // The turn goes with the work, which does not end when its caller hangs up.
+        let work = move || {
+            let _turn = turn;
+            work()
         };
         let done = tokio::task::spawn_blocking(work).await;
         done.map_err(|error| GatewayError::internal(error.to_string()))
@@ -201,5 +205,15 @@ mod tests {
                 .unwrap()
         );
         assert!(passwords.hash(String::new(), [7; 16]).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_caller_who_hangs_up_frees_no_turn() {
+        let passwords = Passwords::default();
+        let (end, ended) = std::sync::mpsc::channel::<()>();
+        let working = passwords.in_turn(move || ended.recv());
+        assert!(futures::FutureExt::now_or_never(working).is_none());
+        assert_eq!(passwords.turns.available_permits(), HASHES_MAX - 1);
+        drop(end);
     }
 }

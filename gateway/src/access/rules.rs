@@ -24,7 +24,7 @@ pub(crate) enum Rule {
 pub(crate) const fn rule(rpc: Rpc) -> Rule {
     use Permission::{Admin, Read};
     match rpc {
-        Rpc::AccessLogin => Rule::Open,
+        Rpc::AccessLogin | Rpc::EtcdAuthAuthenticate => Rule::Open,
 
         Rpc::AdminStatus
         | Rpc::AdminAdvise
@@ -40,6 +40,19 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminDrainNode
         | Rpc::AdminRemoveNode
         | Rpc::AdminFinishUpgrade
+        | Rpc::EtcdAuthAuthEnable
+        | Rpc::EtcdAuthAuthDisable
+        | Rpc::EtcdAuthUserAdd
+        | Rpc::EtcdAuthUserList
+        | Rpc::EtcdAuthUserDelete
+        | Rpc::EtcdAuthUserChangePassword
+        | Rpc::EtcdAuthUserGrantRole
+        | Rpc::EtcdAuthUserRevokeRole
+        | Rpc::EtcdAuthRoleAdd
+        | Rpc::EtcdAuthRoleList
+        | Rpc::EtcdAuthRoleDelete
+        | Rpc::EtcdAuthRoleGrantPermission
+        | Rpc::EtcdAuthRoleRevokePermission
         | Rpc::EtcdClusterMemberAdd
         | Rpc::EtcdClusterMemberRemove
         | Rpc::EtcdClusterMemberUpdate
@@ -83,6 +96,8 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::LeaseShow
         | Rpc::AccessChangeAccess
         | Rpc::AccessCreateToken
+        | Rpc::EtcdAuthUserGet
+        | Rpc::EtcdAuthRoleGet
         | Rpc::EtcdKVRange
         | Rpc::EtcdKVRangeStream
         | Rpc::EtcdKVPut
@@ -107,6 +122,16 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
 /// Whether a call may go on for long, so that its right can go meanwhile.
 pub(crate) const fn lasts(rpc: Rpc) -> bool {
     rpc.answers_with_stream() || matches!(rpc, Rpc::EtcdLockLock | Rpc::EtcdElectionCampaign)
+}
+
+/// Whether the door counts a call for its user's limits. Requests of `Kv` and `Lease` are counted one by
+/// one. Keep-alives always pass, and so does the call that lifts a limit.
+pub(crate) fn is_metered(rpc: Rpc) -> bool {
+    let one_by_one = ["/quorate.v1.Kv/", "/quorate.v1.Lease/"];
+    !one_by_one
+        .iter()
+        .any(|service| rpc.path().starts_with(service))
+        && !matches!(rpc, Rpc::EtcdLeaseLeaseKeepAlive | Rpc::AccessChangeAccess)
 }
 
 /// Services that are not ours, by what their calls' paths begin with. gRPC's health service says as

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::access::change::{Change, with_access};
+use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::secret::{NewToken, Session, hash};
 use quorate_cluster::access::view::{Need, Refusal};
 use quorate_cluster::access::{EVERY_KEYSPACE, Permission, ROLE_ROOT};
-use quorate_proto::internal::{CatalogAccess, CatalogUser};
+use quorate_cluster::catalog::CatalogError;
+use quorate_proto::internal::{Catalog, CatalogAccess, CatalogUser};
 use quorate_proto::v1;
 use quorate_proto::v1::access_server::Access;
 use quorate_proto::v1::change_access_request::{Change as Asked, RoleGrant, UserRole};
@@ -21,11 +23,14 @@ use super::Asker;
 use crate::gateway::Gateway;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
-use crate::server::secure::address_of;
 
 /// How long an access token is valid whose maker does not say, and how long at most.
 const TOKEN_VALID_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
 const TOKEN_VALID_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
+/// How long a change waits for the other nodes to have it.
+const SPREAD_MAX: Duration = Duration::from_secs(1);
+/// Of a name or a change in the audit log.
+const ABOUT_MAX_CHARACTERS: usize = 512;
 /// How long a login holds.
 const SESSION_VALID: Duration = Duration::from_secs(12 * 3600);
 
@@ -33,11 +38,12 @@ const SESSION_VALID: Duration = Duration::from_secs(12 * 3600);
 #[derive(Clone, Debug)]
 pub(crate) struct AccessService(pub(crate) Gateway);
 
-const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
+/// What changes of users and roles need.
+pub(crate) const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
 
 impl Gateway {
     /// The name of whoever asks; none: nobody who is known.
-    fn name_of_asker(&self, asker: &Asker) -> Option<String> {
+    pub(crate) fn name_of_asker(&self, asker: &Asker) -> Option<String> {
         self.of_user(asker, |user| user.name().to_owned())
     }
 
@@ -47,12 +53,62 @@ impl Gateway {
         !asker.shows_token() && self.name_of_asker(asker).is_some_and(|name| name == user)
     }
 
+    /// Changes the catalog. Returns once all nodes in reach judge by the new one.
+    pub(crate) async fn change_everywhere(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync,
+    ) -> Result<(), UpdateError> {
+        let epoch = self.node().update_catalog(deadline, change).await?.epoch();
+        let until = deadline.min(Instant::now() + SPREAD_MAX);
+        self.node().await_catalog_everywhere(epoch, until).await;
+        Ok(())
+    }
+
+    /// A session for a name and a password, by this node's copy of the users.
+    ///
+    /// # Errors
+    ///
+    /// `UNAUTHENTICATED`; `OVERLOADED` for those who guess.
+    pub(crate) async fn login(
+        &self,
+        asker: &Asker,
+        user: &str,
+        password: String,
+    ) -> Result<v1::LoginResponse, GatewayError> {
+        let catalog = self.node().catalog();
+        let known = catalog.access().user(user);
+        // What is no user's name may be a password in the wrong field.
+        asker.note_change(format!("log-in as {}", known.map_or("no user", |_| user)));
+        let hash = known.map(|known| known.password().to_owned());
+        let address = asker.from.map(|from| from.ip());
+        let is_right = self
+            .passwords()
+            .is_right(address, user, password, hash)
+            .await?;
+        let Some(known) = known.filter(|_| is_right) else {
+            let error = Refusal::BadPassword.into();
+            asker.note_refusal(&error);
+            return Err(error);
+        };
+        let ends = after(self.node().now(), SESSION_VALID);
+        let session = Session {
+            user,
+            generation: known.generation(),
+            ends,
+        };
+        Ok(v1::LoginResponse {
+            secret: session.signed(catalog.access().session_key()),
+            ends_at_ms: millis(ends),
+        })
+    }
+
     async fn change_access(&self, deadline: Instant, change: &Change) -> Result<(), GatewayError> {
-        let changed = self
-            .node()
-            .update_catalog(deadline, |base| with_access(base, change));
-        match changed.await {
-            Ok(_) => Ok(()),
+        match self
+            .change_everywhere(deadline, |base| with_access(base, change))
+            .await
+        {
+            Ok(()) => Ok(()),
             Err(UpdateError::Refused(refused)) => {
                 Err(GatewayError::field("access", refused.to_string()))
             }
@@ -65,7 +121,12 @@ impl Gateway {
         }
     }
 
-    async fn change_of(&self, asker: &Asker, asked: Asked) -> Result<Change, GatewayError> {
+    /// The change of the catalog that somebody asks for.
+    pub(crate) async fn change_of(
+        &self,
+        asker: &Asker,
+        asked: Asked,
+    ) -> Result<Change, GatewayError> {
         let no_grant = || GatewayError::field("grant", "say a keyspace and permissions");
         Ok(match asked {
             Asked::Enable(true) => Change::Enable {
@@ -93,6 +154,10 @@ impl Gateway {
             }
             Asked::GrantRole(UserRole { user, role }) => Change::GrantRole { user, role },
             Asked::RevokeRole(UserRole { user, role }) => Change::RevokeRole { user, role },
+            Asked::SetLimits(set) => Change::SetLimits {
+                user: set.user,
+                limits: set.limits.unwrap_or_default(),
+            },
             Asked::AddRole(name) => Change::AddRole(name),
             Asked::RemoveRole(name) => Change::RemoveRole(name),
             Asked::Grant(RoleGrant { role, grant }) => Change::Grant {
@@ -125,6 +190,7 @@ fn user_shown(user: &CatalogUser) -> v1::AccessUser {
         name: user.name.clone(),
         roles: user.roles.clone(),
         has_password: !user.password.is_empty(),
+        limits: user.limits,
         tokens: user
             .tokens
             .iter()
@@ -140,6 +206,7 @@ fn root() -> v1::AccessRole {
         grants: vec![v1::Grant {
             keyspace: EVERY_KEYSPACE.to_owned(),
             prefix: Bytes::new(),
+            end: None,
             permissions: Permission::ALL.map(|it| it.to_wire() as i32).to_vec(),
         }],
     }
@@ -147,22 +214,22 @@ fn root() -> v1::AccessRole {
 
 impl Asker {
     /// Changes of users and roles are told as what needs admin, one's own too.
-    fn note_change(&self, about: String) {
+    pub(crate) fn note_change(&self, about: String) {
         self.note(ADMIN);
         if let Some(noted) = &self.noted {
-            noted.lock().about = Some(about);
+            noted.lock().about = Some(about.chars().take(ABOUT_MAX_CHARACTERS).collect());
         }
     }
 }
 
 /// What a change is, for the audit log: without its secrets.
-fn about(asked: &Asked) -> String {
+pub(crate) fn about(asked: &Asked) -> String {
     let granted = |role: &str, grant: &Option<v1::Grant>| {
         let grant = grant.clone().unwrap_or_default();
-        let prefix = grant.prefix.escape_ascii().to_string();
+        let keys = Keys::of_grant(&grant);
         let permissions: Vec<&str> = grant.permissions().map(|it| it.as_str_name()).collect();
         let permissions = permissions.join(" ");
-        format!("{role}: {permissions} on `{prefix}` in {}", grant.keyspace)
+        format!("{role}: {permissions} on {keys} in {}", grant.keyspace)
     };
     match asked {
         Asked::Enable(is_on) => format!("rights are checked: {is_on}"),
@@ -171,6 +238,7 @@ fn about(asked: &Asked) -> String {
         Asked::SetPassword(set) => format!("password of user {}", set.user),
         Asked::GrantRole(of) => format!("user {} gets role {}", of.user, of.role),
         Asked::RevokeRole(of) => format!("user {} loses role {}", of.user, of.role),
+        Asked::SetLimits(set) => format!("limits of user {}", set.user),
         Asked::AddRole(role) => format!("new role {role}"),
         Asked::RemoveRole(role) => format!("no role {role}"),
         Asked::Grant(of) => format!("granted to role {}", granted(&of.role, &of.grant)),
@@ -203,6 +271,7 @@ impl Access for AccessService {
             enabled: access.enabled,
             user: name,
             roles: roles.collect(),
+            receipt: Some(self.0.admin_receipt(catalog.epoch())),
             users,
         }))
     }
@@ -283,26 +352,9 @@ impl Access for AccessService {
         &self,
         request: Request<v1::LoginRequest>,
     ) -> Result<Response<v1::LoginResponse>, Status> {
-        let address = address_of(request.extensions()).map(|address| address.ip());
+        let asker = Asker::of_call(request.extensions());
         let v1::LoginRequest { user, password } = request.into_inner();
-        let catalog = self.0.node().catalog();
-        let known = catalog.access().user(&user);
-        let hash = known.map(|known| known.password().to_owned());
-        let is_right = self.0.passwords().is_right(address, &user, password, hash);
-        let is_right = is_right.await?;
-        let Some(known) = known.filter(|_| is_right) else {
-            return Err(GatewayError::from(Refusal::BadPassword).into());
-        };
-        let ends = after(self.0.node().now(), SESSION_VALID);
-        let session = Session {
-            user: &user,
-            generation: known.generation(),
-            ends,
-        };
-        Ok(Response::new(v1::LoginResponse {
-            secret: session.signed(catalog.access().session_key()),
-            ends_at_ms: millis(ends),
-        }))
+        Ok(Response::new(self.0.login(&asker, &user, password).await?))
     }
 }
 

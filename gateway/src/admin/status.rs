@@ -49,6 +49,16 @@ impl Gateway {
         status
     }
 
+    /// The receipt of a call that was answered by this node's catalog of that epoch.
+    pub(crate) fn admin_receipt(&self, catalog_epoch: u64) -> v1::AdminReceipt {
+        let age = self.node().catalog_age();
+        v1::AdminReceipt {
+            node: self.node_id().0,
+            catalog_epoch,
+            catalog_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+        }
+    }
+
     /// For nobody but who takes out the keys that may not be seen.
     async fn status_with_keys(&self) -> v1::StatusResponse {
         let catalog = self.node().catalog();
@@ -75,6 +85,7 @@ impl Gateway {
             catalog_epoch: catalog.epoch(),
             answered_by: self.node_id().0,
             cluster_version: catalog.cluster_version().0,
+            receipt: Some(self.admin_receipt(catalog.epoch())),
             hot_keys,
         }
     }

@@ -1,11 +1,10 @@
-//! `etcdserverpb.Cluster` and `Auth`: who is there, and whether rights are checked.
+//! `etcdserverpb.Cluster`: who is there.
 
-use quorate_proto::etcd::etcdserverpb::auth_server::Auth;
 use quorate_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use quorate_proto::etcd::etcdserverpb::{
-    AuthStatusRequest, AuthStatusResponse, Member, MemberAddRequest, MemberAddResponse,
-    MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
-    MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
 };
 use quorate_proto::internal::EtcdLook;
 use quorate_proto::v1;
@@ -81,25 +80,5 @@ impl Cluster for ClusterService {
         _: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         Err(not_served("MemberPromote"))
-    }
-}
-
-/// The service of users, which `quorate user` has in its place.
-#[derive(Clone, Debug)]
-pub(super) struct AuthService(pub(super) EtcdStore);
-
-#[tonic::async_trait]
-impl Auth for AuthService {
-    async fn auth_status(
-        &self,
-        request: Request<AuthStatusRequest>,
-    ) -> Result<Response<AuthStatusResponse>, Status> {
-        let deadline = deadline_of(request.metadata())?;
-        let (answered, _) = self.0.look(EtcdLook::default(), deadline).await?;
-        Ok(Response::new(AuthStatusResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
-            enabled: self.0.gateway.node().catalog().access().is_enabled(),
-            auth_revision: 1,
-        }))
     }
 }

@@ -106,9 +106,15 @@ impl EtcdStore {
 pub(super) fn refused(error: GatewayError) -> Status {
     let words = match &error {
         GatewayError::Overloaded { .. } => errors::too_many_requests().message().to_owned(),
+        GatewayError::Access(Refusal::Unknown) => return errors::user_empty(),
+        GatewayError::Access(Refusal::BadPassword) => return errors::auth_failed(),
         // The details say what is missing.
-        GatewayError::Access(Refusal::Missing { .. }) => PERMISSION_DENIED.to_owned(),
-        GatewayError::Access(Refusal::BadSecret) => INVALID_TOKEN.to_owned(),
+        GatewayError::Access(Refusal::Missing { .. } | Refusal::NoUser { .. }) => {
+            PERMISSION_DENIED.to_owned()
+        }
+        GatewayError::Access(Refusal::BadSecret | Refusal::BadJwt { .. }) => {
+            INVALID_TOKEN.to_owned()
+        }
         other => format!("etcdserver: {other}"),
     };
     let status = Status::from(error);

@@ -6,6 +6,7 @@
 //! (`quorate_raft::machine::etcd`). Served and not served: docs/ETCD.md.
 
 mod alarms;
+mod auth;
 mod cluster;
 mod edge;
 mod election;

@@ -7,8 +7,6 @@ use axum::response::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::errors;
-
 /// What to do instead of calls that etcd has.
 const INSTEAD: &[(&str, &str)] = &[
     (
@@ -32,18 +30,13 @@ const INSTEAD: &[(&str, &str)] = &[
         "its nodes are Quorate's, and so are their releases: docs/OPERATIONS.md",
     ),
 ];
-/// The same of all calls of `Auth`.
-const NO_USERS: &str = "users and roles are those of `quorate user` and `quorate role`, for etcd's clients as well: \
-                        docs/SECURITY.md";
+/// The same of all others.
+const SEE_LIST: &str = "docs/ETCD.md lists what this port serves";
 
 /// Refuses a call of etcd's by its name.
 pub(super) fn not_served(method: &str) -> Status {
-    // Clients with a name and a password ask for this, and go on without where etcd has no users.
-    if method == "Authenticate" {
-        return errors::auth_not_enabled();
-    }
     let instead = INSTEAD.iter().find(|(name, _)| *name == method);
-    let instead = instead.map_or(NO_USERS, |(_, instead)| instead);
+    let instead = instead.map_or(SEE_LIST, |(_, instead)| instead);
     Status::unimplemented(format!(
         "etcdserver: Quorate does not serve {method}: {instead}"
     ))
@@ -55,13 +48,10 @@ fn no_such_call(path: &str) -> Status {
         .trim_start_matches('/')
         .split_once('/')
         .unwrap_or_default();
-    if service == "etcdserverpb.Auth" {
-        return not_served(method);
-    }
     let instead = if service.starts_with("quorate.") {
         "Quorate's own clients connect to the address of --listen"
     } else {
-        "docs/ETCD.md lists what this port serves"
+        SEE_LIST
     };
     Status::unimplemented(format!(
         "etcdserver: unknown method {method} of service {service}: {instead}"
@@ -95,13 +85,9 @@ mod tests {
     #[test]
     fn refusals_name_the_call_and_what_to_do_instead() {
         let of = |path| no_such_call(path).message().to_owned();
-        let users = of("/etcdserverpb.Auth/UserAdd");
-        assert!(users.contains("UserAdd") && users.contains("quorate user"));
         assert!(of("/quorate.v1.Kv/Get").contains("--listen"));
         assert!(of("/other.Service/Call").contains("other.Service"));
         assert!(of("/").contains("docs/ETCD.md"));
         assert!(not_served("MemberAdd").message().contains("--join"));
-        let asked = no_such_call("/etcdserverpb.Auth/Authenticate");
-        assert_eq!(asked.code(), Code::FailedPrecondition);
     }
 }

@@ -18,7 +18,8 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use super::cluster::{AuthService, ClusterService};
+use super::auth::AuthService;
+use super::cluster::ClusterService;
 use super::edge::refused;
 use super::election::ElectionService;
 use super::json::JsonGateway;
@@ -99,8 +100,8 @@ async fn serve(
         etcd_keyspace: (&*store.keyspace).into(),
         refused,
     };
-    let routes = door.before(routes);
-    let json = JsonGateway::new(store, routes.clone())?;
+    let routes = door.clone().before(routes);
+    let json = JsonGateway::new(store, door, routes.clone())?;
     let router = routes.into_axum_router();
     let router = router.fallback(move |request| json.clone().serve(request));
     let router = router.layer(from_fn(with_words));

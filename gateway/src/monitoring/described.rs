@@ -43,6 +43,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     ),
     (
         Gauge,
+        "quorate_catalog_age_seconds",
+        "Since this node last knew that it has the newest keyspaces, users and roles.",
+    ),
+    (
+        Gauge,
         "quorate_certificate_expiry_timestamp_seconds",
         "When a certificate expires, seconds since 1970, by file.",
     ),
@@ -257,6 +262,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         Counter,
         "quorate_tls_refused_total",
         "Callers without TLS or without an accepted certificate, by port.",
+    ),
+    (
+        Counter,
+        "quorate_user_limited_total",
+        "Requests that were refused for a limit of their user, by user.",
     ),
     (
         Counter,

@@ -87,6 +87,14 @@ const ALERTS: &[Alert] = &[
         action: "A range has no majority: `quorate ranges` shows which.",
     },
     Alert {
+        name: "QuorateCatalogOld",
+        when: "quorate_catalog_age_seconds > 60",
+        lasts: "0m",
+        severity: Severity::Warning,
+        summary: "{{ $labels.instance }} goes by users and roles that may have changed",
+        action: "It does not hear a majority: see `quorate status`.",
+    },
+    Alert {
         name: "QuorateAuditLost",
         when: "increase(quorate_audit_lost_total[10m]) > 0",
         lasts: "0m",

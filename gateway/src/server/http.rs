@@ -182,6 +182,7 @@ async fn for_those_who_may(
 
 async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
     observe_admission(shared.gateway.admission());
+    metrics::gauge!("quorate_catalog_age_seconds").set(shared.gateway.node().catalog_age());
     shared.metrics.run_upkeep();
     (
         [("content-type", METRICS_CONTENT_TYPE)],

@@ -125,7 +125,7 @@ impl Guarded {
         channel.connect().await.unwrap()
     }
 
-    async fn change(&self, change: Change) {
+    pub async fn change(&self, change: Change) {
         let change = Some(change);
         let request = by(&self.root, v1::ChangeAccessRequest { change });
         let mut access = AccessClient::new(self.channel().await);
@@ -133,7 +133,7 @@ impl Guarded {
     }
 
     /// Makes a user, and a token.
-    async fn user(&self, name: &str, roles: &[&str]) -> String {
+    pub async fn user(&self, name: &str, roles: &[&str]) -> String {
         let add = AddUser {
             name: name.to_owned(),
             roles: roles.iter().copied().map(str::to_owned).collect(),
@@ -171,6 +171,7 @@ fn own_keys() -> RoleGrant {
             keyspace: "default".to_owned(),
             prefix: "own/".into(),
             permissions: [Read, Write, Admin].map(|it| it as i32).into(),
+            end: None,
         }),
     }
 }
@@ -409,6 +410,18 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
         .show_access(by(&guarded.root, v1::ShowAccessRequest {}))
         .await;
     assert_eq!(shown.unwrap().into_inner().users.len(), 3);
+    eventually("its copy to be old", || {
+        guarded.world.nodes[0].catalog_age() > Duration::from_secs(1)
+    })
+    .await;
+    let shown = access
+        .show_access(by(&session, v1::ShowAccessRequest {}))
+        .await;
+    assert!(shown.unwrap().into_inner().receipt.unwrap().catalog_age_ms >= 1000);
+    eventually("the majority's copy to be fresh", || {
+        guarded.world.nodes[1].catalog_age() < Duration::from_millis(500)
+    })
+    .await;
 }
 
 async fn streams_end_with_their_right(guarded: &Guarded) {

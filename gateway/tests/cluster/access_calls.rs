@@ -13,6 +13,7 @@ use prost_reflect::{
     Value,
 };
 use quorate_gateway::http_paths;
+use quorate_proto::v1::change_access_request::Change;
 use quorate_proto::{ETCD_DESCRIPTOR_SET, FILE_DESCRIPTOR_SET};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -26,7 +27,8 @@ use tonic::{Code, Request, Status};
 use crate::access::{Guarded, bearer};
 
 /// Calls that nobody needs to be known for.
-const OPEN: [&str; 4] = [
+const OPEN: [&str; 5] = [
+    "/etcdserverpb.Auth/Authenticate",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/List",
     "/grpc.health.v1.Health/Watch",
@@ -46,7 +48,8 @@ const OF_ALL_USERS: [&str; 10] = [
     // The sample's handle is of no range.
     "/quorate.v1.Kv/Outcome",
 ];
-const PAGES_OPEN: [&str; 8] = [
+const PAGES_OPEN: [&str; 9] = [
+    "/etcdserverpb.Auth/Authenticate",
     "/healthz",
     "/readyz",
     "/version",
@@ -67,6 +70,8 @@ const PAGES_OF_ALL_USERS: [&str; 6] = [
 ];
 /// A call that has said nothing for so long was let in, and waits. Refusals do not wait.
 const WAIT: Duration = Duration::from_secs(2);
+/// What etcd says to a caller without identity, with a code that does not tell.
+const NOBODY: &str = "etcdserver: user name is empty";
 const DEPTH_MAX: usize = 4;
 
 /// What came of a call, as far as rights go.
@@ -112,6 +117,7 @@ fn every_call_is_held_to_its_rights() {
                 }
                 seen += 1;
             }
+            enable_again(&guarded, &path).await;
         }
         assert_eq!(wrong, Vec::<String>::new());
         assert!(seen > 200, "{seen}");
@@ -131,8 +137,7 @@ fn every_page_is_held_to_its_rights() {
             let (address, body, like) = match method {
                 None if guarded.is_of_http_port(&path) => (guarded.http, None, path.clone()),
                 None => (guarded.etcd, None, path.clone()),
-                // Users and roles of etcd's: nobody is served.
-                Some(None) => continue,
+                Some(None) => panic!("{path} stands for no call"),
                 Some(Some(method)) => {
                     let body = serde_json::to_string(&sample(method.input(), 0)).unwrap();
                     (guarded.etcd, Some(body), path_of(&method))
@@ -151,9 +156,17 @@ fn every_page_is_held_to_its_rights() {
                     wrong.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
                 }
             }
+            enable_again(&guarded, &like).await;
         }
         assert_eq!(wrong, Vec::<String>::new());
     });
+}
+
+/// Undoes the one call after which nobody would be refused.
+async fn enable_again(guarded: &Guarded, path: &str) {
+    if path.ends_with("/AuthDisable") {
+        guarded.change(Change::Enable(true)).await;
+    }
 }
 
 fn expected(path: &str, open: &[&str], of_all: &[&str], otherwise: Verdict) -> Verdict {
@@ -166,7 +179,7 @@ fn expected(path: &str, open: &[&str], of_all: &[&str], otherwise: Verdict) -> V
 }
 
 /// All calls of all services of both ports.
-fn methods() -> Vec<MethodDescriptor> {
+pub fn methods() -> Vec<MethodDescriptor> {
     let sets = [
         FILE_DESCRIPTOR_SET,
         ETCD_DESCRIPTOR_SET,
@@ -183,7 +196,7 @@ fn methods() -> Vec<MethodDescriptor> {
         .collect()
 }
 
-fn path_of(method: &MethodDescriptor) -> String {
+pub fn path_of(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
@@ -250,6 +263,7 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
         Err(_) | Ok(Ok(None)) => Verdict::LetIn,
         // A login that was let in, and failed.
         Ok(Err(status)) if status.message().contains("the password is another") => Verdict::LetIn,
+        Ok(Err(status)) if status.message() == NOBODY => Verdict::Unknown,
         Ok(Err(status)) => status.code().into(),
         Ok(Ok(Some(answer))) => within(&answer),
     }
@@ -283,7 +297,7 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
     // A stream has no end.
     let _ = timeout(WAIT, socket.read_to_end(&mut answer)).await;
     let answer = String::from_utf8_lossy(&answer);
-    if answer.starts_with("HTTP/1.1 401") {
+    if answer.starts_with("HTTP/1.1 401") || answer.contains(NOBODY) {
         Verdict::Unknown
     } else if answer.starts_with("HTTP/1.1 403") || answer.contains("permission denied") {
         Verdict::Denied

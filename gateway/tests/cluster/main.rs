@@ -5,6 +5,7 @@
 
 mod access;
 mod access_calls;
+mod authors;
 mod busy_ranges;
 mod console;
 mod converge;
@@ -29,6 +30,7 @@ mod transactions;
 mod triples;
 mod typed_keys;
 mod upgrades;
+mod user_limits;
 mod watches;
 mod wire;
 mod world;

@@ -105,6 +105,8 @@ pub(crate) struct PeerState {
     /// The newest version of a cluster that its program knows.
     pub(crate) version: ClusterVersion,
     pub(crate) catalog_epoch: u64,
+    /// When it last told of no newer catalog than this node's.
+    pub(crate) agreed: Option<Instant>,
     /// Its disk; id 0: it does not tell.
     pub(crate) disk: wire::Disk,
     /// It belongs to a cluster.
@@ -512,7 +514,17 @@ impl Inner {
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())
                 .increment(1);
         }
+        let agreed = if beat.catalog_epoch <= self.catalog.borrow().epoch() {
+            Some(Instant::now())
+        } else {
+            self.inbound
+                .peers
+                .lock()
+                .get(&from)
+                .and_then(|peer| peer.agreed)
+        };
         let state = PeerState {
+            agreed,
             started: beat.started,
             clock_offset: self.clock.hear(from, Timestamp(beat.clock)),
             version: ClusterVersion(beat.version),

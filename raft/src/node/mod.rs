@@ -5,6 +5,7 @@ pub(crate) mod alarms;
 pub(crate) mod auto_merge;
 pub(crate) mod auto_split;
 pub(crate) mod backlog;
+mod catalog_copies;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;

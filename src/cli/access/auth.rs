@@ -4,7 +4,7 @@ use clap::Subcommand;
 use quorate_proto::v1::change_access_request::Change;
 use serde_json::json;
 
-use super::change;
+use super::{access, change};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -53,7 +53,7 @@ pub(in crate::cli) async fn run(
             change(&mut session, Change::Enable(false), done, object).await?;
         }
         AuthCommand::Status => {
-            let shown = session.client.admin().access().await?;
+            let shown = access(&mut session).await?;
             let (enabled, user) = (shown.enabled, shown.user);
             let output = &mut session.output;
             if output.is_json() {

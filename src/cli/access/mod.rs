@@ -8,6 +8,7 @@ pub(super) mod role;
 pub(super) mod token;
 pub(super) mod user;
 
+use quorate_cluster::access::keys::Keys;
 use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::Change;
 use serde_json::{Value, json};
@@ -15,6 +16,13 @@ use serde_json::{Value, json};
 use super::error::CliError;
 use super::exit::Exit;
 use super::global::Session;
+
+/// Users and roles, as the node that answers has them.
+async fn access(session: &mut Session) -> Result<v1::ShowAccessResponse, CliError> {
+    let shown = session.client.admin().access().await?;
+    session.output.admin_receipt(shown.receipt);
+    Ok(shown)
+}
 
 /// Makes a change, and says so: as a line, or as a JSON object.
 async fn change(
@@ -36,9 +44,12 @@ fn missing(kind: &str, name: &str) -> CliError {
     )
 }
 
-/// A grant's prefix, as text.
+/// A grant's prefix, as text; in words, what etcd's clients have granted in its place.
 fn prefix_shown(grant: &v1::Grant) -> String {
-    String::from_utf8_lossy(&grant.prefix).into_owned()
+    match Keys::of_grant(grant) {
+        Keys::Prefix(prefix) => String::from_utf8_lossy(&prefix).into_owned(),
+        keys @ (Keys::One(_) | Keys::Interval(..)) => format!("({keys})"),
+    }
 }
 
 fn permissions_shown(grant: &v1::Grant) -> Vec<&'static str> {
@@ -52,9 +63,14 @@ fn permissions_shown(grant: &v1::Grant) -> Vec<&'static str> {
 }
 
 fn grant_json(grant: &v1::Grant) -> Value {
-    json!({
-        "keyspace": grant.keyspace,
-        "prefix": prefix_shown(grant),
-        "permissions": permissions_shown(grant),
-    })
+    let mut object = json!({"keyspace": grant.keyspace, "permissions": permissions_shown(grant)});
+    let first = json!(String::from_utf8_lossy(&grant.prefix));
+    match &grant.end {
+        None => object["prefix"] = first,
+        Some(end) => {
+            object["start"] = first;
+            object["end"] = json!(String::from_utf8_lossy(end));
+        }
+    }
+    object
 }

@@ -5,7 +5,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use serde_json::{Value, json};
 
-use super::{change, grant_json, missing, permissions_shown, prefix_shown};
+use super::{access, change, grant_json, missing, permissions_shown, prefix_shown};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -14,9 +14,12 @@ use crate::cli::table::table;
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum RoleCommand {
     /// Make a role, which allows nothing yet
-    #[command(after_help = "Example:\n  quorate role add app-writer")]
+    #[command(
+        alias = "create",
+        after_help = "Example:\n  quorate role add app-writer"
+    )]
     Add {
-        /// Up to 64 letters, digits, `-`, `.`, `_` and `@`
+        /// Up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
         name: String,
     },
     /// List all roles
@@ -33,7 +36,7 @@ pub(in crate::cli) enum RoleCommand {
     },
     /// Remove a role, from all users too
     #[command(
-        alias = "delete",
+        aliases = ["delete", "drop"],
         after_help = "Example:
   quorate role remove app-writer
 
@@ -109,6 +112,7 @@ impl GrantArgs {
             },
             prefix: self.prefix.into_bytes().into(),
             permissions: permissions.collect(),
+            end: None,
         };
         RoleGrant {
             role: self.role,
@@ -177,7 +181,7 @@ fn as_json(role: &v1::AccessRole) -> Value {
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
-    let shown = session.client.admin().access().await?;
+    let shown = access(session).await?;
     let output = &mut session.output;
     if output.is_json() {
         let roles: Vec<_> = shown.roles.iter().map(as_json).collect();
@@ -196,7 +200,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 }
 
 async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
-    let shown = session.client.admin().access().await?;
+    let shown = access(session).await?;
     let role = shown.roles.iter().find(|role| role.name == name);
     let role = role.ok_or_else(|| missing("role", name))?;
     let output = &mut session.output;

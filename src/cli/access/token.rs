@@ -7,7 +7,7 @@ use quorate_proto::v1::change_access_request::Change;
 use quorate_types::{Timestamp, parse_duration};
 use serde_json::json;
 
-use super::change;
+use super::{access, change};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -100,7 +100,7 @@ async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
-    let users = session.client.admin().access().await?.users;
+    let users = access(session).await?.users;
     let tokens = users
         .iter()
         .flat_map(|user| user.tokens.iter().map(move |token| (user, token)));

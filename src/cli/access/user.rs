@@ -1,12 +1,12 @@
 //! `quorate user`: who is known, and with which roles; and `quorate login`.
 
-use clap::Subcommand;
-use quorate_proto::v1::AccessUser;
-use quorate_proto::v1::change_access_request::{AddUser, Change, SetPassword, UserRole};
+use clap::{Args, Subcommand};
+use quorate_proto::v1::change_access_request::{AddUser, Change, SetLimits, SetPassword, UserRole};
+use quorate_proto::v1::{AccessUser, UserLimits};
 use serde_json::{Value, json};
 
 use super::password::PasswordArgs;
-use super::{change, grant_json, missing, permissions_shown, prefix_shown};
+use super::{access, change, grant_json, missing, permissions_shown, prefix_shown};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -15,14 +15,17 @@ use crate::cli::table::table;
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum UserCommand {
     /// Make a user
-    #[command(after_help = "Example:
+    #[command(
+        alias = "create",
+        after_help = "Example:
   quorate user add alice --role root
   quorate user add app --role app-reader,app-writer
 
 Whoever has a client's certificate of that name is this user (`quorate cert create-client alice`).
-Programs show a token in its place (`quorate token create app`). The role root may do everything.")]
+Programs show a token in its place (`quorate token create app`). The role root may do everything."
+    )]
     Add {
-        /// Up to 64 letters, digits, `-`, `.`, `_` and `@`
+        /// Up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
         name: String,
         /// Roles to begin with
         #[arg(long = "role", value_name = "ROLE,…", value_delimiter = ',')]
@@ -39,7 +42,7 @@ Programs show a token in its place (`quorate token create app`). The role root m
     },
     /// Remove a user, with tokens and sessions
     #[command(
-        alias = "delete",
+        aliases = ["delete", "drop"],
         after_help = "Example:
   quorate user remove alice
 
@@ -63,6 +66,18 @@ It is asked for, and not shown. An empty one is none any more. Sessions of the o
         #[command(flatten)]
         password: PasswordArgs,
     },
+    /// Limit what a user takes of each node
+    #[command(after_help = "Example:
+  quorate user limit app --requests-per-second 500 --bytes-per-second 10000000
+  quorate user limit app --requests-per-second 0
+
+0 lifts a limit, and one that is not named stays. Past a limit clients are told to retry.")]
+    Limit {
+        /// Whose
+        name: String,
+        #[command(flatten)]
+        limits: LimitArgs,
+    },
     /// Give a role to a user
     #[command(after_help = "Example:\n  quorate user grant-role alice app-writer")]
     GrantRole {
@@ -81,6 +96,23 @@ It is asked for, and not shown. An empty one is none any more. Sessions of the o
     },
 }
 
+#[derive(Args, Debug)]
+#[group(required = true, multiple = true)]
+pub(in crate::cli) struct LimitArgs {
+    /// Requests a second; each operation of a batch or transaction is one
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<u64>,
+    /// Bytes a second, sent and received
+    #[arg(long, value_name = "BYTES")]
+    bytes_per_second: Option<u64>,
+    /// Requests in progress at one time
+    #[arg(long, value_name = "N")]
+    requests_in_flight: Option<u64>,
+    /// Bytes of those requests
+    #[arg(long, value_name = "BYTES")]
+    bytes_in_flight: Option<u64>,
+}
+
 pub(in crate::cli) async fn run(
     command: UserCommand,
     mut session: Session,
@@ -92,6 +124,7 @@ pub(in crate::cli) async fn run(
             let add = Change::AddUser(AddUser { name, roles });
             change(&mut session, add, &done, object).await?;
         }
+        UserCommand::Limit { name, limits } => limit(name, &limits, &mut session).await?,
         UserCommand::List => list(&mut session).await?,
         UserCommand::Describe { name } => describe(&name, &mut session).await?,
         UserCommand::Remove { name, confirm } => {
@@ -134,17 +167,61 @@ pub(in crate::cli) async fn run(
     session.output.flush()
 }
 
+async fn limit(user: String, args: &LimitArgs, session: &mut Session) -> Result<(), CliError> {
+    let limits = Some(UserLimits {
+        requests_per_second: args.requests_per_second,
+        bytes_per_second: args.bytes_per_second,
+        requests_in_flight: args.requests_in_flight,
+        bytes_in_flight: args.bytes_in_flight,
+    });
+    let object = json!({"name": user, "limits": limits_json(limits)});
+    let done = format!("{user}, on each node: {}", limits_text(limits));
+    change(
+        session,
+        Change::SetLimits(SetLimits { user, limits }),
+        &done,
+        object,
+    )
+    .await
+}
+
+/// The limits that are named.
+fn each_limit(limits: Option<UserLimits>) -> impl Iterator<Item = (&'static str, u64)> {
+    let limits = limits.unwrap_or_default();
+    let all = [
+        ("requests_per_second", limits.requests_per_second),
+        ("bytes_per_second", limits.bytes_per_second),
+        ("requests_in_flight", limits.requests_in_flight),
+        ("bytes_in_flight", limits.bytes_in_flight),
+    ];
+    all.into_iter()
+        .filter_map(|(name, limit)| Some((name, limit?)))
+}
+
+fn limits_json(limits: Option<UserLimits>) -> Value {
+    each_limit(limits).collect()
+}
+
+fn limits_text(limits: Option<UserLimits>) -> String {
+    let texts = each_limit(limits).map(|(name, limit)| match limit {
+        0 => format!("any number of {name}"),
+        limit => format!("{limit} {name}"),
+    });
+    texts.collect::<Vec<_>>().join(", ").replace('_', " ")
+}
+
 fn as_json(user: &AccessUser) -> Value {
     json!({
         "name": user.name,
         "roles": user.roles,
         "password": user.has_password,
         "tokens": user.tokens.len(),
+        "limits": limits_json(user.limits),
     })
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
-    let users = session.client.admin().access().await?.users;
+    let users = access(session).await?.users;
     let output = &mut session.output;
     if output.is_json() {
         let users: Vec<_> = users.iter().map(as_json).collect();
@@ -157,13 +234,17 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
             user.roles.join(","),
             password.to_owned(),
             user.tokens.len().to_string(),
+            limits_text(user.limits),
         ]
     });
-    output.line(table(&["name", "roles", "password", "tokens"], rows))
+    output.line(table(
+        &["name", "roles", "password", "tokens", "limits"],
+        rows,
+    ))
 }
 
 async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
-    let shown = session.client.admin().access().await?;
+    let shown = access(session).await?;
     let user = shown.users.iter().find(|user| user.name == name);
     let user = user.ok_or_else(|| missing("user", name))?;
     let mut roles = shown.roles.iter();

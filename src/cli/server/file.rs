@@ -48,6 +48,10 @@ pub(super) struct ServerFile {
     pub(super) in_flight_max_bytes: Option<u64>,
     #[serde(default, deserialize_with = "audit")]
     pub(super) audit: Option<AuditPolicy>,
+    pub(super) jwt_keys: Option<PathBuf>,
+    pub(super) jwt_issuer: Option<String>,
+    pub(super) jwt_audience: Option<String>,
+    pub(super) jwt_user_claim: Option<String>,
 }
 
 /// Another node, as the file has it.

@@ -10,14 +10,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_gateway::{AuditPolicy, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN};
-use quorate_types::{format_duration, parse_duration};
+use quorate_gateway::{AuditPolicy, JwtOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN};
+use quorate_types::{chain, format_duration, parse_duration};
 use tracing_subscriber::EnvFilter;
 
 use self::check::check;
 use self::file::ServerFile;
 use super::error::CliError;
 use crate::address::HostPort;
+use crate::jwt_keys::{self, JwtSource};
 use crate::server::{PeerOptions, ServerOptions};
 
 /// The zone of nodes that name none.
@@ -147,6 +148,18 @@ pub struct ServerArgs {
     /// such as `admin,orders=writes,orders/pay/=all` [default: off]
     #[arg(long, value_name = "WHAT[,KEYSPACE[/PREFIX]=WHAT…]")]
     pub audit: Option<AuditPolicy>,
+    /// Accept JWTs as access tokens: the public keys of their issuer, as a JSON Web Key Set
+    #[arg(long, value_name = "FILE")]
+    pub jwt_keys: Option<PathBuf>,
+    /// What such a token must have as `iss`
+    #[arg(long, value_name = "ISSUER")]
+    pub jwt_issuer: Option<String>,
+    /// What it must have in `aud` [default: quorate]
+    #[arg(long, value_name = "AUDIENCE")]
+    pub jwt_audience: Option<String>,
+    /// Its claim with the name of the user [default: sub]
+    #[arg(long, value_name = "CLAIM")]
+    pub jwt_user_claim: Option<String>,
     /// Logs as text or JSON lines, on standard error
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
@@ -317,10 +330,45 @@ impl ServerArgs {
                 .or(file.in_flight_max_bytes)
                 .unwrap_or(IN_FLIGHT_DEFAULT_BYTES),
             audit: self.audit.or(file.audit).unwrap_or_default(),
+            jwt: jwt_source(
+                self.jwt_keys.or(file.jwt_keys),
+                self.jwt_issuer.or(file.jwt_issuer),
+                self.jwt_audience.or(file.jwt_audience),
+                self.jwt_user_claim.or(file.jwt_user_claim),
+            )?,
         };
         check(&options)?;
         Ok(options)
     }
+}
+
+fn jwt_source(
+    file: Option<PathBuf>,
+    issuer: Option<String>,
+    audience: Option<String>,
+    user_claim: Option<String>,
+) -> Result<Option<JwtSource>, CliError> {
+    const HINT: &str = "as in `--jwt-keys jwks.json --jwt-issuer https://issuer.example`";
+    let (file, issuer) = match (file, issuer) {
+        (Some(file), Some(issuer)) => (file, issuer),
+        (None, None) if audience.is_none() && user_claim.is_none() => return Ok(None),
+        _ => {
+            return Err(CliError::usage(
+                "JWTs need both --jwt-keys and --jwt-issuer",
+                HINT,
+            ));
+        }
+    };
+    if let Err(error) = jwt_keys::read(&file) {
+        let problem = format!("--jwt-keys {}: {}", file.display(), chain(&error));
+        return Err(CliError::usage(problem, HINT));
+    }
+    let options = JwtOptions {
+        issuer,
+        audience: audience.unwrap_or_else(|| "quorate".to_owned()),
+        user_claim: user_claim.unwrap_or_else(|| "sub".to_owned()),
+    };
+    Ok(Some(JwtSource { file, options }))
 }
 
 fn missing(flag: &str) -> CliError {

@@ -36,6 +36,8 @@ use self::objects::Objects;
 use self::paths::Path;
 use super::refusals::not_served;
 use super::{EtcdStore, deadline_of};
+use crate::access::Asker;
+use crate::access::door::Door;
 use crate::request::deadline;
 use crate::server::grpc::ServeError;
 
@@ -51,6 +53,7 @@ const METADATA: [(&str, &str); 3] = [
 #[derive(Clone, Debug)]
 pub(super) struct JsonGateway {
     store: EtcdStore,
+    door: Door,
     services: Routes,
     pool: DescriptorPool,
 }
@@ -71,9 +74,14 @@ impl JsonGateway {
     /// # Errors
     ///
     /// [`ServeError::Descriptors`].
-    pub(super) fn new(store: EtcdStore, services: Routes) -> Result<JsonGateway, ServeError> {
+    pub(super) fn new(
+        store: EtcdStore,
+        door: Door,
+        services: Routes,
+    ) -> Result<JsonGateway, ServeError> {
         Ok(JsonGateway {
             store,
+            door,
             services: services.prepare(),
             pool: DescriptorPool::decode(ETCD_DESCRIPTOR_SET)?,
         })
@@ -121,10 +129,15 @@ impl JsonGateway {
     }
 
     async fn call(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Response {
-        let answered = if method.is_client_streaming() {
-            Ok(self.ask_many(method, parts, body).await)
-        } else {
-            self.ask(method, parts, body).await
+        let asker = Asker::of(parts.extensions.get::<Caller>(), &parts.headers);
+        let answered = match self.door.readable(&asker, &path_of(method), body).await {
+            Ok(Some(body)) if method.is_client_streaming() => {
+                Ok(self.ask_many(method, parts, body).await)
+            }
+            Ok(Some(body)) => self.ask(method, parts, body).await,
+            // The door has the words for it, and tells the audit log.
+            Ok(None) => Ok(self.send(method, parts, stream::empty()).await),
+            Err(status) => Err(status),
         };
         match answered {
             Ok(answers) if method.is_server_streaming() => told(answers).await,
@@ -195,7 +208,7 @@ impl JsonGateway {
         if let Some(caller) = parts.extensions.get::<Caller>() {
             request.extensions_mut().insert(caller.clone());
         }
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let path = path_of(method);
         let codec = Dynamic(method.output());
         let grpc = Grpc::new(self.services.clone());
         async move {
@@ -213,6 +226,10 @@ impl JsonGateway {
             }
         }
     }
+}
+
+fn path_of(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
 fn is_grpc(parts: &Parts) -> bool {

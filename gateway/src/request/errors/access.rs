@@ -6,7 +6,7 @@ use tonic::Code;
 
 pub(super) fn access_meaning(refusal: &Refusal) -> (Code, Reason) {
     match refusal {
-        Refusal::Unknown | Refusal::BadSecret | Refusal::BadPassword => {
+        Refusal::Unknown | Refusal::BadSecret | Refusal::BadJwt { .. } | Refusal::BadPassword => {
             (Code::Unauthenticated, Reason::Unauthenticated)
         }
         Refusal::NoUser { .. } | Refusal::Missing { .. } => {
@@ -17,7 +17,7 @@ pub(super) fn access_meaning(refusal: &Refusal) -> (Code, Reason) {
 
 pub(super) fn access_metadata(refusal: &Refusal, mut put: impl FnMut(&str, String)) {
     match refusal {
-        Refusal::Unknown | Refusal::BadSecret | Refusal::BadPassword => {}
+        Refusal::Unknown | Refusal::BadSecret | Refusal::BadJwt { .. } | Refusal::BadPassword => {}
         Refusal::NoUser { user } => put("user", user.clone()),
         Refusal::Missing {
             user,

@@ -1,0 +1,171 @@
+//! JSON Web Tokens (RFC 7519) as proof of a user's name, for workloads that get them from elsewhere. What
+//! that user may do is the catalog's business. No key is fetched: the process hands them in.
+
+mod keys;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::{Mutex, RwLock};
+use quorate_cluster::access::secret::hash;
+use quorate_cluster::access::view::Refusal;
+use quorate_types::Timestamp;
+use serde_json::Value;
+
+pub use self::keys::{JwtKeys, JwtKeysError};
+use crate::gateway::Gateway;
+
+const TOKEN_MAX_BYTES: usize = 8 << 10;
+/// Tokens whose signature need not be checked again; past it all are forgotten.
+const PROVED_MAX: usize = 10_000;
+/// How far an issuer's clock may be ahead.
+const AHEAD_MAX: Duration = Duration::from_secs(60);
+
+/// What a JWT must say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JwtOptions {
+    /// Its `iss`.
+    pub issuer: String,
+    /// Its `aud`, or one of them.
+    pub audience: String,
+    /// The claim that has the user's name.
+    pub user_claim: String,
+}
+
+/// What a token with a good signature says.
+#[derive(Clone, Debug)]
+struct Proved {
+    user: Arc<str>,
+    begins: Timestamp,
+    ends: Timestamp,
+}
+
+#[derive(Debug)]
+struct Issuer {
+    options: JwtOptions,
+    keys: JwtKeys,
+    /// By the hash of the token.
+    proved: Mutex<HashMap<[u8; 32], Proved>>,
+}
+
+/// The JWTs that one node accepts; at first none.
+#[derive(Debug, Default)]
+pub(crate) struct Jwts(RwLock<Option<Issuer>>);
+
+/// Whether a text is meant as one: it begins with a JSON object in base64.
+pub(super) fn is_jwt(text: &str) -> bool {
+    text.starts_with('e') && text.contains('.')
+}
+
+fn decoded(text: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(text).ok()
+}
+
+impl Gateway {
+    /// Accepts the JWTs of these keys from now on, and no others. Streams of others end within a second.
+    pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
+        self.jwts().accept(options, keys);
+    }
+}
+
+impl Jwts {
+    fn accept(&self, options: JwtOptions, keys: JwtKeys) {
+        *self.0.write() = Some(Issuer {
+            options,
+            keys,
+            proved: Mutex::default(),
+        });
+    }
+
+    /// The name that a token proves now.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::BadJwt`] says what is wrong with it.
+    pub(super) fn user_of(&self, token: &str, now: Timestamp) -> Result<Arc<str>, Refusal> {
+        let proved = match &*self.0.read() {
+            Some(issuer) => issuer.proved(token),
+            None => Err("this node was started without --jwt-keys"),
+        };
+        let why = match proved {
+            Ok(proved) if now >= proved.ends => "it has expired",
+            Ok(proved) if now.saturating_add(AHEAD_MAX) < proved.begins => "it is not valid yet",
+            Ok(proved) => return Ok(proved.user),
+            Err(why) => why,
+        };
+        Err(Refusal::BadJwt { why })
+    }
+}
+
+impl Issuer {
+    fn proved(&self, token: &str) -> Result<Proved, &'static str> {
+        if token.len() > TOKEN_MAX_BYTES {
+            return Err("it has more than 8 KiB");
+        }
+        let name = hash(token);
+        if let Some(known) = self.proved.lock().get(&name) {
+            return Ok(known.clone());
+        }
+        let proved = self.judge(&self.signed_claims(token)?)?;
+        let mut known = self.proved.lock();
+        if known.len() >= PROVED_MAX {
+            known.clear();
+        }
+        known.insert(name, proved.clone());
+        Ok(proved)
+    }
+
+    fn signed_claims(&self, token: &str) -> Result<Value, &'static str> {
+        const MALFORMED: &str = "it is not a header, claims and a signature in base64url";
+        let object = |part| serde_json::from_slice::<Value>(&decoded(part)?).ok();
+        let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
+        let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
+        let (header, signature) = object(header).zip(decoded(signature)).ok_or(MALFORMED)?;
+        if !header["crit"].is_null() {
+            return Err("it needs an extension (`crit`)");
+        }
+        if !self
+            .keys
+            .have_signed(&header, message.as_bytes(), &signature)
+        {
+            return Err("no key of --jwt-keys has signed it");
+        }
+        object(claims).ok_or(MALFORMED)
+    }
+
+    fn judge(&self, claims: &Value) -> Result<Proved, &'static str> {
+        let JwtOptions {
+            issuer,
+            audience,
+            user_claim,
+        } = &self.options;
+        if claims["iss"] != *issuer {
+            return Err("its `iss` is not that of --jwt-issuer");
+        }
+        let mut audiences = claims["aud"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain([&claims["aud"]]);
+        if !audiences.any(|named| named == audience) {
+            return Err("its `aud` does not have that of --jwt-audience");
+        }
+        let time = |seconds: &Value| {
+            seconds
+                .as_f64()
+                .map(|seconds| Timestamp((seconds * 1e6) as u64))
+        };
+        let begins = claims.get("nbf").map_or(Some(Timestamp(0)), time);
+        let user = claims[user_claim].as_str();
+        Ok(Proved {
+            user: user.ok_or("it lacks the claim of --jwt-user-claim")?.into(),
+            begins: begins.ok_or("its `nbf` is no number")?,
+            ends: time(&claims["exp"]).ok_or("it has no `exp` that is a number")?,
+        })
+    }
+}

@@ -1,0 +1,305 @@
+//! What each user takes of this node, so that none can starve the others: requests and bytes, a second
+//! and in flight. Callers who are not known yet are held to fixed limits in the same way.
+//!
+//! A request passes while its user has anything left, and may leave a debt: so none is too large for ever,
+//! and an answer is paid for once its size is known. Not here: the node's own limits (`request::admission`).
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_cluster::access::view::User;
+use quorate_proto::v1::UserLimits;
+use quorate_types::{Author, Effect};
+use tokio::time::Instant;
+
+use crate::request::errors::GatewayError;
+
+/// Calls that need no identity in flight: from one address, and from all.
+const OPEN_CALLS_OF_ADDRESS_MAX: u64 = 1024;
+const OPEN_CALLS_MAX: u64 = 8192;
+
+/// Whose account it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Holder {
+    User(Author),
+    Address(IpAddr),
+    Strangers,
+}
+
+/// What was taken of a rate, and is not paid off by the time that has passed.
+#[derive(Debug, Default)]
+struct Debt(f64);
+
+impl Debt {
+    fn pay(&mut self, rate: Option<u64>, time: Duration) {
+        let left = |rate: u64| self.0 - rate as f64 * time.as_secs_f64();
+        self.0 = rate.map_or(0.0, left).max(0.0);
+    }
+
+    /// Until one more may be taken; none: now. A second's worth may be taken at once.
+    fn wait(&self, rate: Option<u64>) -> Option<Duration> {
+        let rate = rate? as f64;
+        let over = self.0 + 1.0 - rate;
+        (over > 0.0).then(|| Duration::from_secs_f64(over / rate))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    limits: UserLimits,
+    paid: Option<Instant>,
+    requests: Debt,
+    bytes: Debt,
+    requests_in_flight: u64,
+    bytes_in_flight: u64,
+}
+
+impl Account {
+    fn pay(&mut self) {
+        let now = Instant::now();
+        let time = now - self.paid.replace(now).unwrap_or(now);
+        self.requests.pay(self.limits.requests_per_second, time);
+        self.bytes.pay(self.limits.bytes_per_second, time);
+    }
+
+    /// The limit that stands in the way of another request, with its unit.
+    fn reached(&self) -> Option<String> {
+        let limits = &self.limits;
+        let of_rate = |debt: &Debt, rate| debt.wait(rate).and(rate);
+        let of_count = |count, limit: Option<u64>| limit.filter(|limit| count >= *limit);
+        let all = [
+            (
+                of_rate(&self.requests, limits.requests_per_second),
+                "requests a second",
+            ),
+            (
+                of_rate(&self.bytes, limits.bytes_per_second),
+                "bytes a second",
+            ),
+            (
+                of_count(self.requests_in_flight, limits.requests_in_flight),
+                "requests in flight",
+            ),
+            (
+                of_count(self.bytes_in_flight, limits.bytes_in_flight),
+                "bytes in flight",
+            ),
+        ];
+        all.into_iter()
+            .find_map(|(limit, unit)| Some(format!("{} {unit}", limit?)))
+    }
+}
+
+/// The accounts of one node. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Accounts(Arc<Mutex<HashMap<Holder, Account>>>);
+
+/// One account, to be charged with bytes.
+#[derive(Clone, Debug)]
+pub(super) struct Meter {
+    accounts: Accounts,
+    holder: Holder,
+}
+
+/// A request in flight, until it is dropped.
+#[derive(Debug)]
+pub(super) struct InFlight {
+    pub(super) meter: Meter,
+    bytes: u64,
+}
+
+impl Accounts {
+    /// Lets in a call of so many operations; none: its user has no limits.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`, with the limit that is reached.
+    pub(super) fn admit(
+        &self,
+        user: &User,
+        operations: usize,
+    ) -> Result<Option<InFlight>, GatewayError> {
+        let Some(limits) = user.limits() else {
+            return Ok(None);
+        };
+        let admitted = self.take(Holder::User(user.author()), limits, operations);
+        admitted.map(Some).map_err(|limit| {
+            let name = user.name().to_owned();
+            metrics::counter!("quorate_user_limited_total", "user" => name).increment(1);
+            overloaded(
+                "what your user may take of a node (`quorate user limit`)",
+                limit,
+            )
+        })
+    }
+
+    /// Lets in a call that needs no identity.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`.
+    pub(super) fn admit_stranger(&self, from: IpAddr) -> Result<[InFlight; 2], GatewayError> {
+        let take = |holder, most| {
+            let limits = UserLimits {
+                requests_in_flight: Some(most),
+                ..UserLimits::default()
+            };
+            let taken = self.take(holder, limits, 1);
+            taken.map_err(|limit| overloaded("the number of calls before a log-in", limit))
+        };
+        Ok([
+            take(Holder::Address(from), OPEN_CALLS_OF_ADDRESS_MAX)?,
+            take(Holder::Strangers, OPEN_CALLS_MAX)?,
+        ])
+    }
+
+    fn take(
+        &self,
+        holder: Holder,
+        limits: UserLimits,
+        operations: usize,
+    ) -> Result<InFlight, String> {
+        let mut accounts = self.0.lock();
+        let account = accounts.entry(holder).or_default();
+        account.pay();
+        account.limits = limits;
+        if let Some(limit) = account.reached() {
+            return Err(limit);
+        }
+        account.requests.0 += operations.max(1) as f64;
+        account.requests_in_flight += 1;
+        let meter = Meter {
+            accounts: self.clone(),
+            holder,
+        };
+        Ok(InFlight { meter, bytes: 0 })
+    }
+}
+
+/// A refusal without effect, for a limit with its unit.
+pub(super) fn overloaded(what: &'static str, limit: String) -> GatewayError {
+    GatewayError::Overloaded {
+        what,
+        limit: limit.into(),
+        effect: Effect::None,
+    }
+}
+
+impl Meter {
+    /// Counts bytes. Says how long a stream is to rest before more follow.
+    pub(super) fn charge(&self, bytes: usize) -> Option<Duration> {
+        let mut accounts = self.accounts.0.lock();
+        let account = accounts.get_mut(&self.holder)?;
+        account.pay();
+        account.bytes.0 += bytes as f64;
+        account.bytes.wait(account.limits.bytes_per_second)
+    }
+}
+
+impl InFlight {
+    /// Counts bytes of the request, which are in flight for as long as it is.
+    pub(super) fn carries(&mut self, bytes: usize) {
+        if let Some(account) = self.meter.accounts.0.lock().get_mut(&self.meter.holder) {
+            account.bytes.0 += bytes as f64;
+            account.bytes_in_flight += bytes as u64;
+            self.bytes += bytes as u64;
+        }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        let holder = self.meter.holder;
+        let mut accounts = self.meter.accounts.0.lock();
+        let Some(account) = accounts.get_mut(&holder) else {
+            return;
+        };
+        account.requests_in_flight -= 1;
+        account.bytes_in_flight -= self.bytes;
+        // Addresses have no debts, and there is no end to them.
+        if account.requests_in_flight == 0 && matches!(holder, Holder::Address(_)) {
+            accounts.remove(&holder);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    const ANN: Holder = Holder::User(Author(1));
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rate_holds_and_no_more_than_a_second_is_saved_up() {
+        let limits = UserLimits {
+            requests_per_second: Some(100),
+            ..UserLimits::default()
+        };
+        let accounts = Accounts::default();
+        let passed = |holder| {
+            (0..1000)
+                .filter(|_| accounts.take(holder, limits, 1).is_ok())
+                .count()
+        };
+        assert_eq!(passed(ANN), 100);
+        assert_eq!(passed(Holder::User(Author(2))), 100);
+        advance(Duration::from_millis(250)).await;
+        assert_eq!(passed(ANN), 25);
+        advance(Duration::from_secs(60)).await;
+        assert_eq!(passed(ANN), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_answer_passes_and_is_paid_for_afterwards() {
+        let limits = UserLimits {
+            bytes_per_second: Some(1000),
+            ..UserLimits::default()
+        };
+        let accounts = Accounts::default();
+        let rest = accounts.take(ANN, limits, 1).unwrap().meter.charge(4999);
+        assert_eq!(rest, Some(Duration::from_secs(4)));
+        advance(Duration::from_secs(3)).await;
+        assert_eq!(
+            accounts.take(ANN, limits, 1).unwrap_err(),
+            "1000 bytes a second"
+        );
+        advance(Duration::from_secs(1)).await;
+        assert!(accounts.take(ANN, limits, 1).is_ok());
+    }
+
+    #[test]
+    fn what_is_in_flight_is_given_back() {
+        let limits = UserLimits {
+            requests_in_flight: Some(2),
+            bytes_in_flight: Some(10),
+            ..UserLimits::default()
+        };
+        let accounts = Accounts::default();
+        let take = || accounts.take(ANN, limits, 1);
+        let (mut first, second) = (take().unwrap(), take().unwrap());
+        assert_eq!(take().unwrap_err(), "2 requests in flight");
+        drop(second);
+        first.carries(10);
+        assert_eq!(take().unwrap_err(), "10 bytes in flight");
+        drop(first);
+        assert!(take().is_ok());
+    }
+
+    #[test]
+    fn one_address_locks_no_other_out_and_leaves_nothing_behind() {
+        let accounts = Accounts::default();
+        let from = |last| accounts.admit_stranger(IpAddr::from([127, 0, 0, last]));
+        let held: Vec<_> = (0..2000).flat_map(|_| from(1)).collect();
+        assert_eq!(held.len() as u64, OPEN_CALLS_OF_ADDRESS_MAX);
+        assert!(from(2).is_ok());
+        drop(held);
+        assert_eq!(accounts.0.lock().len(), 1);
+    }
+}

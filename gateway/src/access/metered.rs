@@ -1,0 +1,125 @@
+//! Calls that are held to limits by the bytes that pass the door: all but those of `Kv` and `Lease`, whose
+//! requests are counted one by one (`Gateway::serve_for`).
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::Response;
+use http_body::Frame;
+use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::limits::InFlight;
+use crate::request::errors::GatewayError;
+
+/// What somebody who is not known may send in one call, and how long that may take.
+const OPEN_BODY_MAX_BYTES: usize = 16 << 10;
+const OPEN_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A body that shows the size of each part to somebody, who says how long to rest after it.
+struct Counted<F> {
+    body: Body,
+    count: F,
+    rest: Option<Pin<Box<Sleep>>>,
+}
+
+fn counted(body: Body, count: impl Fn(usize) -> Option<Duration> + Send + Unpin + 'static) -> Body {
+    Body::new(Counted {
+        body,
+        count,
+        rest: None,
+    })
+}
+
+impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for Counted<F> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if let Some(rest) = &mut self.rest {
+            ready!(rest.as_mut().poll(task));
+            self.rest = None;
+        }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            self.rest = (self.count)(data.len()).map(|time| Box::pin(sleep(time)));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+/// Serves a call of a user with limits. One that `lasts` is not in flight meanwhile, and is slowed down
+/// to the user's rate of bytes.
+pub(super) async fn serve_user(
+    in_flight: InFlight,
+    lasts: bool,
+    call: Request,
+    next: Next,
+) -> Response {
+    let meter = in_flight.meter.clone();
+    let charge = move |bytes| meter.charge(bytes).filter(|_| lasts);
+    let answer = if lasts {
+        drop(in_flight);
+        next.run(call.map(|body| counted(body, charge.clone())))
+            .await
+    } else {
+        let in_flight = Arc::new(Mutex::new(in_flight));
+        let carrier = Arc::clone(&in_flight);
+        let carry = move |bytes| {
+            carrier.lock().carries(bytes);
+            None
+        };
+        next.run(call.map(|body| counted(body, carry))).await
+    };
+    answer.map(|body| counted(body, charge))
+}
+
+/// Serves a call that needs no identity. It is in flight until the end of its answer.
+///
+/// # Errors
+///
+/// As [`small_body`].
+pub(super) async fn serve_stranger(
+    in_flight: Option<[InFlight; 2]>,
+    call: Request,
+    next: Next,
+) -> Result<Response, GatewayError> {
+    let (parts, body) = call.into_parts();
+    let call = Request::from_parts(parts, small_body(body).await?);
+    let hold = move |_| {
+        let _held = &in_flight;
+        None
+    };
+    Ok(next.run(call).await.map(|body| counted(body, hold)))
+}
+
+/// The whole body of a call that needs no identity.
+///
+/// # Errors
+///
+/// `FIELD_INVALID`: it is too large, or too slow.
+pub(super) async fn small_body(body: Body) -> Result<Body, GatewayError> {
+    match timeout(OPEN_BODY_TIMEOUT, to_bytes(body, OPEN_BODY_MAX_BYTES)).await {
+        Ok(Ok(bytes)) => Ok(Body::from(bytes)),
+        Ok(Err(_)) | Err(_) => {
+            let problem = format!(
+                "this call takes at most {OPEN_BODY_MAX_BYTES} bytes, within {OPEN_BODY_TIMEOUT:?}"
+            );
+            Err(GatewayError::field("message", problem))
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! etcd's permissions as grants in the keyspace that its clients see, and back.
+
+use bytes::Bytes;
+use quorate_cluster::access::EVERY_KEYSPACE;
+use quorate_cluster::access::keys::Keys;
+use quorate_proto::etcd::etcdserverpb::{Permission, permission::Type};
+use quorate_proto::v1::Grant;
+use quorate_proto::v1::Permission::{Read, Write};
+use quorate_types::prefix_end;
+
+/// As a key the first one, and as an end none.
+const ZERO: Bytes = Bytes::from_static(&[0]);
+
+/// The grant that gives a permission.
+pub(super) fn grant_of(keyspace: &str, permission: Permission) -> Grant {
+    let permissions = match Type::try_from(permission.perm_type) {
+        Ok(Type::Read) => vec![Read.into()],
+        Ok(Type::Write) => vec![Write.into()],
+        Ok(Type::Readwrite) => vec![Read.into(), Write.into()],
+        // It is refused for that.
+        Err(_) => Vec::new(),
+    };
+    let Permission { key, range_end, .. } = permission;
+    let (prefix, end) = match &range_end[..] {
+        [] => (key.clone(), Some(Keys::One(key).bounds().1)),
+        [0] if key == ZERO => (Bytes::new(), None),
+        [0] => (key, Some(Bytes::new())),
+        end if end == prefix_end(&key) => (key, None),
+        _ => (key, Some(range_end)),
+    };
+    Grant {
+        keyspace: keyspace.to_owned(),
+        prefix,
+        end,
+        permissions,
+    }
+}
+
+/// What a grant lets etcd's clients read and write; none: nothing.
+pub(super) fn permission_of(keyspace: &str, grant: &Grant) -> Option<Permission> {
+    if ![keyspace, EVERY_KEYSPACE].contains(&&*grant.keyspace) {
+        return None;
+    }
+    let has = |wanted| grant.permissions().any(|it| it == wanted);
+    let kind = match (has(Read), has(Write)) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        (false, true) => Type::Write,
+        (false, false) => return None,
+    };
+    let or_zero = |bound: Bytes| if bound.is_empty() { ZERO } else { bound };
+    let (key, range_end) = match Keys::of_grant(grant) {
+        Keys::One(key) => (key, Bytes::new()),
+        keys @ (Keys::Prefix(_) | Keys::Interval(..)) => {
+            let (start, end) = keys.bounds();
+            (or_zero(start), or_zero(end))
+        }
+    };
+    Some(Permission {
+        perm_type: kind.into(),
+        key,
+        range_end,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_form_names_its_keys_and_comes_back_as_it_was() {
+        for (key, end, keys) in [
+            ("a", "", Keys::One("a".into())),
+            ("a/", "a0", Keys::Prefix("a/".into())),
+            ("a", "c", Keys::Interval("a".into(), "c".into())),
+            ("a", "\0", Keys::Interval("a".into(), "".into())),
+            ("\0", "\0", Keys::ALL),
+        ] {
+            let permission = Permission {
+                perm_type: Type::Write.into(),
+                key: key.into(),
+                range_end: end.into(),
+            };
+            let grant = grant_of("etcd", permission.clone());
+            assert_eq!(Keys::of_grant(&grant), keys);
+            assert_eq!(permission_of("other", &grant), None);
+            assert_eq!(permission_of("etcd", &grant), Some(permission));
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! How fresh the nodes' copies of the catalog are, by what their beats say. Not here: fetching a newer one.
+
+use std::time::Duration;
+
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::node::RaftNode;
+
+/// Between two looks at what the peers have told.
+const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+
+impl RaftNode {
+    /// How long ago a majority of the catalog's range last knew of no newer catalog than this node's. If
+    /// it never did, the time since this node's start.
+    pub fn catalog_age(&self) -> Duration {
+        let (inner, catalog) = (&self.inner, self.catalog());
+        let uptime = inner.started_at.elapsed();
+        let peers = inner.inbound.peers.lock();
+        let age_by = |voter: &NodeId| {
+            if *voter == inner.node {
+                return Duration::ZERO;
+            }
+            let agreed = peers.get(voter).and_then(|peer| peer.agreed);
+            agreed.map_or(uptime, |agreed| agreed.elapsed())
+        };
+        let mut ages: Vec<Duration> = catalog.replicas(RangeId::META).iter().map(age_by).collect();
+        ages.sort_unstable();
+        ages.get(ages.len() / 2).copied().unwrap_or(uptime)
+    }
+
+    /// Waits until all nodes in reach have the catalog of this epoch, or until the deadline.
+    pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
+        let inner = &self.inner;
+        let is_behind = |node: NodeId| {
+            let told = inner
+                .inbound
+                .peers
+                .lock()
+                .get(&node)
+                .map(|peer| peer.catalog_epoch);
+            told.is_some_and(|told| told < epoch) && inner.reaches(node)
+        };
+        while Instant::now() + LOOK_INTERVAL < deadline && inner.peers().into_iter().any(is_behind)
+        {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+}

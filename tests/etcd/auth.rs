@@ -1,0 +1,79 @@
+//! etcd's users and roles are the cluster's own. Needs no etcd; `commands` compares with one.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::plain::send;
+use crate::servers::start_nodes;
+
+#[test]
+fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {
+    let cluster = start_nodes(3);
+    // Each call at another node: a change is everywhere once it is answered.
+    let mut endpoints = cluster.endpoints.iter().cycle();
+    let mut call = |token: &str, path: &str, body: &str, expected: &str| {
+        let header = if token.is_empty() {
+            "Accept: */*".to_owned()
+        } else {
+            format!("Authorization: {token}")
+        };
+        let answer = send(
+            endpoints.next().unwrap(),
+            &format!("POST /v3/{path}\n{header}"),
+            body,
+        );
+        let text = answer.unwrap().text().unwrap();
+        assert!(text.contains(expected), "{path} {body}: {text}");
+        serde_json::from_str::<Value>(&text).unwrap()
+    };
+    let app = r#"{"name":"app","password":"p"}"#;
+    for (path, body, expected) in [
+        ("enable", "{}", "root user does not exist"),
+        ("user/add", r#"{"name":"root"}"#, "header"),
+        ("enable", "{}", "does not have root role"),
+        ("user/grant", r#"{"user":"root","role":"root"}"#, "header"),
+        ("enable", "{}", "locked out"),
+        (
+            "user/changepw",
+            r#"{"name":"root","password":"p"}"#,
+            "header",
+        ),
+        ("user/add", app, "header"),
+        ("user/add", app, "user name already exists"),
+        ("role/add", r#"{"name":"a"}"#, "header"),
+        (
+            "role/grant",
+            r#"{"name":"a","perm":{"permType":"READWRITE","key":"YQ=="}}"#,
+            "header",
+        ),
+        ("user/grant", r#"{"user":"app","role":"a"}"#, "header"),
+        ("user/get", r#"{"name":"app"}"#, r#"["a"]"#),
+        ("enable", "{}", "header"),
+        ("user/list", "{}", "user name is empty"),
+        (
+            "authenticate",
+            r#"{"name":"app","password":"x"}"#,
+            "authentication failed",
+        ),
+    ] {
+        call("", &format!("auth/{path}"), body, expected);
+    }
+    let session = call("", "auth/authenticate", app, "token");
+    let token = session["token"].as_str().unwrap();
+    // The keys `a` and `ab`.
+    call(
+        token,
+        "kv/put",
+        r#"{"key":"YQ==","value":"YQ=="}"#,
+        "header",
+    );
+    call(token, "kv/put", r#"{"key":"YWI="}"#, "permission denied");
+    let history = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .env("QUORATE_ENDPOINTS", &cluster.own[0])
+        .env("QUORATE_ACCESS_TOKEN", token)
+        .args(["history", "a", "--keyspace", "etcd", "--authors"])
+        .output()
+        .unwrap();
+    assert!(history.stdout.ends_with(b"\tapp\ta\n"), "{history:?}");
+}
