@@ -9,7 +9,10 @@ use std::time::Duration;
 use quorate_proto::internal::Frame;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_tls::{Connector, Credentials, Holder};
+use quorate_types::dice::Dice;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 
@@ -294,4 +297,31 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
         refused.stderr.contains("node.key is not there"),
         "{refused:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_and_unfinished_handshakes_are_ended_and_hold_little() {
+    let office = Office::new();
+    let mut cluster = Cluster::start_secure(1, |id, dir| office.certify(id, dir)).await;
+    let before = cluster.node(1).resident_kib();
+    let mut dice = Dice::new(1);
+    let mut held = Vec::new();
+    for address in [cluster.node(1).listen, cluster.node(1).http].repeat(150) {
+        // A record with a client's hello, both of any length, and less than they say or more.
+        let [one, other, ..] = dice.any().to_be_bytes();
+        let mut bytes = vec![22, 3, 1, one % 80, other, 1, other % 2, one, other, 3, 3];
+        bytes.extend((0..20_000).map(|_| dice.any() as u8));
+        bytes.truncate(1 << dice.below(16));
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        // The node may have hung up.
+        let _ = socket.write_all(&bytes).await;
+        held.push(socket);
+    }
+    cluster.expect(0, &["put", "k", "v"]).await;
+    let after = cluster.node(1).resident_kib();
+    assert!(after < before + (100 << 10), "{before} to {after} KiB");
+    for mut socket in held {
+        let ended = tokio::time::timeout(3 * READY_MAX, socket.read_to_end(&mut Vec::new())).await;
+        assert!(ended.is_ok(), "the node waits for ever");
+    }
 }

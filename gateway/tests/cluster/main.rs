@@ -12,6 +12,7 @@ mod converge;
 mod counted;
 mod explain;
 mod failures;
+mod fuzz;
 mod keys;
 mod leases;
 mod levels;

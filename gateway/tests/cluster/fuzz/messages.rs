@@ -1,0 +1,138 @@
+//! Messages of any kind by their descriptors: mostly sensible, so that they come far, with numbers at their
+//! bounds, and with tokens that a node gave out, changed behind their checksums.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
+use quorate_types::dice::Dice;
+
+use super::{mutated, pick};
+
+const DEPTH_MAX: usize = 5;
+const NUMBERS: [u64; 10] = [
+    1,
+    1,
+    2,
+    3,
+    5000,
+    5000,
+    u32::MAX as u64,
+    i64::MAX as u64,
+    1 << 63,
+    u64::MAX,
+];
+const KEYS: [&str; 4] = ["own/", "own/a", "own/b", "own/c"];
+/// Fields whose bytes come from a node.
+const OPAQUE: [&str; 3] = ["session_token", "page_token", "context"];
+
+/// Makes messages.
+pub struct Maker {
+    pub dice: Dice,
+    keyspaces: &'static [&'static str],
+    /// The last of each kind that a node gave out.
+    tokens: BTreeMap<&'static str, Bytes>,
+}
+
+impl Maker {
+    pub fn new(seed: u64, keyspaces: &'static [&'static str]) -> Maker {
+        Maker {
+            dice: Dice::new(seed),
+            keyspaces,
+            tokens: BTreeMap::new(),
+        }
+    }
+
+    /// Keeps the tokens of an answer.
+    pub fn learn(&mut self, answer: &DynamicMessage) {
+        for (field, value) in answer.fields() {
+            let kind = OPAQUE.into_iter().find(|kind| field.name().ends_with(kind));
+            match (value, kind) {
+                (Value::Message(inner), _) => self.learn(inner),
+                (Value::Bytes(token), Some(kind)) => drop(self.tokens.insert(kind, token.clone())),
+                _ => {}
+            }
+        }
+    }
+
+    pub fn has_each_kind_of_token(&self) -> bool {
+        self.tokens.len() == OPAQUE.len()
+    }
+
+    pub fn message(&mut self, kind: &MessageDescriptor, depth: usize) -> DynamicMessage {
+        let mut message = DynamicMessage::new(kind.clone());
+        let choice = self.dice.any() as usize;
+        for field in kind.fields().filter(|field| !field.is_map()) {
+            let among = field
+                .containing_oneof()
+                .filter(|among| among.fields().len() > 1);
+            let is_set = match (among, field.name(), field.kind()) {
+                (Some(among), ..) => {
+                    among.fields().nth(choice % among.fields().len()).as_ref() == Some(&field)
+                }
+                (_, "keyspace" | "key" | "level", _) => self.dice.percent(97),
+                (_, _, Kind::Message(_)) => self.dice.percent(60),
+                _ => self.dice.percent(20),
+            };
+            if !is_set || depth > DEPTH_MAX {
+                continue;
+            }
+            let value = if field.is_list() {
+                let count = *pick(&mut self.dice, &[1, 1, 1, 2, 4]);
+                Value::List((0..count).map(|_| self.value(&field, depth)).collect())
+            } else {
+                self.value(&field, depth)
+            };
+            message.set_field(&field, value);
+        }
+        message
+    }
+
+    fn value(&mut self, field: &FieldDescriptor, depth: usize) -> Value {
+        let dice = &mut self.dice;
+        let number = *pick(dice, &NUMBERS);
+        match field.kind() {
+            Kind::Message(kind) => Value::Message(self.message(&kind, depth + 1)),
+            Kind::Enum(kind) => {
+                Value::EnumNumber(dice.below(kind.values().len() as u64 + 1) as i32)
+            }
+            Kind::Bool => Value::Bool(true),
+            Kind::Uint64 | Kind::Fixed64 => Value::U64(number),
+            Kind::Uint32 | Kind::Fixed32 => Value::U32(number as u32),
+            Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => Value::I64(number as i64),
+            Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Value::I32(number as i32),
+            Kind::Double => Value::F64(f64::from_bits(number)),
+            Kind::Float => Value::F32(f32::from_bits(number as u32)),
+            Kind::String if field.name() == "keyspace" => {
+                Value::String((*pick(dice, self.keyspaces)).to_owned())
+            }
+            Kind::String => Value::String(
+                String::from_utf8_lossy(&mutated(dice, b"r2-00c0ffee00000001-42")).into(),
+            ),
+            Kind::Bytes => Value::Bytes(self.bytes(field.name())),
+        }
+    }
+
+    fn bytes(&mut self, field: &str) -> Bytes {
+        let dice = &mut self.dice;
+        let key = pick(dice, &KEYS).as_bytes();
+        let sum = |bytes: &[u8]| crc32fast::hash(bytes).to_be_bytes();
+        match self.tokens.get(field) {
+            None if dice.percent(90) => key.into(),
+            None => mutated(dice, key).into(),
+            Some(token) if dice.percent(30) => token.clone(),
+            // Version, length and checksum; then what binds it to its key, and the dots.
+            Some(token) if field == "context" => {
+                let body = mutated(dice, &token[6..]);
+                [&[token[0], (body.len() + 4) as u8][..], &sum(&body), &body]
+                    .concat()
+                    .into()
+            }
+            // Version, kind and cluster; the body; the checksum.
+            Some(token) => {
+                let content = [&token[..10], &mutated(dice, &token[10..token.len() - 4])].concat();
+                [&content[..], &sum(&content)].concat().into()
+            }
+        }
+    }
+}
