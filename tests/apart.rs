@@ -1,5 +1,5 @@
-//! Nodes far from each other that know each other by name: runs `tests/apart/run`, which says what it
-//! needs where it cannot run.
+//! Nodes far from each other that know each other by name: runs the scripts of `tests/apart`, which say
+//! what they need where they cannot run.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
@@ -10,9 +10,18 @@ const SKIPPED: i32 = 77;
 
 #[test]
 fn four_nodes_80_ms_apart_put_get_lose_one_and_replace_it() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/apart/run");
+    check("run", "80");
+}
+
+#[test]
+fn certificates_and_the_ca_of_three_hosts_are_replaced_under_load() {
+    check("secure", "2");
+}
+
+fn check(script: &str, round_trip_ms: &str) {
+    let script = format!("{}/tests/apart/{script}", env!("CARGO_MANIFEST_DIR"));
     let ran = Command::new(script)
-        .args([env!("CARGO_BIN_EXE_quorate"), "80"])
+        .args([env!("CARGO_BIN_EXE_quorate"), round_trip_ms])
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&ran.stdout);

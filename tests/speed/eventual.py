@@ -34,12 +34,12 @@ STRONG = "linearizable"
 class Cluster:
     """A cluster of child processes, with a keyspace of mode eventual."""
 
-    def __init__(self, binary, seconds):
+    def __init__(self, binary, seconds, options=()):
         self.binary, self.seconds = binary, seconds
         self.dir = tempfile.mkdtemp(prefix="quorate-speed-")
         ready = os.path.join(self.dir, "ready")
         dev = [binary, "dev", "--port", "0", "--dir", os.path.join(self.dir, "data"), "--ready-file", ready]
-        self.process = subprocess.Popen(dev, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen([*dev, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         deadline = time.monotonic() + 60
         while not os.path.exists(ready):
             if time.monotonic() > deadline or self.process.poll() is not None:
@@ -47,7 +47,9 @@ class Cluster:
                 raise SystemExit("the cluster does not start")
             time.sleep(0.1)
         with open(ready, encoding="utf-8") as file:
-            self.nodes = json.load(file)["nodes"]
+            described = json.load(file)
+        self.nodes = described["nodes"]
+        self.certs = ["--certs-dir", described["certs"]] if "certs" in described else []
         self.run(self.nodes, ["keyspace", "create", "speed", "--mode", "eventual"])
 
     def stop(self):
@@ -57,7 +59,7 @@ class Cluster:
 
     def run(self, nodes, arguments):
         endpoints = ",".join(node["endpoint"] for node in nodes)
-        command = [self.binary, "--endpoints", endpoints, "--output", "json", *arguments]
+        command = [self.binary, "--endpoints", endpoints, "--output", "json", *self.certs, *arguments]
         return subprocess.check_output(command, stderr=subprocess.DEVNULL)
 
     def cpu_seconds(self):
