@@ -95,12 +95,30 @@ impl Admin {
         options: &KeyspaceOptions,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
+        self.create_keyspace_together(name, options, splitting, "")
+            .await
+    }
+
+    /// The same, where keys that are the same up to the first `separator` stay in one range; empty: cuts go
+    /// anywhere.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::create_keyspace_splitting`].
+    pub async fn create_keyspace_together(
+        &self,
+        name: &str,
+        options: &KeyspaceOptions,
+        splitting: Splitting,
+        separator: &str,
+    ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
         options.validate()?;
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(to_wire(options)),
             split: said(splitting),
+            together: (!separator.is_empty()).then(|| separator.to_owned()),
         };
         let answer = self
             .ask(Repeat::IfUndone, request, async |mut admin, request| {
@@ -127,6 +145,7 @@ impl Admin {
             name: name.to_owned(),
             options: Some(change_to_wire(change)),
             split: String::new(),
+            together: None,
         };
         self.alter(request).await
     }
@@ -146,6 +165,26 @@ impl Admin {
             name: name.to_owned(),
             options: None,
             split: splitting.to_string(),
+            together: None,
+        };
+        self.alter(request).await
+    }
+
+    /// Keeps keys that are the same up to the first `separator` in one range from now on; empty: no longer.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::set_splitting`]; also where a range begins among such keys.
+    pub async fn set_together(
+        &self,
+        name: &str,
+        separator: &str,
+    ) -> Result<v1::Keyspace, ClientError> {
+        validate_keyspace_name(name)?;
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            together: Some(separator.to_owned()),
+            ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
     }

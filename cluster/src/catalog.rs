@@ -78,6 +78,8 @@ pub struct KeyspaceView {
     pub incarnation: u64,
     /// Who cuts its ranges in two.
     pub splitting: Splitting,
+    /// Keys that are the same up to this separator stay in one range; empty: none.
+    pub together: String,
     /// Its ranges in the order of their intervals (and buckets).
     pub ranges: Vec<RangeView>,
     /// Ranges that serve nobody: they wait for another one's end, or have ended.
@@ -158,6 +160,7 @@ impl CatalogView {
                 options: from_wire(&options, KeyspaceOptions::default())?,
                 incarnation: keyspace.incarnation,
                 splitting: keyspace.split.parse().unwrap_or_default(),
+                together: keyspace.together.clone(),
                 ranges: Vec::new(),
                 aside: Vec::new(),
             });
@@ -420,6 +423,7 @@ pub fn with_keyspace(
         options: Some(to_wire(options)),
         incarnation: incarnation_in(&next),
         split: String::new(),
+        together: String::new(),
     });
     for (bucket, interval) in options.partitioning.intervals(id).into_iter().enumerate() {
         let range = RangeId(next.next_range);

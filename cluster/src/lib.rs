@@ -19,5 +19,6 @@ pub mod node_clock;
 pub mod placement;
 pub mod replica_ids;
 pub mod splits;
+pub mod together;
 pub mod transport;
 pub mod version;

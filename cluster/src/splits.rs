@@ -19,6 +19,7 @@ use quorate_types::{
 
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, advance};
 use crate::merges::{interval, parts_within};
+use crate::together::check_cut;
 use crate::version::{ClusterVersion, all_know};
 
 /// From this version of the cluster on all nodes know of ranges that end.
@@ -264,7 +265,9 @@ pub fn with_split(
     let parent = next.ranges[found.ok_or_else(missing)?].clone();
     let mut keyspaces = next.keyspaces.iter();
     let keyspace = keyspaces.find(|one| one.id == parent.keyspace);
-    let options = can_split(keyspace.ok_or_else(missing)?)?;
+    let keyspace = keyspace.ok_or_else(missing)?;
+    let options = can_split(keyspace)?;
+    check_cut(&keyspace.together, at)?;
     if options.mode == Mode::Mixed {
         all_know(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
     }

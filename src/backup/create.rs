@@ -142,6 +142,7 @@ async fn save(
         name,
         options,
         split,
+        together: keyspace.together,
         revision,
         keys,
     };

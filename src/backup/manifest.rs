@@ -56,6 +56,9 @@ pub struct SavedKeyspace {
     pub options: KeyspaceOptions,
     /// Who cuts its ranges in two.
     pub split: Splitting,
+    /// The separator of keys that stay in one range; empty: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub together: String,
     /// No key of it has a later one; zero: the keyspace has no log.
     pub revision: Revision,
     /// Its keys.

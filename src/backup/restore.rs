@@ -178,13 +178,19 @@ async fn begin<'a>(
         (Target::Empty | Target::Begun, Some(present)) => {
             let change = change_to(&options, present);
             admin.alter_keyspace(name, change).await.map_err(failed())?;
+            if !saved.together.is_empty() {
+                admin
+                    .set_together(name, &saved.together)
+                    .await
+                    .map_err(failed())?;
+            }
             if saved.split != Splitting::default() {
                 let split = admin.set_splitting(name, saved.split);
                 split.await.map_err(failed())?;
             }
         }
         (Target::New | Target::Empty | Target::Begun, _) => {
-            let made = admin.create_keyspace_splitting(name, &options, saved.split);
+            let made = admin.create_keyspace_together(name, &options, saved.split, &saved.together);
             made.await.map_err(failed())?;
         }
     }

@@ -102,6 +102,9 @@ struct LimitArgs {
     /// large [new keyspaces: by-hand]
     #[arg(long, value_name = "WHO")]
     split: Option<Splitting>,
+    /// Keys that are the same up to the first such separator stay in one range; '': cuts go anywhere
+    #[arg(long, value_name = "SEPARATOR")]
+    together: Option<String>,
     /// Most bytes that its keys and values may take; 0: no quota [new keyspaces: 0]
     #[arg(long = "quota", value_name = "BYTES")]
     quota_bytes: Option<u64>,
@@ -157,7 +160,8 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
                 options.replication = options.replication.min(nodes).max(1);
             }
             let splitting = args.limits.split.unwrap_or_default();
-            let made = admin.create_keyspace_splitting(&args.name, &options, splitting);
+            let separator = args.limits.together.unwrap_or_default();
+            let made = admin.create_keyspace_together(&args.name, &options, splitting, &separator);
             let made = made.await?;
             print_one(&mut output, &made, "created")?;
         }
@@ -189,21 +193,21 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
 async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let change = args.limits.change();
     let (admin, name) = (client.admin(), &args.name);
-    let is_same = change == KeyspaceChange::default();
-    let altered = match args.limits.split {
-        None if is_same => {
-            return Err(CliError::usage(
-                "nothing to change",
-                "what can be changed: --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, --split",
-            ));
-        }
-        None => admin.alter_keyspace(name, change).await?,
-        Some(splitting) => {
-            if !is_same {
-                admin.alter_keyspace(name, change).await?;
-            }
-            admin.set_splitting(name, splitting).await?
-        }
+    let mut altered = None;
+    if change != KeyspaceChange::default() {
+        altered = Some(admin.alter_keyspace(name, change).await?);
+    }
+    // Before the cluster may begin to cut.
+    if let Some(separator) = &args.limits.together {
+        altered = Some(admin.set_together(name, separator).await?);
+    }
+    if let Some(splitting) = args.limits.split {
+        altered = Some(admin.set_splitting(name, splitting).await?);
+    }
+    let Some(altered) = altered else {
+        let hint = "what can be changed: --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
+                    --split, --together";
+        return Err(CliError::usage("nothing to change", hint));
     };
     print_one(output, &altered, "altered")
 }
@@ -264,6 +268,7 @@ fn as_json(keyspace: &v1::Keyspace) -> Value {
         "quota_bytes": options.quota_bytes.unwrap_or(0),
         "ranges": keyspace.ranges,
         "split": split_of(keyspace),
+        "together": keyspace.together,
     })
 }
 
@@ -307,6 +312,14 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
         ("conflict", options.conflict),
         ("partitioning", options.partitioning),
         ("api", api),
+        (
+            "together",
+            if keyspace.together.is_empty() {
+                "none".to_owned()
+            } else {
+                keyspace.together.clone()
+            },
+        ),
         ("copies", options.replication.to_string()),
         ("history", history(options.history_ms)),
         ("ttl", or_none(options.ttl_ms)),

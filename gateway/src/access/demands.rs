@@ -142,7 +142,9 @@ impl Demands for v1::AlterKeyspaceRequest {
         let mut prefixes = of_schemas
             .chain(options.quotas.iter().map(|quota| &quota.prefix))
             .peekable();
-        let is_whole = others != v1::KeyspaceOptions::default() || !self.split.is_empty();
+        let is_whole = others != v1::KeyspaceOptions::default()
+            || !self.split.is_empty()
+            || self.together.is_some();
         if is_whole || prefixes.peek().is_none() {
             return whole(&self.name, Admin, of);
         }
@@ -303,6 +305,7 @@ mod tests {
                 ..v1::KeyspaceOptions::default()
             }),
             split: String::new(),
+            together: None,
         };
         check(&alter, &["admin k: keys of prefix `app/`"]);
         alter.split = "auto".to_owned();

@@ -11,6 +11,7 @@ use quorate_cluster::catalog::{
     CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options, without_keyspace,
 };
 use quorate_cluster::splits::set_splitting;
+use quorate_cluster::together::set_together;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -52,6 +53,9 @@ impl Gateway {
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)?;
                 }
+                if let Some(separator) = &request.together {
+                    set_together(&mut next, name, separator)?;
+                }
                 Ok(next)
             })
             .await?;
@@ -91,6 +95,9 @@ impl Gateway {
                 let mut next = with_options(base, name, &from_wire(&wire, present)?)?;
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)?;
+                }
+                if let Some(separator) = &request.together {
+                    set_together(&mut next, name, separator)?;
                 }
                 Ok(next)
             })
@@ -287,6 +294,7 @@ fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
         options: Some(to_wire(&keyspace.options)),
         ranges: keyspace.ranges.iter().map(|range| range.id.0).collect(),
         split: keyspace.splitting.to_string(),
+        together: keyspace.together.clone(),
     }
 }
 

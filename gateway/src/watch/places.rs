@@ -361,6 +361,7 @@ mod tests {
             options: Default::default(),
             incarnation: 1,
             splitting: Default::default(),
+            together: String::new(),
             ranges: vec![joined],
             aside: Vec::new(),
         };

@@ -19,6 +19,7 @@ async fn create(world: &World, name: &str) {
         name: name.to_owned(),
         options: Some(strong("ordered")),
         split: "auto".to_owned(),
+        together: None,
     };
     let created = world.gateways[0].create_keyspace(request, Instant::now() + PATIENCE);
     created.await.unwrap();

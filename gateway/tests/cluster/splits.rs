@@ -314,6 +314,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             name: name.to_owned(),
             options: Some(strong("ordered")),
             split: split.to_owned(),
+            together: None,
         };
         let until = Instant::now() + PATIENCE;
         let refused = world.gateways[0].create_keyspace(request("w", "weekly"), until);
@@ -474,5 +475,64 @@ fn a_node_that_was_away_gets_the_halves() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
+    });
+}
+
+#[test]
+fn keys_that_stay_together_are_never_parted() {
+    in_world(58, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        let alter = async || {
+            let request = v1::AlterKeyspaceRequest {
+                name: KEYSPACE.to_owned(),
+                options: None,
+                split: "auto".to_owned(),
+                together: Some("/".to_owned()),
+            };
+            world.gateways[0]
+                .alter_keyspace(request, Instant::now() + PATIENCE)
+                .await
+        };
+        split(&world, KEYSPACE, "1/5").await;
+        assert!(
+            alter()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("range merge 1/5")
+        );
+        merge(&world, "1/5").await;
+        alter().await.unwrap();
+        // Each of the three is larger than a range is to be.
+        for key in 0..300 {
+            world
+                .put(
+                    0,
+                    KEYSPACE,
+                    &format!("{}/{key}", key % 3),
+                    &"v".repeat(1_000),
+                )
+                .await;
+        }
+        let range_of = |key: String| {
+            let catalog = world.nodes[0].catalog();
+            catalog
+                .keyspace(KEYSPACE)
+                .unwrap()
+                .route(key.as_bytes())
+                .0
+                .id
+        };
+        let spans = || [0, 1, 2].map(|part| ["", "~"].map(|key| range_of(format!("{part}/{key}"))));
+        eventually("each has a range", || {
+            spans().windows(2).all(|pair| pair[0] != pair[1])
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert!(
+            spans().iter().all(|[first, last]| first == last),
+            "{:?}",
+            spans()
+        );
     });
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::splits::with_split;
+use quorate_cluster::together::cut_near;
 use quorate_proto::internal as wire;
 use quorate_storage::engine::Halves;
 use quorate_types::{RangeId, Splitting};
@@ -126,8 +127,15 @@ impl Inner {
             .collect()
     }
 
-    /// Has the catalog cut a range at a key as it is stored: the first one of the right half.
+    /// Has the catalog cut a range at a key as it is stored: the first one of the right half. Keys that stay
+    /// together move the cut to their border.
     pub(crate) async fn split_at(&self, range: RangeId, at: &[u8]) -> Result<(), UpdateError> {
+        let view = self.catalog.borrow().clone();
+        let near = view
+            .range(range)
+            .and_then(|(keyspace, range)| cut_near(&keyspace.together, &range.interval, at));
+        // Where there is no such border the catalog says why.
+        let at = near.as_deref().unwrap_or(at);
         let change = |base: &wire::Catalog| with_split(base, range, at);
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
         self.update_catalog(deadline, change).await.map(drop)
