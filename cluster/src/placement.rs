@@ -1,4 +1,4 @@
-//! Which replicas are to move where: plain code over the catalog.
+//! Which replicas are to move where: plain code over the catalog, and over what ranges cost.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,37 @@ use crate::catalog::{CatalogView, NodeView};
 
 /// Moves that take a replica away from one node, or bring one there, at the same time.
 const MOVES_A_NODE_MAX: usize = 2;
-/// A node that lacks fewer replicas than this of its share gets none for balance: a few ranges are
+/// A node that lacks fewer ranges of mean cost than this of its share gets none for balance: a few ranges are
 /// never even, and each move costs a copy.
 pub const LACKING_MIN: f64 = 2.5;
 /// A node gives some away once it has so many times its share.
 const OVER_SHARE: f64 = 1.05;
+/// A range moves between two nodes that differ by so many times its cost.
+const GAP_MIN: f64 = 1.5;
+
+/// What a replica of each range takes of its node, by size and load. The mean is 1, and so is the cost of a
+/// range that nothing is known of.
+#[derive(Clone, Debug, Default)]
+pub struct Costs(BTreeMap<RangeId, f64>);
+
+static EQUAL: Costs = Costs(BTreeMap::new());
+
+impl Costs {
+    /// Of costs above 0, in any unit.
+    pub fn new(mut costs: BTreeMap<RangeId, f64>) -> Costs {
+        let mean = costs.values().sum::<f64>() / costs.len() as f64;
+        costs.values_mut().for_each(|cost| *cost /= mean);
+        Costs(costs)
+    }
+
+    fn of(&self, range: RangeId) -> f64 {
+        // The catalog's range is small, and has nodes of its own.
+        if range == RangeId::META {
+            return 0.0;
+        }
+        self.0.get(&range).copied().unwrap_or(1.0)
+    }
+}
 
 /// A replica that is to move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,32 +55,34 @@ pub struct PlannedMove {
 /// part in. Made once for many questions.
 pub struct Placement<'a> {
     view: &'a CatalogView,
-    replicas: BTreeMap<NodeId, usize>,
+    costs: &'a Costs,
+    held: BTreeMap<NodeId, f64>,
     moves: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Placement<'a> {
-    /// As a catalog has it.
+    /// As a catalog has it, where all ranges cost the same.
     pub fn of(view: &'a CatalogView) -> Placement<'a> {
-        let (mut replicas, mut moves) = (BTreeMap::new(), BTreeMap::new());
+        Placement::with_costs(view, &EQUAL)
+    }
+
+    fn with_costs(view: &'a CatalogView, costs: &'a Costs) -> Placement<'a> {
+        let mut placement = Placement {
+            view,
+            costs,
+            held: BTreeMap::new(),
+            moves: BTreeMap::new(),
+        };
         for range in all_ranges(view) {
-            // The catalog's range is small, and has nodes of its own.
-            let counts = usize::from(range != RangeId::META);
             for node in view.replicas(range) {
-                *replicas.entry(*node).or_default() += counts;
+                *placement.held.entry(*node).or_default() += costs.of(range);
             }
             if let Some(current) = view.moves(range).current {
-                *replicas.entry(NodeId(current.to)).or_default() += counts;
-                *replicas.entry(NodeId(current.from)).or_default() -= counts;
-                *moves.entry(NodeId(current.from)).or_default() += 1;
-                *moves.entry(NodeId(current.to)).or_default() += 1;
+                let (from, to) = (NodeId(current.from), NodeId(current.to));
+                placement.begin(PlannedMove { range, from, to });
             }
         }
-        Placement {
-            view,
-            replicas,
-            moves,
-        }
+        placement
     }
 
     fn is_free(&self, node: NodeId) -> bool {
@@ -62,19 +90,21 @@ impl<'a> Placement<'a> {
     }
 
     fn begin(&mut self, planned: PlannedMove) {
-        *self.replicas.entry(planned.to).or_default() += 1;
+        let cost = self.costs.of(planned.range);
+        *self.held.entry(planned.to).or_default() += cost;
+        *self.held.entry(planned.from).or_default() -= cost;
         *self.moves.entry(planned.from).or_default() += 1;
         *self.moves.entry(planned.to).or_default() += 1;
     }
 
-    fn replicas(&self, node: NodeId) -> usize {
-        self.replicas.get(&node).copied().unwrap_or(0)
+    fn held(&self, node: NodeId) -> f64 {
+        self.held.get(&node).copied().unwrap_or(0.0)
     }
 
-    /// Replicas by weight: whoever has least takes the next.
-    fn share(&self, node: &NodeView) -> usize {
+    /// What it holds by its weight: whoever has least takes the next.
+    fn share(&self, node: &NodeView) -> u64 {
         // In thousandths, since weights are small numbers.
-        self.replicas(node.id) * 1_000 / node.weight.max(1) as usize
+        (self.held(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
     /// Who takes a replica of a range that leaves `from`: of those who can, first whoever is in a zone
@@ -120,12 +150,16 @@ pub fn held_by(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
 
 /// The moves to begin now: first nodes that are being drained get empty, then all others get their
 /// shares. `lives`: who can be reached.
-pub fn moves_to_begin(view: &CatalogView, lives: impl Fn(NodeId) -> bool) -> Vec<PlannedMove> {
+pub fn moves_to_begin(
+    view: &CatalogView,
+    costs: &Costs,
+    lives: impl Fn(NodeId) -> bool,
+) -> Vec<PlannedMove> {
     let is_draining = |node: &NodeView| node.draining && !node.removed;
     if view.nodes().iter().any(is_draining) {
-        moves_of_drained(view, lives)
+        moves_of_drained(view, costs, lives)
     } else {
-        moves_for_balance(view, lives)
+        moves_for_balance(view, costs, lives)
     }
 }
 
@@ -139,34 +173,49 @@ fn is_busy(view: &CatalogView, range: RangeId) -> bool {
 }
 
 /// Replicas that go from nodes with more than their share, by weight, to one that lacks several.
-fn moves_for_balance(view: &CatalogView, lives: impl Fn(NodeId) -> bool) -> Vec<PlannedMove> {
-    let mut loads = Placement::of(view);
+fn moves_for_balance(
+    view: &CatalogView,
+    costs: &Costs,
+    lives: impl Fn(NodeId) -> bool,
+) -> Vec<PlannedMove> {
+    let mut loads = Placement::with_costs(view, costs);
     let present: Vec<&NodeView> = view.nodes().iter().filter(|node| !node.removed).collect();
     let weights: f64 = present.iter().map(|node| f64::from(node.weight)).sum();
-    let all: usize = present.iter().map(|node| loads.replicas(node.id)).sum();
-    let share = |node: &NodeView| all as f64 * f64::from(node.weight) / weights.max(1.0);
-    let lacking = |node: &&&NodeView| share(node) - loads.replicas(node.id) as f64 >= LACKING_MIN;
+    let all: f64 = present.iter().map(|node| loads.held(node.id)).sum();
+    let share = |node: &NodeView| all * f64::from(node.weight) / weights.max(1.0);
+    let lacking = |node: &&&NodeView| share(node) - loads.held(node.id) >= LACKING_MIN;
     let mut takers: Vec<&NodeView> = present.iter().filter(lacking).copied().collect();
     takers.retain(|node| lives(node.id));
     if takers.is_empty() {
         return Vec::new();
     }
     let mut planned = Vec::new();
-    for range in all_ranges(view) {
+    // The heaviest first: fewest moves.
+    let mut ranges = all_ranges(view);
+    ranges.sort_by(|one, other| costs.of(*other).total_cmp(&costs.of(*one)));
+    for range in ranges {
         let holders = view.replicas(range);
         if range == RangeId::META || is_busy(view, range) {
             continue;
         }
         let over = |node: NodeId| {
             let known = view.node(node)?;
-            let times = loads.replicas(node) as f64 / share(known).max(1e-9);
+            let times = loads.held(node) / share(known).max(1e-9);
             (times >= OVER_SHARE && lives(node) && loads.is_free(node)).then_some((node, times))
         };
         let givers = holders.iter().filter_map(|node| over(*node));
         let Some((from, _)) = givers.max_by(|one, other| one.1.total_cmp(&other.1)) else {
             continue;
         };
-        let can = |node: NodeId| takers.iter().any(|taker| taker.id == node) && loads.is_free(node);
+        // The two must come nearer to each other by a good part, or a heavy range would go to and fro.
+        let excess = |node| {
+            view.node(node)
+                .map_or(0.0, |known| loads.held(node) - share(known))
+        };
+        let helps = |to| excess(from) - excess(to) >= GAP_MIN * costs.of(range);
+        let can = |node: NodeId| {
+            takers.iter().any(|taker| taker.id == node) && loads.is_free(node) && helps(node)
+        };
         let to = loads.target(range, from, can);
         // A zone that has a replica already gets another one only from itself.
         let zone = |node: NodeId| view.node(node).map(|node| node.zone.as_str());
@@ -185,10 +234,14 @@ fn moves_for_balance(view: &CatalogView, lives: impl Fn(NodeId) -> bool) -> Vec<
 }
 
 /// The moves to begin now, so that nodes that are being drained get empty.
-fn moves_of_drained(view: &CatalogView, lives: impl Fn(NodeId) -> bool) -> Vec<PlannedMove> {
+fn moves_of_drained(
+    view: &CatalogView,
+    costs: &Costs,
+    lives: impl Fn(NodeId) -> bool,
+) -> Vec<PlannedMove> {
     let drained = view.nodes().iter().filter(|n| n.draining && !n.removed);
     let drained: Vec<NodeId> = drained.map(|node| node.id).collect();
-    let mut loads = Placement::of(view);
+    let mut loads = Placement::with_costs(view, costs);
     let mut planned = Vec::new();
     for range in all_ranges(view) {
         let holders = view.replicas(range);
@@ -241,7 +294,7 @@ mod tests {
     fn a_drained_node_gives_up_two_replicas_at_a_time() {
         let drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         let view = CatalogView::new(drained.clone()).unwrap();
-        let planned = moves_to_begin(&view, |_| true);
+        let planned = moves_to_begin(&view, &EQUAL, |_| true);
         assert_eq!(planned.len(), MOVES_A_NODE_MAX);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
@@ -251,15 +304,15 @@ mod tests {
             next = with_move(&next, one.range, one.from, one.to).unwrap();
         }
         let view = CatalogView::new(next).unwrap();
-        assert_eq!(moves_to_begin(&view, |_| true), []);
+        assert_eq!(moves_to_begin(&view, &EQUAL, |_| true), []);
         assert!(held_by(&view, NodeId(4)).contains(&planned[0].range));
     }
 
     /// Plays moves until none is left to begin, and counts them.
-    fn settle(mut catalog: wire::Catalog) -> (wire::Catalog, usize) {
+    fn settle(mut catalog: wire::Catalog, costs: &Costs) -> (wire::Catalog, usize) {
         for count in 0.. {
             let view = CatalogView::new(catalog.clone()).unwrap();
-            let Some(one) = moves_to_begin(&view, |_| true).first().copied() else {
+            let Some(one) = moves_to_begin(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
             assert!(count < 100, "it does not come to rest");
@@ -284,7 +337,7 @@ mod tests {
         }
         base.nodes[3].weight = 2;
         let all = 3 * base.ranges.len();
-        let (settled, moves) = settle(base);
+        let (settled, moves) = settle(base, &EQUAL);
         let view = CatalogView::new(settled).unwrap();
         let held = |node| held_by(&view, NodeId(node)).len() - usize::from(node < 4);
         let share = all * 2 / 5;
@@ -295,19 +348,38 @@ mod tests {
     }
 
     #[test]
+    fn heavy_ranges_spread_and_come_to_rest() {
+        for heavy in 1..=4 {
+            let mut base = catalog();
+            for (at, range) in (0..).zip(&mut base.ranges) {
+                range.replicas = vec![1 + at % 4];
+            }
+            assert_eq!(settle(base.clone(), &EQUAL).1, 0, "their numbers are even");
+            let ids = base.ranges.iter().map(|range| RangeId(range.id));
+            let heavy: Vec<RangeId> = ids.clone().step_by(4).take(heavy).collect();
+            let costs = ids.map(|id| (id, if heavy.contains(&id) { 30.0 } else { 1.0 }));
+            let costs = Costs::new(costs.collect());
+            let view = CatalogView::new(settle(base, &costs).0).unwrap();
+            let holders: std::collections::BTreeSet<_> =
+                heavy.iter().map(|id| view.replicas(*id)).collect();
+            assert_eq!(holders.len(), heavy.len());
+        }
+    }
+
+    #[test]
     fn a_few_ranges_stay_where_they_are() {
         let voters = [NodeId(1), NodeId(2), NodeId(3)];
         let base = first_catalog("c", nodes(5), &voters).unwrap();
         let base = with_keyspace(&base, "other", &KeyspaceOptions::default()).unwrap();
         let view = CatalogView::new(base).unwrap();
-        assert_eq!(moves_to_begin(&view, |_| true), []);
+        assert_eq!(moves_to_begin(&view, &EQUAL, |_| true), []);
     }
 
     #[test]
     fn who_is_away_takes_nothing() {
         let drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         let view = CatalogView::new(drained).unwrap();
-        assert_eq!(moves_to_begin(&view, |node| node != NodeId(4)), []);
+        assert_eq!(moves_to_begin(&view, &EQUAL, |node| node != NodeId(4)), []);
         let range = held_by(&view, NodeId(3))[0];
         assert_eq!(
             Placement::of(&view).target(range, NodeId(3), |_| false),
@@ -322,7 +394,7 @@ mod tests {
             range.replicas = vec![1, 2, 4];
         }
         let view = CatalogView::new(drained).unwrap();
-        let planned = moves_to_begin(&view, |_| true);
+        let planned = moves_to_begin(&view, &EQUAL, |_| true);
         let meta = PlannedMove {
             range: RangeId::META,
             from: NodeId(3),

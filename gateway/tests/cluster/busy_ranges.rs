@@ -1,5 +1,6 @@
 //! Ranges that are asked much: cut where the load halves, or named with the key that they are busy with.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::v1::admin_client::AdminClient;
@@ -138,4 +139,55 @@ fn hot_keys_are_named_to_those_who_may_read_them() {
         assert_eq!(names(&guarded, &guarded.little).await, ["own/hot"]);
         assert!(names(&guarded, &guarded.stranger).await.is_empty());
     });
+}
+
+#[test]
+fn large_or_busy_ranges_of_one_node_spread_and_stay() {
+    for by_load in [false, true] {
+        in_world(94, |world| async move {
+            world
+                .create(
+                    "one",
+                    v1::KeyspaceOptions {
+                        replication: 1,
+                        ..strong("hash(16)")
+                    },
+                )
+                .await;
+            tokio::time::sleep(PATIENCE).await;
+            // A key in each of three ranges of one node.
+            let catalog = world.nodes[0].catalog();
+            let mut keys = BTreeMap::<_, BTreeMap<_, _>>::new();
+            for key in (0..200).map(|number| number.to_string()) {
+                let range = catalog.keyspace("one").unwrap().route(key.as_bytes()).0;
+                keys.entry(range.replicas[0])
+                    .or_default()
+                    .insert(range.id, key);
+            }
+            let most = keys.into_values().max_by_key(BTreeMap::len).unwrap();
+            let keys: Vec<String> = most.into_values().take(3).collect();
+            let holders = || {
+                keys.iter()
+                    .flat_map(|key| world.holders("one", key).0)
+                    .collect::<BTreeSet<_>>()
+            };
+            for key in keys.iter().filter(|_| !by_load) {
+                world.put(0, "one", key, &"v".repeat(60_000)).await;
+            }
+            let until = Instant::now() + 20 * PATIENCE;
+            while holders().len() < if by_load { 2 } else { 3 } {
+                assert!(Instant::now() < until, "they stay on {:?}", holders());
+                for key in keys.iter().cycle().take(if by_load { 1_000 } else { 0 }) {
+                    read(&world, "one", key).await;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            if !by_load {
+                tokio::time::sleep(PATIENCE).await;
+                let epoch = world.nodes[0].catalog().epoch();
+                tokio::time::sleep(5 * PATIENCE).await;
+                assert_eq!(world.nodes[0].catalog().epoch(), epoch);
+            }
+        });
+    }
 }

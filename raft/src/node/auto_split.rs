@@ -50,6 +50,11 @@ impl Measured {
         Some(size.bytes + flushed.saturating_sub(size.flushed))
     }
 
+    /// Bytes that the range took when it was last measured.
+    pub(crate) fn last_bytes(&self) -> Option<u64> {
+        self.0.lock().map(|size| size.bytes)
+    }
+
     /// Whether it was never measured, or may have grown by much since.
     pub(crate) fn has_changed(&self, flushed: u64) -> bool {
         self.0.lock().is_none_or(|size| {

@@ -13,6 +13,7 @@ pub(crate) mod load_split;
 pub(crate) mod maintenance;
 pub(crate) mod merges;
 pub(crate) mod moves;
+mod range_costs;
 pub(crate) mod range_sizes;
 pub(crate) mod reconcile;
 pub(crate) mod replace_node;

@@ -15,7 +15,7 @@ use quorate_cluster::catalog::{CatalogError, CatalogView, in_one_change};
 use quorate_cluster::moves::{
     MOVES_VERSION, with_left, with_move, with_move_ended, with_move_taken,
 };
-use quorate_cluster::placement::{PlannedMove, moves_to_begin};
+use quorate_cluster::placement::{Costs, PlannedMove, moves_to_begin};
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMove;
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::Inner;
+use crate::node::range_costs::Surveys;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
 /// A new replica whose node was silent for so long is given up.
@@ -159,16 +160,32 @@ impl Inner {
     }
 
     /// The meta leader's part: begins moves, so that drained nodes get empty and others get their share.
-    pub(crate) async fn begin_moves(&self, view: &CatalogView, looked: &mut Instant) {
+    pub(crate) async fn begin_moves(
+        self: &Arc<Self>,
+        view: &CatalogView,
+        looked: &mut Instant,
+        surveys: &mut Surveys,
+    ) {
         let leads = self.group(RangeId::META).is_some_and(|g| g.is_leader());
+        if !leads {
+            *surveys = Surveys::default();
+            return;
+        }
         // While ranges move, the next ones follow at once.
         let is_due = !view.moving().is_empty() || looked.elapsed() >= LOOK_INTERVAL;
-        if !leads || !is_due || view.cluster_version() < MOVES_VERSION {
+        if !is_due || view.cluster_version() < MOVES_VERSION {
             return;
         }
         *looked = Instant::now();
-        let planned = moves_to_begin(view, |node| self.reaches(node));
-        if planned.is_empty() {
+        let equal = Costs::default();
+        let planned = moves_to_begin(view, surveys.costs().unwrap_or(&equal), |node| {
+            self.reaches(node)
+        });
+        // By their number alone, ranges would go back from where the last leader has put them by their costs.
+        let is_drain = |one: &PlannedMove| view.node(one.from).is_some_and(|node| node.draining);
+        let waits = surveys.costs().is_none() && !planned.iter().all(is_drain);
+        surveys.carry_on(self, view, waits);
+        if waits || planned.is_empty() {
             return;
         }
         let change = |base: &wire::Catalog| {

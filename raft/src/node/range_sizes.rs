@@ -1,4 +1,4 @@
-//! How large the ranges are that are led here, for operators who look: measured little by little, and only
+//! How large the ranges are that are led here, for operators and placement: measured little by little, and only
 //! while somebody asks. What an answer says is the last measure, and what was written since.
 
 use std::sync::Arc;

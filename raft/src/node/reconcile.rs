@@ -24,6 +24,7 @@ use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 use crate::machine::window::WINDOW_RESULTS_DEFAULT;
 use crate::node::disks::is_other_cluster;
+use crate::node::range_costs::Surveys;
 use crate::node::{Inner, RaftNode, StartError, sealed_file};
 
 const COPY_FILE: &str = "catalog.copy";
@@ -67,6 +68,7 @@ struct Looked {
     moves: Instant,
     merges: Instant,
     load: Instant,
+    surveys: Surveys,
 }
 
 impl Default for Looked {
@@ -78,6 +80,7 @@ impl Default for Looked {
             moves: now,
             merges: now,
             load: now,
+            surveys: Surveys::default(),
         }
     }
 }
@@ -534,7 +537,8 @@ impl Inner {
                 self.merge_small_ranges(&view, &mut looked.merges);
                 self.spread_leaders(&view, &mut looked.leaders);
                 self.leave_ranges(&view).await;
-                self.begin_moves(&view, &mut looked.moves).await;
+                self.begin_moves(&view, &mut looked.moves, &mut looked.surveys)
+                    .await;
                 self.apply_options(&view).await;
                 match tokio::time::timeout(SUPERVISE_INTERVAL, watch.changed()).await {
                     Ok(Ok(())) => break,

@@ -294,6 +294,7 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
         replica: Some(replica),
         revision: at.revision.0,
         closed: at.closed.0,
+        measured_bytes: group.measured.last_bytes(),
         quotas: group.shared.machine.lock().prefix_uses(),
     }
 }
