@@ -82,6 +82,16 @@ pub enum Bug {
     NamesOfBoth,
     /// A watch goes on in a range that joins two at the place of the one that was further.
     WatchFurthest,
+    /// Heirs begin without the names of the writes that their parent has done.
+    HeirsWithoutNames,
+    /// A range that joins two knows the names of the left one's writes alone.
+    NamesOfLeft,
+    /// Heirs begin without the leases that their parent kept.
+    HeirsWithoutLeases,
+    /// Heirs begin without the revisions that their parent has given out and closed.
+    HeirsWithoutRevisions,
+    /// A range that has ended still applies what its log decides.
+    ApplyAfterEnd,
     // In the eventual store.
     /// A hint is deleted once any primary has it, though that one was counted already.
     AnyPrimary,

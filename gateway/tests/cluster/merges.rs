@@ -41,6 +41,11 @@ fn a_watch_that_leaves_out_the_part_behind_is_noticed() {
     must_be_noticed(Bug::WatchFurthest, 1, known_after_a_merge);
 }
 
+#[test]
+fn a_range_that_knows_the_writes_of_one_parent_alone_is_noticed() {
+    must_be_noticed(Bug::NamesOfLeft, 1, |_| known_after_a_merge(61));
+}
+
 fn known_after_a_merge(seed: u64) {
     in_world(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;

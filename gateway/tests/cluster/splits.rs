@@ -17,6 +17,7 @@ use crate::transactions::must_be_noticed;
 use crate::watches::{begin, watch};
 use crate::world::{PATIENCE, World, eventually, get, in_world, put, strong};
 
+const LEASE: u64 = u64::from_be_bytes(*b"leaseabc");
 pub const KEYSPACE: &str = "splitting";
 
 /// Asks until a range has been cut.
@@ -170,7 +171,27 @@ fn clients_notice_nothing_of_splits_and_merges() {
 
 #[test]
 fn a_request_from_before_a_split_goes_on_in_the_heirs() {
-    in_world(52, |world| async move {
+    known_after_a_split(52);
+}
+
+#[test]
+fn heirs_that_forget_what_their_parent_knew_are_noticed() {
+    for bug in [
+        Bug::HeirsWithoutNames,
+        Bug::HeirsWithoutLeases,
+        Bug::HeirsWithoutRevisions,
+    ] {
+        must_be_noticed(bug, 1, |_| known_after_a_split(52));
+    }
+}
+
+#[test]
+fn a_range_that_goes_on_after_its_end_is_noticed() {
+    must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
+}
+
+fn known_after_a_split(seed: u64) {
+    in_world(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, KEYSPACE, "10", "first").await;
         let holders = {
@@ -245,7 +266,7 @@ pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeI
 pub async fn lease_two_keys(world: &World) {
     let grant = v1::LeaseGrantRequest {
         keyspace: KEYSPACE.to_owned(),
-        id: u64::from_be_bytes(*b"leaseabc"),
+        id: LEASE,
         ttl_ms: 20_000,
         ..v1::LeaseGrantRequest::default()
     };
@@ -294,6 +315,22 @@ fn what_was_known_of_the_range_is_known_of_its_halves() {
         let missed = world.put(0, KEYSPACE, "y", "missed").await.revision;
         split(&world, KEYSPACE, "m").await;
         settled(&world).await;
+        for group in world.nodes.iter().flat_map(|node| {
+            ranges(&world, 0)
+                .into_iter()
+                .filter_map(|range| node.group(range))
+        }) {
+            assert!(
+                group.applied().revision.0 >= missed,
+                "revisions have gone back"
+            );
+        }
+        let show = v1::LeaseShowRequest {
+            keyspace: KEYSPACE.to_owned(),
+            id: LEASE,
+            ..v1::LeaseShowRequest::default()
+        };
+        world.ask(0, Request::LeaseShow(show)).await.unwrap();
         is_known(&world, ("x", 1), parent).await;
         let late = world.put(0, KEYSPACE, "b", "late").await.revision;
         let resumed = v1::WatchRequest {

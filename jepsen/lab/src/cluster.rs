@@ -229,6 +229,17 @@ impl Cluster {
         self.nodes.len() + 1 - self.members().next_spare
     }
 
+    /// Counts a spare among the nodes, if one is left.
+    pub(crate) fn take_spare(&self) -> Option<usize> {
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        let spare = members.next_spare;
+        (spare <= self.nodes.len()).then(|| {
+            members.next_spare += 1;
+            members.ids.insert(spare);
+            spare
+        })
+    }
+
     /// Which program each node runs.
     pub(crate) fn versions(&self) -> &Versions {
         &self.versions
@@ -487,17 +498,17 @@ impl Cluster {
         let Some(lost) = *damaged else {
             return Ok(());
         };
-        if self.exit_of(lost).await != Some(DATA_LOSS) || self.spares_left() == 0 {
+        if self.exit_of(lost).await != Some(DATA_LOSS) {
             return Ok(());
         }
-        let spare = {
-            let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
-            let spare = members.next_spare;
-            members.next_spare += 1;
-            members.ids.remove(&lost);
-            members.ids.insert(spare);
-            spare
+        let Some(spare) = self.take_spare() else {
+            return Ok(());
         };
+        self.members
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .ids
+            .remove(&lost);
         *damaged = None;
         self.start_node(spare).await?;
         let endpoints: Vec<String> = self.endpoints();

@@ -57,6 +57,8 @@ pub struct PlanOptions {
     pub foreign: Option<ForeignStore>,
     /// Keep the nodes' data after a run in which all went well.
     pub keep_data: bool,
+    /// Ranges that the bank begins with under the nemesis `split`, and never has fewer of.
+    pub ranges: usize,
     /// Attempts without an answer are made again by workloads that do not by themselves, since
     /// another coordinator would make a second write of it.
     pub retries: bool,
@@ -108,7 +110,8 @@ impl Plan {
 
     /// Nodes that can take the place of lost ones.
     pub(crate) fn spares(&self) -> usize {
-        if self.options.nemeses.contains(&Nemesis::BitFlip) {
+        let needs = |nemesis| matches!(nemesis, &Nemesis::BitFlip | &Nemesis::Join);
+        if self.options.nemeses.iter().any(needs) {
             SPARES
         } else {
             0

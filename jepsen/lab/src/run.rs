@@ -105,6 +105,7 @@ async fn work(
         cluster: cluster.clone(),
         recorder: recorder.clone(),
         keyspace: KEYSPACE.to_owned(),
+        ranges_min: plan.options.ranges,
         faults: Mutex::default(),
         over: over.clone(),
     });
@@ -209,7 +210,7 @@ fn callers_of(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>) -> Vec<Caller>
     let caller = |number| {
         let random = Random::of(plan.options.seed, 1 + number as u64);
         // The last reads are made by processes of their own, one for each node.
-        let stride = count + ways.endpoints.len();
+        let stride = count + ways.endpoints.len() + plan.spares();
         Caller::new(number, stride, ways.clone(), random, recorder.clone())
     };
     (0..count).map(caller).collect()
@@ -250,7 +251,8 @@ async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload
         };
         let random = Random::of(plan.options.seed, 10_000 + place as u64);
         let number = clients + place;
-        let mut caller = Caller::new(number, clients + nodes, only, random, recorder.clone());
+        let stride = clients + plan.options.nodes + plan.spares();
+        let mut caller = Caller::new(number, stride, only, random, recorder.clone());
         workload.finish(&mut caller).await;
     });
     futures::future::join_all(reading).await;

@@ -94,6 +94,8 @@ pub enum Fault {
     },
     /// A node is drained for a while.
     Drain(Node),
+    /// The last node is no founder: it joins now.
+    Join,
     /// A range of a strong keyspace is cut in two. Both are drawn as any number.
     SplitRange {
         /// Of which keyspace.
@@ -371,6 +373,7 @@ pub(crate) async fn inject(world: Shared, planned: Planned) {
         Fault::Move { range, from, to } => world.begin_move(range, from, to).await,
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
         Fault::MergeRange { keyspace, border } => world.begin_merge(keyspace, border).await,
+        Fault::Join => world.join(),
         Fault::Drain(node) => {
             world.drain(at(node), true).await;
             tokio::time::sleep(planned.lasts).await;
@@ -453,6 +456,7 @@ impl Fault {
             Fault::Move { .. } => "a replica is to move".to_owned(),
             Fault::SplitRange { .. } => "a range is to be cut in two".to_owned(),
             Fault::MergeRange { .. } => "two ranges are to be one".to_owned(),
+            Fault::Join => "the last node joins".to_owned(),
             Fault::Drain(node) => format!("node {} is drained for a while", name(node)),
             Fault::HandOver(node) => format!("ranges are handed over to node {}", name(node)),
             Fault::Late(late) => format!("of 1000 messages {late} come again much later"),

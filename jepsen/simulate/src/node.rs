@@ -27,7 +27,7 @@ pub const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 /// What all nodes of a cluster are made with.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {
-    /// How many nodes form the cluster.
+    /// How many nodes found the cluster. Others join it.
     pub nodes: usize,
     /// Decides what each start of each node draws.
     pub seed: u64,
@@ -146,8 +146,18 @@ impl NodeSettings {
             ..CatalogNode::default()
         };
         let usual = RaftNodeOptions::new(node(at), "simulated", dir);
+        let founders = 0..self.nodes;
+        let (bootstrap, join) = if founders.contains(&at) {
+            (founders.map(node).collect(), Vec::new())
+        } else {
+            (
+                Vec::new(),
+                founders.map(|at| (id_of(at), String::new())).collect(),
+            )
+        };
         RaftNodeOptions {
-            bootstrap: (0..self.nodes).map(node).collect(),
+            bootstrap,
+            join,
             purge_entries: self.purge_entries,
             kept_entries: self.kept_entries,
             followed_events_max: self

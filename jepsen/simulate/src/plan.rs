@@ -203,6 +203,9 @@ impl Plan {
         drawn.extend(changes_of_topology(seed, options.family, drawn.len()));
         drawn.extend(splits(seed, options.family, drawn.len()));
         drawn.extend(merges(seed, options.family, drawn.len()));
+        if nodes > settings.replication.max(3) as usize {
+            drawn.extend(join(seed, options.family, drawn.len()));
+        }
         let faults = match &options.only {
             Some(only) => chosen(&drawn, only),
             None => {
@@ -230,6 +233,15 @@ impl Plan {
 }
 
 impl Plan {
+    /// How many nodes are there from the beginning.
+    pub(crate) fn founders(&self) -> usize {
+        let joins = self
+            .faults
+            .iter()
+            .any(|planned| planned.fault == Fault::Join);
+        self.nodes - usize::from(joins)
+    }
+
     /// Whether ranges are cut in two, or joined.
     pub(crate) fn splits_ranges(&self) -> bool {
         let mut faults = self.faults.iter();
@@ -290,6 +302,17 @@ fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> 
         }
     });
     planned.filter(|_| moves).collect()
+}
+
+/// A node that joins early enough to get ranges, in every other seed.
+fn join(seed: u64, family: Family, number: usize) -> Option<Planned> {
+    let micros = Dice::new(seed ^ 0x1015).below(TIME_DEFAULT.as_micros() as u64 / 2);
+    (family == Family::Topology && seed.is_multiple_of(2)).then_some(Planned {
+        number,
+        at: Duration::from_micros(micros),
+        lasts: Duration::ZERO,
+        fault: Fault::Join,
+    })
 }
 
 /// Ranges that are cut in two, by dice of their own likewise: numbered from `first` on.

@@ -83,6 +83,8 @@ pub(crate) struct World {
     violations: Mutex<Vec<String>>,
     /// All is whole again: nothing but sound nodes starts.
     healed: AtomicBool,
+    /// A node that is no founder may start.
+    joins: AtomicBool,
     /// Nothing starts any more.
     over: AtomicBool,
 }
@@ -148,6 +150,7 @@ impl World {
             faults: AtomicU64::new(0),
             violations: Mutex::default(),
             healed: AtomicBool::new(false),
+            joins: AtomicBool::new(false),
             over: AtomicBool::new(false),
         });
         for at in world.all() {
@@ -163,7 +166,7 @@ impl World {
             process.is_some_and(|process| process.raft.catalog().keyspace(name).is_some())
         };
         self.eventually("the catalog is known everywhere", READY_MAX, || {
-            self.all().all(|at| knows(at, "default"))
+            (0..self.plan.founders()).all(|at| knows(at, "default"))
         })
         .await?;
         for work in &self.plan.work {
@@ -185,7 +188,7 @@ impl World {
             let created = gateway.create_keyspace(request, Instant::now() + READY_MAX);
             created.await.map_err(|error| chain(&error))?;
             self.eventually("a keyspace is known everywhere", READY_MAX, || {
-                self.all().all(|at| knows(at, name))
+                (0..self.plan.founders()).all(|at| knows(at, name))
             })
             .await?;
         }
@@ -388,6 +391,12 @@ impl World {
         })
     }
 
+    /// Starts the node that is no founder.
+    pub(crate) fn join(self: &Arc<Self>) {
+        self.joins.store(true, Ordering::Relaxed);
+        self.restart_after(self.len() - 1, Duration::ZERO);
+    }
+
     /// In a task of its own: a start is not cut off in its midst.
     pub(crate) fn restart_after(self: &Arc<Self>, at: usize, pause: Duration) {
         let world = self.clone();
@@ -404,7 +413,8 @@ impl World {
             let runs = member.process.is_some() || member.starting.is_some();
             let stays_away = member.condemned && self.healed.load(Ordering::Relaxed);
             let over = self.over.load(Ordering::Relaxed) || stays_away;
-            if runs || over || member.disk.is_powered_off() {
+            let waits = at >= self.plan.founders() && !self.joins.load(Ordering::Relaxed);
+            if runs || over || waits || member.disk.is_powered_off() {
                 return;
             }
             member.starts += 1;
@@ -472,7 +482,7 @@ impl World {
         let settings = &self.plan.settings;
         let usual = EventualOptions::default();
         NodeSettings {
-            nodes: self.len(),
+            nodes: self.plan.founders(),
             seed: self.plan.course,
             segment_bytes: settings.segment_bytes,
             memory_bytes: settings.memory_bytes,

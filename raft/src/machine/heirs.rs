@@ -5,6 +5,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::internal::{End, Heir, Hold, RangeMeta};
 use quorate_types::LeaseId;
+use quorate_types::planted::{Bug, is_planted};
 
 use super::causal::{BEYOND_PREFIX, META_CLOCK};
 use super::expiry::ExpiryIndex;
@@ -96,6 +97,9 @@ pub fn heir_meta(
             meta.drains = false;
             meta.hold = 0;
             meta.is_held = false;
+            if is_planted(Bug::HeirsWithoutRevisions) {
+                (meta.last_revision, meta.ceiling) = (meta.floor, 0);
+            }
             // Who leads sets the quota again, and has what is here counted.
             meta.stored_bytes = 0;
             meta.prefixes.clear();
@@ -113,13 +117,14 @@ pub fn heir_meta(
             continue;
         }
         // Of a write that is sent again nobody knows here where its keys lie, so both know of all.
-        let is_shared = name.first() == Some(&WINDOW_PREFIX)
+        let is_shared = (name.first() == Some(&WINDOW_PREFIX)
+            && !is_planted(Bug::HeirsWithoutNames))
             || name.as_ref() == META_CLOCK
             || is_settled_record(name);
         let goes = is_shared
             || match (ExpiryIndex::parse_meta_key(name), kept_lease(name)) {
                 (Some((_, key)), _) => holds(heir, &key),
-                (None, Some(lease)) => is_home(heir, lease),
+                (None, Some(lease)) => is_home(heir, lease) && !is_planted(Bug::HeirsWithoutLeases),
                 (None, None) => match (attached_to(name), name.first()) {
                     (Some(key), _) => holds(heir, key),
                     (None, Some(&BEYOND_PREFIX)) => holds(heir, &name[1..]),

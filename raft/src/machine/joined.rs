@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::internal::{ClientWindow, Heir, KeySpan, RangeMeta};
+use quorate_types::planted::{Bug, is_planted};
 
 use super::heirs::heir_meta;
 use super::window::{joined, joined_parts};
@@ -32,7 +33,8 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
                 metas[side] = RangeMeta::decode(value).map_err(corrupt)?;
             } else if name.first() == Some(&WINDOW_PREFIX) {
                 let window = ClientWindow::decode(value).map_err(corrupt)?;
-                windows.entry(name).or_default()[side] = Some(window);
+                windows.entry(name).or_default()[side] =
+                    (side == 0 || !is_planted(Bug::NamesOfLeft)).then_some(window);
             } else {
                 others.insert(name, value);
             }

@@ -223,7 +223,7 @@ impl Machine {
         command: Command,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
-        if self.ended.is_some() {
+        if self.ended.is_some() && !is_planted(Bug::ApplyAfterEnd) {
             return Ok(Applied::refused(self.last_revision, ApplyRefusal::Ended));
         }
         let Command {

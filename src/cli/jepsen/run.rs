@@ -26,11 +26,12 @@ const TIME_DEFAULT: Duration = Duration::from_secs(60);
 
 Workloads: register, append, batch, bank, set, counter, sessions, bounded, expiring, siblings,
 mixed, fence, ladders, lock, lease-lock, watch; and sessions-control, fence-control, lock-control,
-lease-lock-control and watch-control, which break the promise by intent and must be found out.
+lease-lock-control, watch-control and bank-control, which break the promise by intent and must be
+found out.
 Nemeses: none, halves, minority, majority-ring, bridge, one-way, isolate-leader, flapping, kill,
 kill-leader, kill-majority, kill-all, pause, pause-leader, pause-all, rolling-restart,
-transfer-leader, move, split, upgrade, clock-skew, clock-strobe; of disks: power-cut, power-cut-all,
-disk-slow, disk-full, fsync-error, bit-flip; of links: delay, slow-link, loss, reset.
+transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe; of disks: power-cut,
+power-cut-all, disk-slow, disk-full, fsync-error, bit-flip; of links: delay, slow-link, loss, reset.
 Hosts: netns (Linux, root, with `ip` and `nft`: the kernel drops packets), or proxy (anywhere:
 relays that stall). Both cut pairs of nodes, both ways or one way, limit bandwidth, and reset
 connections. Only proxy delays; only netns loses packets. What the hosts cannot do is refused
@@ -100,6 +101,10 @@ pub(in crate::cli) struct RunArgs {
     /// Keep the nodes' data also where all went well
     #[arg(long)]
     keep_data: bool,
+    /// Ranges that the workload bank begins with under the nemesis split, and never has fewer of
+    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=32))]
+    ranges: u8,
     /// Send eventual writes again whose answer is lost. Only a coordinator that still knows them
     /// makes one write of both: so with as many primaries as nodes, and nodes that are not killed
     #[arg(long)]
@@ -218,6 +223,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
             .zip(args.client)
             .map(|(node, client)| ForeignStore { node, client }),
         keep_data: args.keep_data,
+        ranges: args.ranges.into(),
         retries: args.retries,
         secure: args.secure,
         node_arguments,

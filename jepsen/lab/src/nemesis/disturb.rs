@@ -36,6 +36,8 @@ pub(crate) struct Scene {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) keyspace: String,
+    /// It is not merged into fewer ranges.
+    pub(crate) ranges_min: usize,
     pub(crate) faults: Mutex<Vec<Fault>>,
     /// True once all is to be whole.
     pub(crate) over: watch::Receiver<bool>,
@@ -160,6 +162,8 @@ impl Actor {
             Nemesis::TransferLeader => self.transfer_leader().await,
             Nemesis::Move => self.move_replica().await,
             Nemesis::Split => self.change_ranges().await,
+            Nemesis::Drain => self.drain().await,
+            Nemesis::Join => self.join().await,
             Nemesis::Upgrade => self.upgrade().await,
             Nemesis::Delay => self.delay_links().await,
             Nemesis::SlowLink => self.narrow_links().await,

@@ -8,6 +8,7 @@ mod bits;
 mod disks;
 mod disturb;
 mod links;
+mod nodes;
 mod partition;
 mod ranges;
 mod upgrade;
@@ -78,6 +79,10 @@ pub enum Nemesis {
     Move,
     /// Ranges are cut in two, and joined again.
     Split,
+    /// A node is emptied, and may have ranges again afterwards.
+    Drain,
+    /// New nodes join.
+    Join,
     /// One node after another runs a newer program, and some go back.
     Upgrade,
     /// What nodes say to each other arrives late.
@@ -92,7 +97,7 @@ pub enum Nemesis {
 
 impl Nemesis {
     /// All of them.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 33] = [
         Self::Halves,
         Self::Minority,
         Self::MajorityRing,
@@ -119,6 +124,8 @@ impl Nemesis {
         Self::TransferLeader,
         Self::Move,
         Self::Split,
+        Self::Drain,
+        Self::Join,
         Self::Upgrade,
         Self::Delay,
         Self::SlowLink,
@@ -155,6 +162,8 @@ impl Nemesis {
             Self::TransferLeader => "transfer-leader",
             Self::Move => "move",
             Self::Split => "split",
+            Self::Drain => "drain",
+            Self::Join => "join",
             Self::Upgrade => "upgrade",
             Self::Delay => "delay",
             Self::SlowLink => "slow-link",
@@ -183,7 +192,9 @@ impl Nemesis {
             | Self::TransferLeader
             | Self::Move
             | Self::Split
-            | Self::Upgrade => false,
+            | Self::Upgrade
+            | Self::Drain
+            | Self::Join => false,
             Self::Halves
             | Self::Minority
             | Self::MajorityRing
@@ -216,7 +227,7 @@ impl Nemesis {
     pub(crate) fn check(self, nodes: usize) -> Result<(), LabError> {
         let least = match self {
             // One more than the replicas of a range, usually.
-            Self::MajorityRing | Self::Move => 4,
+            Self::MajorityRing | Self::Drain | Self::Move => 4,
             Self::Bridge
             | Self::Minority
             | Self::ClockSkew
@@ -245,6 +256,7 @@ impl Nemesis {
             | Self::PowerCutAll
             | Self::DiskSlow
             | Self::DiskFull
+            | Self::Join
             | Self::SyncError => 1,
         };
         if nodes >= least {

@@ -12,8 +12,8 @@ use crate::error::LabError;
 
 /// One that takes longer is left to the cluster.
 const CHANGE_MAX: Duration = Duration::from_secs(20);
-/// Ranges past which none is cut.
-const RANGES_MAX: usize = 8;
+/// With so many ranges more than the least, none is cut.
+const RANGES_MORE_MAX: usize = 7;
 /// Keys among which the next cut is chosen.
 const KEYS_MAX: u32 = 200;
 
@@ -40,7 +40,10 @@ impl Actor {
         let cluster = self.scene.cluster.clone();
         let choice = (self.random.below(2) == 0, self.random.below(usize::MAX));
         let keyspace = self.scene.keyspace.clone();
-        let Some(change) = cluster.planned_change(&keyspace, choice).await else {
+        let Some(change) = cluster
+            .planned_change(&keyspace, self.scene.ranges_min, choice)
+            .await
+        else {
             return Ok(());
         };
         let what = change.to_string();
@@ -61,11 +64,16 @@ impl Actor {
 impl Cluster {
     /// `choice`: whether to join, where there are several ranges, and any number. `None`: nothing now;
     /// only ranges of `strong` keyspaces can be joined.
-    async fn planned_change(&self, keyspace: &str, choice: (bool, usize)) -> Option<Change> {
+    async fn planned_change(
+        &self,
+        keyspace: &str,
+        least: usize,
+        choice: (bool, usize),
+    ) -> Option<Change> {
         let client = self.client(&self.endpoints(), keyspace, ASK_MAX).ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let (joins, choice) = choice;
-        if ranges.len() > 1 && joins || ranges.len() >= RANGES_MAX {
+        if ranges.len() > least && joins || ranges.len() >= least + RANGES_MORE_MAX {
             let mode = client.admin().keyspace(keyspace).await.ok()??.options?.mode;
             if mode != Mode::Strong.to_string() {
                 return None;

@@ -8,22 +8,36 @@ use serde_json::{Map, Value as Json, json};
 
 use super::Workload;
 use crate::caller::{Ask, Caller, Told, number};
+use crate::cluster::LOOK_PAUSE;
 
 const STRAYS_PERCENT: usize = 15;
-const ACCOUNTS: usize = 5;
+const ACCOUNTS_MIN: usize = 5;
+/// How often it is looked whether a first cut is done.
+const LOOKS_MAX: usize = 100;
 const BALANCE_FIRST: i64 = 100;
 const AMOUNT_MAX: usize = 20;
 
 /// The workload.
-pub(super) struct Bank;
-
-fn account(number: usize) -> String {
-    format!("account/{number}")
+pub(super) struct Bank {
+    /// Into so many its keyspace is cut first.
+    pub(super) ranges: usize,
+    /// False: each account is changed by itself, as ranges would without reservations.
+    pub(super) is_atomic: bool,
 }
 
-async fn balances(client: &Client) -> Result<Told<()>, ClientError> {
+impl Bank {
+    fn accounts(&self) -> usize {
+        ACCOUNTS_MIN.max(2 * self.ranges)
+    }
+}
+
+fn account(number: usize) -> String {
+    format!("account/{number:02}")
+}
+
+async fn balances(client: &Client, accounts: usize) -> Result<Told<()>, ClientError> {
     let txn = Txn {
-        then: (0..ACCOUNTS)
+        then: (0..accounts)
             .map(|number| Operation::get(account(number)))
             .collect(),
         ..Txn::default()
@@ -44,6 +58,7 @@ async fn transfer(
     [from, to]: [usize; 2],
     amount: i64,
     asked: Json,
+    is_atomic: bool,
 ) -> Result<Told<()>, ClientError> {
     let read = Txn::default()
         .then(Operation::get(account(from)))
@@ -64,11 +79,19 @@ async fn transfer(
     if least < amount {
         return Ok(Told::Refused);
     }
-    let txn = Txn::default()
+    let mut txn = Txn::default()
         .compare(account(from), Expect::Value(source.value.clone()))
         .compare(account(to), Expect::Revision(target.revision))
         .then(Operation::put(account(from), (least - amount).to_string()))
         .then(Operation::put(account(to), (most + amount).to_string()));
+    if !is_atomic {
+        let credit = Txn {
+            compare: txn.compare.split_off(1),
+            then: txn.then.split_off(1),
+            ..Txn::default()
+        };
+        client.txn(credit, WriteOptions::default()).await?;
+    }
     let done = client.txn(txn, WriteOptions::default()).await?;
     Ok(if done.succeeded {
         Told::Done(asked, ())
@@ -80,27 +103,41 @@ async fn transfer(
 #[async_trait]
 impl Workload for Bank {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
-        for number in 0..ACCOUNTS {
+        for number in 0..self.accounts() {
             client
                 .put(account(number), BALANCE_FIRST.to_string())
                 .await?;
+        }
+        let admin = client.admin();
+        for border in (1..self.ranges).map(|range| account(2 * range)) {
+            for _ in 0..LOOKS_MAX {
+                // It is refused while the range moves.
+                let cut = admin
+                    .split_range(client.keyspace_name(), border.clone())
+                    .await;
+                if cut.is_ok_and(|cut| cut.done) {
+                    break;
+                }
+                tokio::time::sleep(LOOK_PAUSE).await;
+            }
         }
         Ok(())
     }
 
     async fn step(&self, caller: &mut Caller) {
         let client = caller.client(STRAYS_PERCENT);
+        let accounts = self.accounts();
         if caller.random.percent(40) {
             let ask = Ask {
                 f: "read",
                 key: None,
                 value: Json::Null,
             };
-            caller.call(ask, balances(&client)).await;
+            caller.call(ask, balances(&client, accounts)).await;
             return;
         }
-        let from = caller.random.below(ACCOUNTS);
-        let to = (from + 1 + caller.random.below(ACCOUNTS - 1)) % ACCOUNTS;
+        let from = caller.random.below(accounts);
+        let to = (from + 1 + caller.random.below(accounts - 1)) % accounts;
         let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
         let value = json!({"from": from, "to": to, "amount": amount});
         let ask = Ask {
@@ -109,7 +146,10 @@ impl Workload for Bank {
             value: value.clone(),
         };
         caller
-            .call(ask, transfer(&client, [from, to], amount, value))
+            .call(
+                ask,
+                transfer(&client, [from, to], amount, value, self.is_atomic),
+            )
             .await;
     }
 

@@ -52,6 +52,8 @@ pub enum WorkloadKind {
     Batch,
     /// Transfers between accounts, and reads of all.
     Bank,
+    /// The same where no transaction holds both accounts: must be found out.
+    BankControl,
     /// Elements added, and reads of all.
     Set,
     /// Increments, and reads of the sum.
@@ -90,11 +92,12 @@ pub enum WorkloadKind {
 
 impl WorkloadKind {
     /// All of them.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Register,
         Self::Append,
         Self::Batch,
         Self::Bank,
+        Self::BankControl,
         Self::Set,
         Self::Counter,
         Self::Sessions,
@@ -121,6 +124,7 @@ impl WorkloadKind {
             Self::Append => "append",
             Self::Batch => "batch",
             Self::Bank => "bank",
+            Self::BankControl => "bank-control",
             Self::Set => "set",
             Self::Counter => "counter",
             Self::Sessions => "sessions",
@@ -147,6 +151,7 @@ impl WorkloadKind {
             Self::SessionsControl
             | Self::FenceControl
             | Self::LockControl
+            | Self::BankControl
             | Self::LeaseLockControl
             | Self::WatchControl => true,
             Self::Register
@@ -171,9 +176,12 @@ impl WorkloadKind {
     /// Which levels it can be asked at, in words.
     const fn levels(self) -> &'static str {
         match self {
-            Self::Register | Self::Append | Self::Batch | Self::Bank | Self::Expiring => {
-                "linearizable"
-            }
+            Self::Register
+            | Self::Append
+            | Self::Batch
+            | Self::Bank
+            | Self::BankControl
+            | Self::Expiring => "linearizable",
             Self::Bounded => "bounded:AGE",
             Self::Set | Self::Counter => "linearizable or eventual:W",
             Self::Sessions | Self::SessionsControl => "session, or eventual:W beside it",
@@ -199,6 +207,7 @@ impl WorkloadKind {
             | Self::Append
             | Self::Batch
             | Self::Bank
+            | Self::BankControl
             | Self::Set
             | Self::Counter
             | Self::Sessions
@@ -219,9 +228,12 @@ impl WorkloadKind {
 
     fn knows(self, level: &Level) -> bool {
         match self {
-            Self::Register | Self::Append | Self::Batch | Self::Bank | Self::Expiring => {
-                *level == Level::Linearizable
-            }
+            Self::Register
+            | Self::Append
+            | Self::Batch
+            | Self::Bank
+            | Self::BankControl
+            | Self::Expiring => *level == Level::Linearizable,
             Self::Bounded => matches!(level, Level::Bounded(_)),
             Self::Set | Self::Counter => *level == Level::Linearizable || level.is_eventual(),
             Self::Sessions | Self::SessionsControl => {
@@ -249,6 +261,7 @@ impl WorkloadKind {
             | Self::Append
             | Self::Batch
             | Self::Bank
+            | Self::BankControl
             | Self::Bounded
             | Self::Expiring
             | Self::Lock
@@ -354,6 +367,7 @@ impl WorkloadKind {
                 | Self::Append
                 | Self::Batch
                 | Self::Bank
+                | Self::BankControl
                 | Self::Set
                 | Self::Sessions
                 | Self::SessionsControl
@@ -375,7 +389,7 @@ impl WorkloadKind {
                 // Ranges that are spread by hash are as many as they are.
                 _ if divides => Partitioning::Ordered,
                 // Transactions go over many ranges where they can.
-                Self::Append | Self::Bank | Self::Lock | Self::LockControl
+                Self::Append | Self::Bank | Self::BankControl | Self::Lock | Self::LockControl
                     if mode == Mode::Strong =>
                 {
                     Partitioning::Hash(16)
@@ -383,6 +397,7 @@ impl WorkloadKind {
                 Self::Append
                 | Self::Batch
                 | Self::Bank
+                | Self::BankControl
                 | Self::Lock
                 | Self::LockControl
                 | Self::LeaseLock
@@ -418,7 +433,10 @@ impl WorkloadKind {
             Self::Register => Arc::new(register::Register::default()),
             Self::Append => Arc::new(append::Append::default()),
             Self::Batch => Arc::new(batch::Batch::default()),
-            Self::Bank => Arc::new(bank::Bank),
+            Self::Bank | Self::BankControl => Arc::new(bank::Bank {
+                ranges: if divides { options.ranges } else { 1 },
+                is_atomic: self == Self::Bank,
+            }),
             Self::Set => Arc::new(set::Set::new(level)),
             Self::Counter => Arc::new(counter::Counter::new(level)),
             Self::Sessions => Arc::new(sessions::Sessions::new(level, true)),
