@@ -21,6 +21,9 @@ pub(super) enum NodeCommand {
     Drain(DrainArgs),
     /// Take a node that holds nothing out of the cluster, for ever
     Remove(RemoveArgs),
+    /// List the nodes, as `quorate status` does
+    #[command(after_help = "Example:\n  quorate node list")]
+    List,
 }
 
 #[derive(Args, Debug)]
@@ -73,6 +76,7 @@ pub(super) struct ReplaceArgs {
 pub(super) async fn run(command: NodeCommand, session: Session) -> Result<(), CliError> {
     match command {
         NodeCommand::Replace(args) => replace(args, session).await,
+        NodeCommand::List => super::status::run(session).await,
         NodeCommand::Drain(args) => drain(args, session).await,
         NodeCommand::Remove(args) => remove(args, session).await,
     }

@@ -136,7 +136,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "BYTES")]
     pub engine_memory_max_bytes: Option<u64>,
     /// Bytes of a range past which it is cut in two, in keyspaces with `--split auto` [default: 256 MiB]
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", env = "QUORATE_RANGE_MAX_BYTES")]
     pub range_max_bytes: Option<u64>,
     /// Requests a second of a range past which it is cut in two, in such keyspaces [default: 2500]
     #[arg(long, value_name = "N")]
