@@ -5133,8 +5133,10 @@ func (x *Operation_Get) GetKey() []byte {
 type HistoryResponse_Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent value with deleted = true: the key was removed at this revision.
-	Version       *KeyValue `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
-	Deleted       bool      `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Version *KeyValue `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
+	Deleted bool      `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The user who wrote or removed it; empty: not known.
+	Author        string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5181,6 +5183,13 @@ func (x *HistoryResponse_Entry) GetDeleted() bool {
 		return x.Deleted
 	}
 	return false
+}
+
+func (x *HistoryResponse_Entry) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
 }
 
 var File_quorate_v1_kv_proto protoreflect.FileDescriptor
@@ -5436,14 +5445,15 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x129\n" +
-	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\"\xe6\x01\n" +
+	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\"\xfe\x01\n" +
 	"\x0fHistoryResponse\x12;\n" +
 	"\aentries\x18\x01 \x03(\v2!.quorate.v1.HistoryResponse.EntryR\aentries\x12\x14\n" +
 	"\x05floor\x18\x02 \x01(\x04R\x05floor\x12-\n" +
-	"\areceipt\x18\x03 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x1aQ\n" +
+	"\areceipt\x18\x03 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x1ai\n" +
 	"\x05Entry\x12.\n" +
 	"\aversion\x18\x01 \x01(\v2\x14.quorate.v1.KeyValueR\aversion\x12\x18\n" +
-	"\adeleted\x18\x02 \x01(\bR\adeleted\"(\n" +
+	"\adeleted\x18\x02 \x01(\bR\adeleted\x12\x16\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author\"(\n" +
 	"\x0eOutcomeRequest\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\tR\x06handle\"\x90\x02\n" +
 	"\x0fOutcomeResponse\x127\n" +

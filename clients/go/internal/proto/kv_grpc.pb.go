@@ -49,13 +49,13 @@ type KvClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// Reads a page of a prefix or an interval, in key order (or against it).
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
-	// Many independent operations with a result each. Not atomic.
+	// Many independent operations with a result each. Not atomic: a Txn without compares is.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
 	// Writes one key if its present state is the expected one.
 	CompareAndSet(ctx context.Context, in *CompareAndSetRequest, opts ...grpc.CallOption) (*CompareAndSetResponse, error)
 	// Changes a counter, set or map (keyspaces of that conflict policy).
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*UpdateResponse, error)
-	// Compare, then one of two lists of operations, atomically, within one range.
+	// Compare, then one of two lists of operations, atomically, within one keyspace.
 	Txn(ctx context.Context, in *TxnRequest, opts ...grpc.CallOption) (*TxnResponse, error)
 	// The committed versions of one key, newest first, as far as history is kept.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
@@ -213,13 +213,13 @@ type KvServer interface {
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// Reads a page of a prefix or an interval, in key order (or against it).
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
-	// Many independent operations with a result each. Not atomic.
+	// Many independent operations with a result each. Not atomic: a Txn without compares is.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
 	// Writes one key if its present state is the expected one.
 	CompareAndSet(context.Context, *CompareAndSetRequest) (*CompareAndSetResponse, error)
 	// Changes a counter, set or map (keyspaces of that conflict policy).
 	Update(context.Context, *UpdateRequest) (*UpdateResponse, error)
-	// Compare, then one of two lists of operations, atomically, within one range.
+	// Compare, then one of two lists of operations, atomically, within one keyspace.
 	Txn(context.Context, *TxnRequest) (*TxnResponse, error)
 	// The committed versions of one key, newest first, as far as history is kept.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)

@@ -548,12 +548,14 @@ class HistoryRequest(_message.Message):
 class HistoryResponse(_message.Message):
     __slots__ = ("entries", "floor", "receipt")
     class Entry(_message.Message):
-        __slots__ = ("version", "deleted")
+        __slots__ = ("version", "deleted", "author")
         VERSION_FIELD_NUMBER: _ClassVar[int]
         DELETED_FIELD_NUMBER: _ClassVar[int]
+        AUTHOR_FIELD_NUMBER: _ClassVar[int]
         version: KeyValue
         deleted: bool
-        def __init__(self, version: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: bool = ...) -> None: ...
+        author: str
+        def __init__(self, version: _Optional[_Union[KeyValue, _Mapping]] = ..., deleted: bool = ..., author: _Optional[str] = ...) -> None: ...
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
