@@ -419,7 +419,7 @@ fn relative(path: &Path) -> String {
 /// What is ours: no build output, no version control.
 fn is_ours(entry: &DirEntry) -> bool {
     let name = entry.file_name();
-    name != "target" && name != ".git"
+    name != "target" && name != ".git" && name != "node_modules"
 }
 
 fn files() -> impl Iterator<Item = PathBuf> {

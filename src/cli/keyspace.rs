@@ -360,7 +360,7 @@ mod tests {
             json!({"name":"orders","id":3,"mode":"strong","conflict":"siblings",
                    "partitioning":"hash(2)","replication":3,"api":"quorate","history_ms":0,"ttl_ms":0,
                    "key_max_bytes":4096,"value_max_bytes":1_048_576,"quota_bytes":0,
-                   "ranges":[4,5],"split":"by-hand"})
+                   "ranges":[4,5],"split":"by-hand","together":""})
         );
     }
 }

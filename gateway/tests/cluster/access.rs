@@ -117,7 +117,15 @@ impl Guarded {
 
     pub fn is_of_http_port(&self, path: &str) -> bool {
         let is_of_console = path == "/" || path.starts_with("/console/");
-        is_of_console || ["/healthz", "/metrics", "/debug/ranges"].contains(&path)
+        is_of_console
+            || [
+                "/healthz",
+                "/metrics",
+                "/rules",
+                "/dashboards",
+                "/debug/ranges",
+            ]
+            .contains(&path)
     }
 
     pub async fn channel(&self) -> Channel {

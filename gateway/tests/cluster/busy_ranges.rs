@@ -13,7 +13,7 @@ use crate::world::{PATIENCE, World, at_level, get, in_world, strong};
 
 /// A thousand reads a second: twice what has a range cut here.
 const PAUSE: Duration = Duration::from_millis(10);
-const READS_A_PAUSE: u64 = 10;
+const READS_AT_ONCE: u64 = 10;
 
 async fn create(world: &World, name: &str) {
     let request = v1::CreateKeyspaceRequest {
@@ -49,7 +49,7 @@ fn a_busy_range_is_cut_where_its_load_halves() {
         let mut turn = 0;
         while ranges(&world, "spread").len() < 2 {
             assert!(Instant::now() < until, "it stays whole");
-            for _ in 0..READS_A_PAUSE {
+            for _ in 0..READS_AT_ONCE {
                 turn += 1;
                 read(&world, "spread", &format!("{:02}", turn * 37 % 100)).await;
             }
@@ -75,7 +75,7 @@ fn a_range_that_is_busy_with_one_key_stays_whole_and_names_it() {
         let until = Instant::now() + 2 * PATIENCE;
         let mut turn = 0;
         while Instant::now() < until {
-            for _ in 0..READS_A_PAUSE {
+            for _ in 0..READS_AT_ONCE {
                 turn += 1;
                 let other = format!("{:02}", turn * 37 % 100);
                 let key = if turn % 3 == 0 { &other } else { "hot" };
@@ -172,7 +172,7 @@ fn large_or_busy_ranges_of_one_node_spread_and_stay() {
                     .collect::<BTreeSet<_>>()
             };
             for key in keys.iter().filter(|_| !by_load) {
-                world.put(0, "one", key, &"v".repeat(60_000)).await;
+                world.put(0, "one", key, &"v".repeat(70_000)).await;
             }
             let until = Instant::now() + 20 * PATIENCE;
             while holders().len() < if by_load { 2 } else { 3 } {

@@ -171,27 +171,7 @@ fn clients_notice_nothing_of_splits_and_merges() {
 
 #[test]
 fn a_request_from_before_a_split_goes_on_in_the_heirs() {
-    known_after_a_split(52);
-}
-
-#[test]
-fn heirs_that_forget_what_their_parent_knew_are_noticed() {
-    for bug in [
-        Bug::HeirsWithoutNames,
-        Bug::HeirsWithoutLeases,
-        Bug::HeirsWithoutRevisions,
-    ] {
-        must_be_noticed(bug, 1, |_| known_after_a_split(52));
-    }
-}
-
-#[test]
-fn a_range_that_goes_on_after_its_end_is_noticed() {
-    must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
-}
-
-fn known_after_a_split(seed: u64) {
-    in_world(seed, |world| async move {
+    in_world(52, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, KEYSPACE, "10", "first").await;
         let holders = {
@@ -302,7 +282,27 @@ fn scan_of(limit: u32) -> v1::ScanRequest {
 
 #[test]
 fn what_was_known_of_the_range_is_known_of_its_halves() {
-    in_world(52, |world| async move {
+    known_after_a_split(52);
+}
+
+#[test]
+fn heirs_that_forget_what_their_parent_knew_are_noticed() {
+    for bug in [
+        Bug::HeirsWithoutNames,
+        Bug::HeirsWithoutLeases,
+        Bug::HeirsWithoutRevisions,
+    ] {
+        must_be_noticed(bug, 1, |_| known_after_a_split(52));
+    }
+}
+
+#[test]
+fn a_range_that_goes_on_after_its_end_is_noticed() {
+    must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
+}
+
+fn known_after_a_split(seed: u64) {
+    in_world(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let parent = ranges(&world, 0)[0];
         // A write with a name, a lease with keys in both halves, and a place in a watch.

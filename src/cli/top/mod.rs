@@ -38,8 +38,8 @@ const IN_FLIGHT: &str = "quorate_gateway_requests_in_flight";
   quorate top --sort write-p99 --interval 5s
   quorate top --count 1 --output json
 
-Rates and latencies are those of the last interval. On a terminal: ← and → pick the column that nodes
-are sorted by, r turns the order, q ends.")]
+Rates and latencies are those of the last interval. On a terminal: ← and → pick the column that
+nodes are sorted by, r turns the order, q ends.")]
 pub(super) struct TopArgs {
     /// The column that nodes are sorted by
     #[arg(long, value_name = "COLUMN", value_enum, default_value_t = Column::Node)]

@@ -138,8 +138,6 @@ mod tests {
 
     use super::*;
 
-    /// Calls that are in no `.proto` of ours: users and roles.
-    const USERS_AND_ROLES: usize = 16;
     /// Calls without a path: etcd has none for it either.
     const WITHOUT_PATH: &str = "RangeStream";
 
@@ -158,7 +156,7 @@ mod tests {
             assert!(paths > 0, "{} has no path", method.full_name());
             served += paths;
         }
-        assert_eq!(served + USERS_AND_ROLES, PATHS.len());
+        assert_eq!(served, PATHS.len());
     }
 
     #[test]

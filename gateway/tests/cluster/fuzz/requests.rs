@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use prost_reflect::{DescriptorPool, DynamicMessage};
+use quorate_proto::v1::pipeline_request::Request;
 use quorate_proto::{FILE_DESCRIPTOR_SET, v1};
 
 use super::messages::Maker;
 use super::{assert_no_panic, each_seed};
-use crate::world::{NODES, PATIENCE, hashed, in_world, strong};
+use crate::world::{NODES, PATIENCE, at_level, get, hashed, in_world, level, put, strong};
 
 const REQUESTS: u64 = 4000;
 const KEYSPACES: [&str; 5] = ["default", "default", "strong", "eventual", "maps"];
@@ -38,6 +39,20 @@ fn no_request_harms_a_cluster() {
                 )
                 .await;
             let (mut maker, mut served) = (Maker::new(seed, &KEYSPACES), 0);
+            // One request for each kind of token comes first.
+            let scan = v1::ScanRequest {
+                keyspace: "default".to_owned(),
+                limit: 1,
+                consistency: level("session"),
+                ..Default::default()
+            };
+            let mut first = [
+                put("default", "own/a", "v"),
+                put("default", "own/b", "v"),
+                Request::Scan(scan),
+                at_level(Request::Get(get("default", "own/a")), "eventual:one"),
+            ]
+            .into_iter();
             for number in 0..REQUESTS {
                 let made = maker.message(&kind("quorate.v1.PipelineRequest"), 0);
                 let request = made
@@ -45,6 +60,7 @@ fn no_request_harms_a_cluster() {
                     .unwrap()
                     .request
                     .unwrap();
+                let request = first.next().unwrap_or(request);
                 let asked = world.ask_within(
                     (number % NODES) as usize,
                     Duration::from_millis(300),
