@@ -10,6 +10,7 @@ use quorate_proto::etcd::etcdserverpb::RangeResponse;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Command, command};
+use quorate_proto::v1;
 use quorate_types::Effect;
 use tokio::time::Instant;
 use tonic::Status;
@@ -18,7 +19,7 @@ use super::{Answered, EtcdStore, errors};
 use crate::gateway::{Gateway, LARGE_ANSWER_BYTES};
 use crate::metrics::{LevelLabel, OperationLabel};
 use crate::request::admission::Admitted;
-use crate::request::errors::GatewayError;
+use crate::request::errors::{GatewayError, status_of};
 use crate::request::response::held;
 
 /// As etcd has it: its clients compare the whole text.
@@ -117,9 +118,11 @@ pub(super) fn refused(error: GatewayError) -> Status {
         }
         other => format!("etcdserver: {other}"),
     };
-    let status = Status::from(error);
-    let details = Bytes::copy_from_slice(status.details());
-    Status::with_details(status.code(), words, details)
+    // Go's clients take the words from the details, where there are some.
+    status_of(v1::Error {
+        message: words,
+        ..error.into()
+    })
 }
 
 /// What a call is counted as; none: it is not worth it, or part of another.
@@ -156,4 +159,20 @@ fn changed(command: &Command) -> Option<OperationLabel> {
         },
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_details_of_a_refusal_have_etcds_words_too() {
+        let details = tonic_types::Status::decode(refused(Refusal::BadSecret.into()).details());
+        assert_eq!(
+            details.map(|details| details.message).as_deref(),
+            Ok(INVALID_TOKEN)
+        );
+    }
 }

@@ -171,7 +171,9 @@ impl Session {
         };
         let span = Span::of(&key, &create.range_end);
         if let Err(status) = self.store.permit_message(&self.asker, &create) {
-            let response = refuse(status.message());
+            // As Go prints a status: etcd's clients compare it to know when to log in again.
+            let (code, words) = (status.code(), status.message());
+            let response = refuse(&format!("rpc error: code = {code:?} desc = {words}"));
             self.answer(response).await;
             return Ok(());
         }
