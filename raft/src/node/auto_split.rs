@@ -37,6 +37,8 @@ pub(crate) struct Measured(Mutex<Option<Size>>);
 struct Size {
     bytes: u64,
     flushed: u64,
+    /// It was too large, and a cut was tried.
+    is_tried: bool,
 }
 
 /// Growth of a range after which its size is measured anew for whoever asks: a part of it, and bytes.
@@ -70,7 +72,9 @@ impl Measured {
         };
         let grown = flushed.saturating_sub(size.flushed);
         let bytes = size.bytes + grown;
-        (bytes >= max && grown >= max / 2).then_some(bytes)
+        // Others measure too, and cut nothing.
+        let waits = size.bytes >= max && !size.is_tried;
+        (waits || bytes >= max && grown >= max / 2).then_some(bytes)
     }
 }
 
@@ -153,12 +157,19 @@ impl Inner {
             |error| tracing::debug!(range = %group.range, %error, "a range was not measured");
         let halves = halves.map_err(refused).ok()?;
         let bytes = halves.bytes;
-        *group.measured.0.lock() = Some(Size { bytes, flushed });
+        *group.measured.0.lock() = Some(Size {
+            bytes,
+            flushed,
+            is_tried: false,
+        });
         Some(halves)
     }
 
     async fn split_large(&self, group: &Group, halves: Halves) {
         let (range, bytes) = (group.range, halves.bytes);
+        if let Some(size) = &mut *group.measured.0.lock() {
+            size.is_tried = true;
+        }
         let Some(middle) = halves.middle else {
             return;
         };
@@ -181,7 +192,13 @@ mod tests {
     fn a_range_is_measured_when_it_may_have_grown_too_large() {
         let measured = Measured::default();
         assert_eq!(measured.suspected(0, 800), Some(u64::MAX), "nobody knows");
-        let set = |bytes, flushed| *measured.0.lock() = Some(Size { bytes, flushed });
+        let set = |bytes, flushed| {
+            *measured.0.lock() = Some(Size {
+                bytes,
+                flushed,
+                is_tried: false,
+            })
+        };
         set(100, 5_000);
         assert_eq!(measured.suspected(5_600, 800), None);
         assert_eq!(measured.suspected(5_700, 800), Some(800));
@@ -189,5 +206,8 @@ mod tests {
         set(799, 5_000);
         assert_eq!(measured.suspected(5_399, 800), None);
         assert_eq!(measured.suspected(5_400, 800), Some(1_199));
+        // Somebody who looked at sizes has found it too large.
+        set(900, 5_000);
+        assert_eq!(measured.suspected(5_000, 800), Some(900));
     }
 }
