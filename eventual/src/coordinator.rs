@@ -303,7 +303,11 @@ impl EventualNode {
         deltas: &[Bytes],
     ) -> Result<Vec<Bytes>, EventualError> {
         let committed_state = &self.inner.committed_state;
-        let committed = committed_state.committed(request.range, &request.key)?;
+        let committed = match committed_state.committed(request.range, &request.key) {
+            // The write is stored by now: refused for a range that has just ended, it would be made again.
+            Err(EventualError::NoRange(_) | EventualError::Filling(_)) => None,
+            committed => committed?,
+        };
         let committed = committed
             .map(|(committed, _)| committed)
             .unwrap_or_default();

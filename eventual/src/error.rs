@@ -9,6 +9,7 @@ use quorate_types::{Effect, NodeId, RangeId};
 use thiserror::Error;
 
 use crate::quorum::TooMany;
+use crate::rows::range_of_plane;
 use crate::seam::PeerFailure;
 
 /// Why a request of the eventual path failed.
@@ -128,7 +129,13 @@ pub enum EventualError {
 
 impl From<EngineError> for EventualError {
     fn from(error: EngineError) -> Self {
-        EventualError::Engine(Arc::new(error))
+        match error {
+            // It was here a moment ago, and others have its keys.
+            EngineError::Ended { range } | EngineError::Dropped { range } => {
+                EventualError::NoRange(range_of_plane(range).unwrap_or(RangeId(range)))
+            }
+            error => EventualError::Engine(Arc::new(error)),
+        }
     }
 }
 
@@ -158,6 +165,21 @@ impl EventualError {
             | Self::NotTakenIn
             | Self::Engine(_)
             | Self::Damaged(_) => Effect::None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_that_has_just_ended_is_no_failure_of_the_engine() {
+        for gone in [
+            EngineError::Ended { range: 7 },
+            EngineError::Dropped { range: 7 },
+        ] {
+            assert!(matches!(gone.into(), EventualError::NoRange(RangeId(7))));
         }
     }
 }

@@ -284,7 +284,10 @@ impl Gateway {
             // It has begun in another one's place, and is not open here yet.
             let begins = matches!(error, EventualError::Filling(_))
                 && lineage.is_some_and(|lineage| !lineage.parents.is_empty());
-            let goes_on = begins || self.has_ended(request.range);
+            // Its table ends a moment before this node goes by that.
+            let ends = matches!(error, EventualError::NoRange(_))
+                && lineage.is_some_and(|lineage| lineage.is_changing());
+            let goes_on = begins || ends || self.has_ended(request.range);
             let error = match lost.take() {
                 Some(lost) if error.effect() == Effect::None => lost,
                 _ => error,
