@@ -27,6 +27,7 @@ mod error;
 mod exec;
 pub mod exit;
 mod explain;
+mod feed;
 mod flag;
 mod get;
 mod global;
@@ -119,6 +120,8 @@ enum Command {
     History(history::HistoryArgs),
     /// Show each put and delete of a prefix as it is committed
     Watch(watch::WatchArgs),
+    /// Pass each change on to a file, a pipe or an HTTP endpoint, and go on after a restart
+    Feed(feed::FeedArgs),
     /// Write a key if it is as expected
     Cas(cas::CasArgs),
     /// Compare, then write, atomically
@@ -318,6 +321,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Scan(args) => scan::run(args, global.session()?).await,
         Command::History(args) => history::run(args, global.session()?).await,
         Command::Watch(args) => watch::run(args, global.session()?).await,
+        Command::Feed(args) => feed::run(args, global.session()?).await,
         Command::Cas(args) => cas::run(args, global.session()?).await,
         Command::Txn(args) => txn::run(args, global.session()?).await,
         Command::Incr(args) => update::incr(args, global.session()?).await,

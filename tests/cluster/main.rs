@@ -25,6 +25,7 @@ mod documented;
 mod eventual;
 mod eventual_commands;
 mod fail_over;
+mod feeds;
 mod flags;
 mod folders;
 mod followers;

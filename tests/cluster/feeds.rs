@@ -1,0 +1,148 @@
+//! `quorate feed` that is killed and started again, while ranges change and its endpoint fails.
+
+use std::path::Path;
+
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::process::Child;
+
+use crate::harness::{Cluster, READY_MAX, wait_until};
+
+fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
+    let mut command = cluster.command();
+    command
+        .args(["feed", "--resolved", "200ms"])
+        .args(arguments)
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap()
+}
+
+/// The whole lines of a file.
+fn lines(file: &Path) -> Vec<Value> {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    text.lines().flat_map(serde_json::from_str).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
+    let cluster = Cluster::start(1).await;
+    cluster
+        .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
+        .await;
+    let client = cluster.client().keyspace("s").unwrap();
+    let file = cluster.dir().join("feed.jsonl");
+    let arguments = ["k/", "--keyspace", "s", "--to", file.to_str().unwrap()];
+    let resolved = async |revision: u64| {
+        let is_it = |line: &Value| {
+            line["type"] == "resolved" && line["revision"].as_u64() >= Some(revision)
+        };
+        wait_until("a mark", READY_MAX, async || lines(&file).iter().any(is_it)).await;
+    };
+    let mut written = Vec::new();
+    for change in ["split", "merge", "split"] {
+        let mut feed = start(&cluster, &arguments);
+        resolved(written.last().map_or(0, |(_, revision)| *revision)).await;
+        for number in 0..60 {
+            if number == 40 {
+                feed.kill().await.unwrap();
+                cluster
+                    .expect(0, &["range", change, "k/3", "--keyspace", "s"])
+                    .await;
+            }
+            let key = format!("k/{}", number % 6);
+            written.push((key.clone(), client.put(key, "v").await.unwrap().revision.0));
+        }
+        // As a power cut leaves it: a change without its mark, and half a line.
+        let torn = std::fs::read_to_string(&file).unwrap()
+            + "{\"key\":\"k/0\",\"revision\":1}\n{\"type\":\"resolved\",";
+        std::fs::write(&file, torn).unwrap();
+    }
+    let mut feed = start(&cluster, &arguments);
+    resolved(written.last().unwrap().1).await;
+    let second = cluster
+        .expect(1, &[&["feed"], &arguments[..]].concat())
+        .await;
+    assert!(second.stderr.contains("another feed"), "{second:?}");
+    feed.kill().await.unwrap();
+    let other = cluster
+        .expect(2, &[&["feed"], &arguments[1..]].concat())
+        .await;
+    assert!(other.stderr.contains("other keys: `k/`"), "{other:?}");
+
+    let (mut told, mut mark) = (Vec::new(), 0);
+    for line in lines(&file) {
+        let revision = line["revision"].as_u64().unwrap();
+        assert!(
+            revision >= mark + u64::from(line["type"] != "resolved"),
+            "{line} behind {mark}"
+        );
+        match line["key"].as_str() {
+            Some(key) => told.push((key.to_owned(), revision)),
+            None => mark = revision,
+        }
+    }
+    // The order of each key's changes stays as it was told.
+    told.sort_by(|one, other| one.0.cmp(&other.0));
+    written.sort();
+    assert_eq!(told, written);
+
+    std::fs::write(&file, "notes\n").unwrap();
+    cluster
+        .expect(1, &[&["feed"], &arguments[..]].concat())
+        .await;
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "notes\n");
+}
+
+/// Takes posts until one has a text; answers that one so, and returns it.
+async fn answer(listener: &TcpListener, text: &str, status: u16) -> String {
+    let serving = async {
+        loop {
+            let mut socket = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
+            while socket.read_line(&mut head).await.unwrap() > 2 {}
+            let length = head
+                .lines()
+                .find_map(|line| line.strip_prefix("content-length: "));
+            let mut body = vec![0; length.unwrap().parse().unwrap()];
+            socket.read_exact(&mut body).await.unwrap();
+            let body = String::from_utf8(body).unwrap();
+            let status = if body.contains(text) { status } else { 200 };
+            let answer =
+                format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            socket.write_all(answer.as_bytes()).await.unwrap();
+            if body.contains(text) {
+                return body;
+            }
+        }
+    };
+    tokio::time::timeout(READY_MAX, serving).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_endpoint_gets_again_what_it_has_not_taken() {
+    let cluster = Cluster::start(1).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (to, cursor) = (
+        format!("http://{}/in", listener.local_addr().unwrap()),
+        cluster.dir().join("cursor"),
+    );
+    let arguments = ["k/", "--to", &to, "--cursor", cursor.to_str().unwrap()];
+    let mut feed = start(&cluster, &arguments);
+    answer(&listener, "resolved", 200).await;
+    cluster.expect(0, &["put", "k/1", "v"]).await;
+    let refused = answer(&listener, "k/1", 503).await;
+    assert_eq!(answer(&listener, "", 200).await, refused);
+    cluster.expect(0, &["put", "k/2", "v"]).await;
+    answer(&listener, "k/2", 404).await;
+    assert_eq!(feed.wait().await.unwrap().code(), Some(1));
+
+    // As an editor on Windows saves it.
+    let saved = std::fs::read_to_string(&cursor).unwrap();
+    std::fs::write(&cursor, format!("\u{feff}{}\r\n", saved.trim())).unwrap();
+    let mut feed = start(&cluster, &arguments);
+    let again = answer(&listener, "k/", 200).await;
+    assert!(again.contains("k/2") && !again.contains("k/1"), "{again}");
+    feed.kill().await.unwrap();
+}
