@@ -2,25 +2,30 @@
 """What clients notice while a cluster grows and shrinks.
 
     cargo build --release
-    python3 tests/speed/grow.py target/release/quorate [--ranges 100] [--rate 250]
+    python3 tests/speed/grow.py target/release/quorate [--megabytes 1000] [--ranges 100] [--rate 250]
 
-Three nodes get some data. Then clients write at a steady rate: while nothing moves, while two nodes
-join and get their share, and while the first node is drained. Latencies are compared with the calm ones.
+Three nodes get data on both paths, in one range that splits by itself. Then clients write at a steady rate:
+while nothing moves, while two nodes join and get their share, and while the first node is drained.
+Latencies are compared with the calm ones, and in the end all keys with what was loaded.
 """
 
 import argparse
+import hashlib
 import json
 import os
 import signal
 import socket
+import statistics
 import subprocess
 import time
 
 from eventual import Cluster
 
 KEYSPACE = "grows"
-CALM_SECONDS = 10
-MOVING_SECONDS = 45
+LEVELS = ["linearizable", "eventual:quorum"]
+VALUE_BYTES = 4000
+ROUND_SECONDS = 10
+PHASE_MAX_SECONDS = 600
 
 
 def free_ports():
@@ -30,27 +35,70 @@ def free_ports():
         return one.getsockname()[1], other.getsockname()[1]
 
 
-def bench(cluster, rate, seconds):
+def start(cluster, *arguments):
     endpoints = ",".join(node["endpoint"] for node in cluster.nodes)
-    command = [cluster.binary, "--endpoints", endpoints, "--keyspace", KEYSPACE, "--output", "json", "bench"]
-    command += ["--workload", "put", "--clients", "32", "--value-bytes", "1024", "--keys", "100000"]
-    command += ["--rate", str(rate), "--duration", f"{seconds}s"]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    command = [cluster.binary, "--endpoints", endpoints, "--keyspace", KEYSPACE, "--output", "json", *arguments]
+    return subprocess.Popen(command, stdout=subprocess.PIPE)
 
 
-def told(name, running, calm=None):
-    shown = json.loads(running.communicate()[0])
-    latency = {name: us / 1e3 for name, us in shown["latency_us"].items() if name in ("p50", "p99", "max")}
-    text = "  ".join(f"{name} {ms:6.1f} ms" for name, ms in latency.items())
-    ratio = f"  p99 {latency['p99'] / max(calm['p99'], 1e-3):.2f}x" if calm else ""
-    print(f"{name:10} {shown['ops']:6} puts, {shown['errors']} failed  {text}{ratio}", flush=True)
-    return latency
+def value_of(key):
+    return hashlib.shake_128(key.encode()).hexdigest(VALUE_BYTES // 2)
+
+
+def load(cluster, keys):
+    """Keys lie between those of `bench`, so that it writes to all ranges. Half of them go by each path."""
+    began, running = time.monotonic(), []
+    for first, level in enumerate(LEVELS):
+        path = os.path.join(cluster.dir, f"{first}.jsonl")
+        with open(path, "w", encoding="utf-8") as file:
+            for key in (f"bench/{number:012}/loaded" for number in range(first, keys, len(LEVELS))):
+                print(json.dumps({"key": key, "value": value_of(key)}), file=file)
+        running.append(start(cluster, "import", path, "--level", level, "--timeout", "60s"))
+    if any([one.wait() for one in running]):
+        raise SystemExit("the load failed")
+    print(f"loaded     {keys * VALUE_BYTES / 1e6:.0f} MB in {time.monotonic() - began:.0f} s", flush=True)
+
+
+def check(cluster, keys):
+    rows = (json.loads(line) for line in start(cluster, "scan", "--timeout", "60s").stdout)
+    right = sum(row["key"].endswith("/loaded") and row["value"] == value_of(row["key"]) for row in rows)
+    print(f"read back  {right} of {keys} keys")
+    if right != keys:
+        raise SystemExit("keys are lost")
+
+
+def ranges(cluster):
+    return json.loads(cluster.run(cluster.nodes, ["ranges", "--no-hash", "--of", KEYSPACE]))["ranges"]
 
 
 def held(cluster):
-    ranges = json.loads(cluster.run(cluster.nodes, ["ranges", "--no-hash", "--of", KEYSPACE]))["ranges"]
-    nodes = [replica["node"] for one in ranges for replica in one["replicas"] if replica["role"] != "learner"]
+    nodes = [replica["node"] for one in ranges(cluster) for replica in one["replicas"] if replica["role"] != "learner"]
     return {node: nodes.count(node) for node in sorted(set(nodes))}
+
+
+def is_even(cluster, nodes):
+    counts = held(cluster)
+    share = sum(counts.values()) / len(nodes)
+    return set(counts) == nodes and all(abs(count / share - 1) <= 0.15 for count in counts.values())
+
+
+def phase(cluster, name, bench, is_over, calm=None):
+    """Rounds of puts on both paths until it is over. Returns the median of their p99."""
+    began, rounds = time.monotonic(), []
+    while len(rounds) < 2 * len(LEVELS) or not is_over():
+        if time.monotonic() - began > PHASE_MAX_SECONDS:
+            raise SystemExit(f"{name} does not end: {held(cluster)}")
+        running = [start(cluster, *bench, "--level", level) for level in LEVELS]
+        rounds += [json.loads(one.communicate()[0]) for one in running]
+    p99 = statistics.median(one["latency_us"]["p99"] for one in rounds) / 1e3
+    longest = max(one["latency_us"]["max"] for one in rounds) / 1e3
+    ops, errors = (sum(one[what] for one in rounds) for what in ("ops", "errors"))
+    print(
+        f"{name:10} {time.monotonic() - began:.0f} s, {ops} puts, {errors} failed, p99 {p99:.0f} ms "
+        f"({p99 / (calm or p99):.1f}x), longest {longest:.0f} ms; replicas by node: {held(cluster)}",
+        flush=True,
+    )
+    return p99
 
 
 def join(cluster, node):
@@ -64,34 +112,31 @@ def join(cluster, node):
 def main():
     parser = argparse.ArgumentParser(description="What clients notice while a cluster grows and shrinks.")
     parser.add_argument("binary")
-    parser.add_argument("--ranges", type=int, default=100)
+    parser.add_argument("--megabytes", type=int, default=1000)
+    parser.add_argument("--ranges", type=int, default=100, help="at least")
     parser.add_argument("--rate", type=int, default=250, help="puts a second")
     chosen = parser.parse_args()
-    cluster, joined = Cluster(chosen.binary, CALM_SECONDS), []
+    keys = chosen.megabytes * 10**6 // VALUE_BYTES
+    os.environ["QUORATE_RANGE_MAX_BYTES"] = str(keys * VALUE_BYTES // chosen.ranges)
+    bench = ["bench", "--workload", "put", "--clients", "16", "--keys", str(keys)]
+    bench += ["--rate", str(chosen.rate / len(LEVELS)), "--duration", f"{ROUND_SECONDS}s"]
+    cluster, joined = Cluster(chosen.binary, ROUND_SECONDS), []
     try:
-        cluster.run(cluster.nodes, ["keyspace", "create", KEYSPACE, "--partitioning", f"hash({chosen.ranges})"])
-        load = ["--keyspace", KEYSPACE, "bench", "--workload", "put", "--clients", "4", "--depth", "64"]
-        cluster.run(cluster.nodes, [*load, "--value-bytes", "4096", "--keys", "100000", "--duration", "15s"])
-        time.sleep(CALM_SECONDS / 2)
-        calm = told("calm", bench(cluster, chosen.rate, CALM_SECONDS))
+        cluster.run(cluster.nodes, ["keyspace", "create", KEYSPACE, "--split", "auto"])
+        load(cluster, keys)
+        counts = [0]
 
-        growing = bench(cluster, chosen.rate, MOVING_SECONDS)
-        begun, joined = time.monotonic(), [join(cluster, node) for node in (4, 5)]
-        share = 3 * chosen.ranges / 5
-        while min(held(cluster).get(node, 0) for node in (4, 5)) < 0.85 * share:
-            if time.monotonic() - begun > 120:
-                raise SystemExit(f"the new nodes do not get their share: {held(cluster)}")
-            time.sleep(0.5)
-        took = time.monotonic() - begun
-        told("growing", growing, calm)
-        print(f"           shares within 15 % after {took:.0f} s; replicas by node: {held(cluster)}", flush=True)
+        def is_split():
+            counts.append(len(ranges(cluster)))
+            return counts[-2] == counts[-1] >= chosen.ranges
 
-        draining = bench(cluster, chosen.rate, MOVING_SECONDS)
-        begun = time.monotonic()
-        cluster.run(cluster.nodes, ["node", "drain", "1"])
-        took = time.monotonic() - begun
-        told("draining", draining, calm)
-        print(f"           node 1 empty after {took:.0f} s; replicas by node: {held(cluster)}", flush=True)
+        phase(cluster, "splitting", bench, is_split)
+        calm = phase(cluster, "calm", bench, lambda: True)
+        joined = [join(cluster, node) for node in (4, 5)]
+        phase(cluster, "growing", bench, lambda: is_even(cluster, {1, 2, 3, 4, 5}), calm)
+        cluster.run(cluster.nodes, ["node", "drain", "1", "--no-wait"])
+        phase(cluster, "draining", bench, lambda: is_even(cluster, {2, 3, 4, 5}), calm)
+        check(cluster, keys)
     finally:
         for process in joined:
             process.send_signal(signal.SIGTERM)
