@@ -55,8 +55,10 @@ impl Maker {
         }
     }
 
-    pub fn has_each_kind_of_token(&self) -> bool {
-        self.tokens.len() == OPAQUE.len()
+    /// The kinds of token that no answer has had.
+    pub fn missing_tokens(&self) -> Vec<&'static str> {
+        let is_missing = |kind: &&str| !self.tokens.contains_key(kind);
+        OPAQUE.into_iter().filter(is_missing).collect()
     }
 
     pub fn message(&mut self, kind: &MessageDescriptor, depth: usize) -> DynamicMessage {

@@ -17,6 +17,12 @@ const KEYSPACES: [&str; 5] = ["default", "default", "strong", "eventual", "maps"
 fn no_request_harms_a_cluster() {
     let pool = &DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
     let kind = |name| pool.get_message_by_name(name).unwrap();
+    let answer_of = |response| {
+        let mut answer = DynamicMessage::new(kind("quorate.v1.PipelineResponse"));
+        let typed = v1::PipelineResponse { id: 0, response };
+        answer.transcode_from(&typed).unwrap();
+        answer
+    };
     each_seed(|seed| {
         in_world(seed, |world| async move {
             world.create("strong", strong("hash(2)")).await;
@@ -43,16 +49,25 @@ fn no_request_harms_a_cluster() {
             let scan = v1::ScanRequest {
                 keyspace: "default".to_owned(),
                 limit: 1,
-                consistency: level("session"),
+                consistency: level("linearizable"),
                 ..Default::default()
             };
-            let mut first = [
+            for request in [
                 put("default", "own/a", "v"),
                 put("default", "own/b", "v"),
                 Request::Scan(scan),
-                at_level(Request::Get(get("default", "own/a")), "eventual:one"),
-            ]
-            .into_iter();
+                Request::Get(v1::GetRequest {
+                    consistency: Some(v1::Consistency {
+                        session_token: vec![0].into(),
+                        ..level("session").unwrap()
+                    }),
+                    ..get("default", "own/a")
+                }),
+                at_level(put("eventual", "own/a", "v"), "eventual:one"),
+                at_level(Request::Get(get("eventual", "own/a")), "eventual:one"),
+            ] {
+                maker.learn(&answer_of(Some(world.ask(0, request).await.unwrap())));
+            }
             for number in 0..REQUESTS {
                 let made = maker.message(&kind("quorate.v1.PipelineRequest"), 0);
                 let request = made
@@ -60,7 +75,6 @@ fn no_request_harms_a_cluster() {
                     .unwrap()
                     .request
                     .unwrap();
-                let request = first.next().unwrap_or(request);
                 let asked = world.ask_within(
                     (number % NODES) as usize,
                     Duration::from_millis(300),
@@ -72,16 +86,10 @@ fn no_request_harms_a_cluster() {
                     .unwrap_or_else(|_| panic!("no end of {request:?}"))
                     .ok();
                 served += u64::from(response.is_some());
-                let mut answer = DynamicMessage::new(kind("quorate.v1.PipelineResponse"));
-                answer
-                    .transcode_from(&v1::PipelineResponse { id: 0, response })
-                    .unwrap();
-                maker.learn(&answer);
+                maker.learn(&answer_of(response));
             }
-            assert!(
-                served > REQUESTS / 20 && maker.has_each_kind_of_token(),
-                "too few come far: {served}"
-            );
+            assert_eq!(maker.missing_tokens(), [""; 0]);
+            assert!(served > REQUESTS / 20, "too few come far: {served}");
             for keyspace in ["default", "strong", "eventual"] {
                 world.put(0, keyspace, "afterwards", "v").await;
                 assert_eq!(
