@@ -19,7 +19,11 @@ pub(crate) async fn make(
     dir: &Path,
     hosts: BTreeSet<IpAddr>,
 ) -> Result<PathBuf, LabError> {
-    let certs_dir = dir.join("certs");
+    let certs_dir = dir.join("lab-certs");
+    // A run that is tried again has other addresses.
+    if certs_dir.exists() {
+        std::fs::remove_dir_all(&certs_dir).map_err(|error| LabError::file(&certs_dir, error))?;
+    }
     let hosts = hosts.iter().map(IpAddr::to_string);
     let node = ["create-node".to_owned()].into_iter().chain(hosts);
     let client = ["create-client", USER].map(str::to_owned);

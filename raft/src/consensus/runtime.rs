@@ -64,7 +64,7 @@ impl AsyncRuntime for QuorateRuntime {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(pace::stretched(duration))
+        TokioRuntime::sleep(pace::pause(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {

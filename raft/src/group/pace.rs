@@ -30,10 +30,18 @@ const UNMEASURED_PATIENCE_MICROSECONDS: u64 = 500_000;
 const IDLE_STRETCH: f64 = 4.0;
 /// Round trips to one peer that are remembered: those of the last few seconds.
 const SAMPLES_MAX: usize = 31;
+/// Beats that come closer together than this were held up on their way, and tell nothing of it.
+const SAMPLE_GAP_MIN: Duration = Duration::from_millis(20);
+/// A pause grows by this at the most. Its end is fixed when it begins, and a slow pace may last a
+/// moment only: a leader would leave a follower without entries for most of a minute.
+const PAUSE_ADDED_MAX: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// Of the group that a task of openraft works for.
     static PACE: Arc<Pace>;
+    /// Its factor, the same throughout one poll: openraft takes a duration from two moments and adds it
+    /// to a third, and by two factors a tick would be off by a part of the whole uptime.
+    static STRETCH: f64;
 }
 
 /// How much longer than its settings say everything takes in one group, on one node.
@@ -99,23 +107,7 @@ impl Pace {
 
     /// How long a duration of the settings is here.
     pub(crate) fn stretched(&self, duration: Duration) -> Duration {
-        let stretch = self.stretch();
-        // Far beyond all settings there is nothing to be exact about, and much to overflow.
-        if stretch > 1.0 && duration < Duration::from_secs(1 << 32) {
-            duration.mul_f64(stretch)
-        } else {
-            duration
-        }
-    }
-
-    /// The inverse of [`Pace::stretched`].
-    fn shrunk(&self, duration: Duration) -> Duration {
-        let stretch = self.stretch();
-        if stretch > 1.0 {
-            duration.div_f64(stretch)
-        } else {
-            duration
-        }
+        times(duration, self.stretch())
     }
 
     /// What the way to the farthest voter adds to the time of one answer.
@@ -126,7 +118,25 @@ impl Pace {
 
 /// Has a future, and all that openraft spawns in it, go at a pace.
 pub(crate) fn at_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Output = F::Output> {
-    PACE.scope(pace, future)
+    let mut future = Box::pin(future);
+    let polled = std::future::poll_fn(move |task| {
+        let stretch = PACE.with(|pace| pace.stretch());
+        STRETCH.sync_scope(stretch, || future.as_mut().poll(task))
+    });
+    PACE.scope(pace, polled)
+}
+
+fn times(duration: Duration, stretch: f64) -> Duration {
+    // Far beyond all settings there is nothing to be exact about, and much to overflow.
+    if stretch > 1.0 && duration < Duration::from_secs(1 << 32) {
+        duration.mul_f64(stretch)
+    } else {
+        duration
+    }
+}
+
+fn stretch_of_task() -> f64 {
+    STRETCH.try_with(|stretch| *stretch).unwrap_or(1.0)
 }
 
 /// The pace of the present task, for one that it spawns.
@@ -135,9 +145,13 @@ pub(crate) fn of_task() -> Arc<Pace> {
 }
 
 /// How long a duration of openraft's is in the present task.
-pub(crate) fn stretched(duration: Duration) -> Duration {
-    PACE.try_with(|pace| pace.stretched(duration))
-        .unwrap_or(duration)
+fn stretched(duration: Duration) -> Duration {
+    times(duration, stretch_of_task())
+}
+
+/// How long a pause of openraft's is in the present task.
+pub(crate) fn pause(duration: Duration) -> Duration {
+    stretched(duration).min(duration.saturating_add(PAUSE_ADDED_MAX))
 }
 
 /// How long an answer is waited for in the present task, where openraft would wait for `duration`.
@@ -189,26 +203,36 @@ impl Sub for PacedInstant {
 
     fn sub(self, earlier: Self) -> Duration {
         let passed = self.0 - earlier.0;
-        PACE.try_with(|pace| pace.shrunk(passed)).unwrap_or(passed)
+        let stretch = stretch_of_task();
+        if stretch > 1.0 { passed.div_f64(stretch) } else { passed }
     }
 }
 
 /// The last round trips to one peer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RoundTrips(VecDeque<Duration>);
+pub(crate) struct RoundTrips {
+    samples: VecDeque<Duration>,
+    /// Which beat of this node the last one was taken of, and when.
+    last: Option<(u64, tokio::time::Instant)>,
+}
 
 impl RoundTrips {
-    /// Takes one in.
-    pub(crate) fn take(&mut self, round_trip: Duration) {
-        if self.0.len() == SAMPLES_MAX {
-            self.0.pop_front();
+    /// Takes in that of the beat `echo`. What has queued up behind a partition arrives all at once, or
+    /// answers one beat many times, and counts as one.
+    pub(crate) fn take(&mut self, round_trip: Duration, echo: u64) {
+        if self.last.is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN) {
+            return;
         }
-        self.0.push_back(round_trip);
+        self.last = Some((echo, tokio::time::Instant::now()));
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(round_trip);
     }
 
     /// The middle one: a pause of either process, and a segment that was lost, count for little.
     pub(crate) fn usual(&self) -> Option<Duration> {
-        let mut sorted: Vec<_> = self.0.iter().copied().collect();
+        let mut sorted: Vec<_> = self.samples.iter().copied().collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied()
     }
@@ -271,19 +295,55 @@ mod tests {
         .await;
     }
 
-    #[test]
-    fn one_slow_answer_does_not_change_the_usual_one() {
+    #[tokio::test(start_paused = true)]
+    async fn a_pace_that_changes_in_the_middle_of_a_sum_does_not_move_a_tick() {
+        let pace = Arc::new(Pace::default());
+        let began = PacedInstant::now();
+        tokio::time::sleep(Duration::from_secs(86_400)).await;
+        at_pace(pace.clone(), async {
+            let uptime = PacedInstant::now() - began;
+            pace.follow(ms(120), ms(120), ms(60));
+            assert_eq!(began + uptime, PacedInstant::now());
+            tokio::task::yield_now().await;
+            assert_eq!(stretched(ms(60)), ms(120));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_slow_moment_does_not_make_a_long_pause() {
+        let pace = Arc::new(Pace::default());
+        pace.follow(ms(3_000), ms(3_000), ms(60));
+        let pauses = at_pace(pace, async { (pause(ms(10)), pause(ms(1_000))) });
+        assert_eq!(pauses.await, (ms(500), ms(2_000)));
+    }
+
+    async fn beats(seen: &mut RoundTrips, echoes: impl IntoIterator<Item = u64>, round_trip: u64) {
+        for echo in echoes {
+            seen.take(ms(round_trip), echo);
+            tokio::time::sleep(ms(100)).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_slow_answer_does_not_change_the_usual_one() {
         let mut seen = RoundTrips::default();
         assert_eq!(seen.usual(), None);
-        for _ in 0..4 {
-            seen.take(ms(5));
-        }
-        seen.take(ms(3_000));
+        beats(&mut seen, 0..4, 5).await;
+        beats(&mut seen, [4], 3_000).await;
         assert_eq!(seen.usual(), Some(ms(5)));
-        for _ in 0..SAMPLES_MAX {
-            seen.take(ms(80));
-        }
+        beats(&mut seen, 5..36, 80).await;
         assert_eq!(seen.usual(), Some(ms(80)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn beats_that_a_partition_held_up_do_not_change_the_usual_round_trip() {
+        let mut seen = RoundTrips::default();
+        beats(&mut seen, 0..10, 5).await;
+        (10..50).for_each(|echo| seen.take(ms(3_000), echo));
+        assert_eq!(seen.usual(), Some(ms(5)), "all at once");
+        beats(&mut seen, [50; 40], 3_000).await;
+        assert_eq!(seen.usual(), Some(ms(5)), "one late beat, answered often");
     }
 
     #[test]

@@ -97,7 +97,8 @@ impl Inner {
         let farthest = peers.filter_map(|peer| self.inbound.round_trip(peer)).max();
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
-        for group in self.all_groups() {
+        // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
+        for group in self.all_groups().iter().filter(|group| !group.is_quiet()) {
             let voters = group.raft.voter_ids().map(node_of);
             let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
             let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
