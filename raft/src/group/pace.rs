@@ -204,7 +204,11 @@ impl Sub for PacedInstant {
     fn sub(self, earlier: Self) -> Duration {
         let passed = self.0 - earlier.0;
         let stretch = stretch_of_task();
-        if stretch > 1.0 { passed.div_f64(stretch) } else { passed }
+        if stretch > 1.0 {
+            passed.div_f64(stretch)
+        } else {
+            passed
+        }
     }
 }
 
@@ -220,7 +224,10 @@ impl RoundTrips {
     /// Takes in that of the beat `echo`. What has queued up behind a partition arrives all at once, or
     /// answers one beat many times, and counts as one.
     pub(crate) fn take(&mut self, round_trip: Duration, echo: u64) {
-        if self.last.is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN) {
+        if self
+            .last
+            .is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN)
+        {
             return;
         }
         self.last = Some((echo, tokio::time::Instant::now()));

@@ -504,7 +504,10 @@ impl Inner {
         }
         let round_trip = Duration::from_micros(sent_ago - beat.held);
         let mut round_trips = self.inbound.round_trips.lock();
-        round_trips.entry(from).or_default().take(round_trip, beat.echo);
+        round_trips
+            .entry(from)
+            .or_default()
+            .take(round_trip, beat.echo);
     }
 
     fn take_beat(&self, from: NodeId, beat: &wire::NodeBeat) {

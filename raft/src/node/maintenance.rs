@@ -38,6 +38,11 @@ const EXPIRE_KEYS_MAX: usize = 1_000;
 const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
 /// Groups whose nearest majority is farther than this never stop their ticks.
 const QUIET_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
+/// On a node with more groups than this, far ones stop too. Their heartbeats would keep it so busy that
+/// near nodes look far, and no group would ever rest.
+const TICKING_GROUPS_MAX: usize = 128;
+/// A look at all groups is taken less often by one more interval for each so many.
+const GROUPS_A_LOOK: usize = 1_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// For followers that answer, and are late, so many times as much log is kept as for others.
@@ -50,6 +55,8 @@ struct Seen {
     applied: u64,
     since: Instant,
     snapshot: u64,
+    /// What followers were told at the last look, to be said once more.
+    quiesce: Option<wire::Quiesce>,
 }
 
 impl Inner {
@@ -98,7 +105,7 @@ impl Inner {
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
         // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
-        for group in self.all_groups().iter().filter(|group| !group.is_quiet()) {
+        for group in self.groups_where(|_, group| !group.is_quiet()) {
             let voters = group.raft.voter_ids().map(node_of);
             let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
             let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
@@ -212,11 +219,31 @@ impl Inner {
         }
     }
 
+    /// How many times less often all groups are looked at than on a node with few.
+    pub(crate) fn stride(&self) -> u32 {
+        u32::try_from(1 + self.groups.read().len() / GROUPS_A_LOOK).unwrap_or(u32::MAX)
+    }
+
+    /// `is_wanted` must take no lock: that of the groups is held.
+    fn groups_where(&self, is_wanted: impl Fn(RangeId, &Group) -> bool) -> Vec<Arc<Group>> {
+        let groups = self.groups.read();
+        let wanted = groups
+            .iter()
+            .filter(|(range, group)| is_wanted(**range, group));
+        wanted.map(|(_, group)| group.clone()).collect()
+    }
+
     async fn upkeep(self: Arc<Self>) {
         let mut seen: BTreeMap<RangeId, Seen> = BTreeMap::new();
-        loop {
+        for round in 0_u64.. {
             tokio::time::sleep(UPKEEP_INTERVAL).await;
-            for group in self.all_groups() {
+            let stride = u64::from(self.stride());
+            let due = self.groups_where(|range, group| {
+                (range.0 + round).is_multiple_of(stride)
+                    || !group.is_quiet()
+                    || seen.get(&range).is_some_and(|seen| seen.quiesce.is_some())
+            });
+            for group in due {
                 self.tend(&group, &mut seen).await;
             }
             seen.retain(|range, _| self.groups.read().contains_key(range));
@@ -226,10 +253,14 @@ impl Inner {
     /// Proposes that leases whose time has come end, and what is left of others, and notices groups
     /// that have ended. Not part of the upkeep, which may wait for a disk.
     async fn tend_leases(self: Arc<Self>) {
-        loop {
+        for round in 0_u64.. {
             tokio::time::sleep(LEASE_INTERVAL).await;
-            self.notice_failed_groups();
-            for group in self.all_groups().iter().filter(|group| !group.has_ended()) {
+            let of_all = round.is_multiple_of(self.stride().into());
+            if of_all {
+                self.notice_failed_groups();
+            }
+            let groups = self.groups_where(|_, group| of_all || !group.is_quiet());
+            for group in groups.iter().filter(|group| !group.has_ended()) {
                 let due = group.leases_due();
                 for expire in due.expire {
                     self.propose_in_background(group, command::Operation::LeaseExpire(expire));
@@ -254,6 +285,7 @@ impl Inner {
             applied,
             since: Instant::now(),
             snapshot: 0,
+            quiesce: None,
         };
         let known = seen.entry(group.range).or_insert(fresh);
         if known.uses != uses || known.applied != applied {
@@ -280,7 +312,7 @@ impl Inner {
                 self.collect(group, now);
             }
             if known.since.elapsed() >= self.options.quiet_after {
-                self.rest(group);
+                self.rest(group, known);
             }
         } else {
             group.pace.set_idle(false);
@@ -391,24 +423,27 @@ impl Inner {
 
     /// A group that nobody uses costs less. The first write after a rest costs one more round trip to
     /// a majority, so where that is far the leader goes on, slowly.
-    fn rest(&self, group: &Arc<Group>) {
-        if group.pace.majority() > QUIET_ROUND_TRIP_MAX {
-            group.pace.set_idle(true)
-        } else {
-            self.quiesce(group)
+    fn rest(&self, group: &Group, seen: &mut Seen) {
+        let is_far = group.pace.majority() > QUIET_ROUND_TRIP_MAX;
+        if group.is_quiet() {
+            // A heartbeat that was on its way has woken followers again.
+            if let Some(quiesce) = seen.quiesce.take() {
+                self.tell_quiesce(group, quiesce);
+            }
+        } else if is_far && self.groups.read().len() <= TICKING_GROUPS_MAX {
+            group.pace.set_idle(true);
+        } else if let Some(quiesce) = self.may_quiesce(group) {
+            group.stop_ticks();
+            self.tell_quiesce(group, quiesce);
+            seen.quiesce = Some(quiesce);
         }
     }
 
-    /// Stops the ticks of a group that nobody uses, on all replicas, if they are equally far.
-    fn quiesce(&self, group: &Arc<Group>) {
-        if group.is_quiet() {
-            return;
-        }
+    /// Where the ticks of a group may stop; none: its replicas are not equally far.
+    fn may_quiesce(&self, group: &Group) -> Option<wire::Quiesce> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let (Some(last), Some(applied)) = (metrics.last_log_index, metrics.last_applied) else {
-            return;
-        };
+        let (last, applied) = (metrics.last_log_index?, metrics.last_applied?);
         let peers: Vec<u64> = group
             .raft
             .voter_ids()
@@ -424,26 +459,26 @@ impl Inner {
                 .all(|p| matched(p) && self.inbound.heard_lately(node_of(*p)));
         let term = metrics.current_term;
         drop(metrics);
-        if !ready {
-            return;
-        }
         let last = wire::LogId {
             term: log_id_term(&applied),
             index: last,
         };
-        let quiesce = wire::Quiesce {
+        ready.then_some(wire::Quiesce {
             term,
             last: Some(last),
-        };
-        for peer in peers {
-            let body = Body::Quiesce(quiesce);
-            // A follower that misses it keeps its ticks, hears nothing, asks for votes, and so
-            // wakes the others: harmless.
-            let _ = self
-                .calls
-                .tell(node_of(peer), Class::Consensus, group.range.0, body);
+        })
+    }
+
+    fn tell_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
+        for peer in group.raft.voter_ids().filter(|id| *id != group.id) {
+            // A follower that misses it keeps its ticks, hears nothing, and is elected.
+            let _ = self.calls.tell(
+                node_of(peer),
+                Class::Consensus,
+                group.range.0,
+                Body::Quiesce(quiesce),
+            );
         }
-        group.stop_ticks();
     }
 }
 

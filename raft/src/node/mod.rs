@@ -517,9 +517,7 @@ impl Inner {
     }
 
     pub(crate) fn all_groups(&self) -> Vec<Arc<Group>> {
-        let mut groups: Vec<_> = self.groups.read().values().cloned().collect();
-        groups.sort_by_key(|g| g.range);
-        groups
+        self.groups.read().values().cloned().collect()
     }
 
     pub(crate) fn group(&self, range: RangeId) -> Option<Arc<Group>> {

@@ -540,7 +540,9 @@ impl Inner {
                 self.begin_moves(&view, &mut looked.moves, &mut looked.surveys)
                     .await;
                 self.apply_options(&view).await;
-                match tokio::time::timeout(SUPERVISE_INTERVAL, watch.changed()).await {
+                match tokio::time::timeout(SUPERVISE_INTERVAL * self.stride(), watch.changed())
+                    .await
+                {
                     Ok(Ok(())) => break,
                     Ok(Err(_)) => return,
                     Err(_) if is_behind => break,

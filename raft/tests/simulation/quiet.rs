@@ -1,7 +1,9 @@
-//! Ranges that nobody uses for a while: how fast their first write is.
+//! Ranges that nobody uses for a while: how fast their first write is, and that many of them rest.
 
 use std::time::Duration;
 
+use quorate_cluster::catalog::with_keyspace;
+use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::Instant;
 
 use crate::clients::{put, within};
@@ -59,5 +61,40 @@ fn a_quiet_range_answers_its_first_put_a_round_trip_later() {
         3,
         &settings,
         first_puts,
+    );
+}
+
+/// On a node that its groups keep busy, near nodes look as far as these are.
+#[test]
+fn many_ranges_go_quiet_however_far_their_nodes_seem() {
+    let settings = Settings {
+        distance: Duration::from_millis(15),
+        ..Settings::default()
+    };
+    run_all(
+        "many_ranges_go_quiet_however_far_their_nodes_seem",
+        1,
+        &settings,
+        async |world: Shared| {
+            timed_put(&world, world.await_leader().await).await;
+            let options = KeyspaceOptions {
+                partitioning: Partitioning::Hash(130),
+                ..KeyspaceOptions::default()
+            };
+            let (raft, deadline) = (world.raft(0).unwrap(), within(PATIENCE));
+            raft.update_catalog(deadline, |base| with_keyspace(base, "many", &options))
+                .await
+                .unwrap();
+            while raft
+                .groups()
+                .iter()
+                .filter(|group| group.is_quiet())
+                .count()
+                < 130
+            {
+                assert!(Instant::now() < deadline, "the ranges do not go quiet");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        },
     );
 }
