@@ -74,7 +74,6 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
         "{results}"
     );
     assert!(results["cut"]["proof"].is_string(), "{results}");
-    // A call that began just before the heal may be served after it.
     for act in ["read", "write"] {
         let strong = served_apart(&results, act, "linearizable");
         let eventual = served_apart(&results, act, "eventual:one");

@@ -24,7 +24,7 @@ use crate::results::{Outcome, Results};
 use crate::workload::{KEYSPACE, Workload};
 
 const HISTORY: &str = "history.jsonl";
-const RESULTS: &str = "results.json";
+pub(crate) const RESULTS: &str = "results.json";
 const REPORT: &str = "report.html";
 const DATA: &str = "data";
 /// Making the keyspace, and what a workload needs in it.
@@ -301,17 +301,20 @@ fn remove(path: &Path, how: impl Fn(&Path) -> std::io::Result<()>) -> Result<(),
 fn leave(results: &Results) -> Result<(), LabError> {
     let json = format!("{:#}\n", results.to_json());
     let keep_data = results.outcome() != Outcome::Held || results.plan.options.keep_data;
-    leave_files(results.dir(), &json, &page::html(results), keep_data)
+    leave_files(
+        results.dir(),
+        &[(RESULTS, &json), (REPORT, &page::html(results))],
+        keep_data,
+    )
 }
 
 /// Leaves what a run came to in its folder, and the nodes' data if that is wanted.
 pub(crate) fn leave_files(
     dir: &Path,
-    results: &str,
-    report: &str,
+    files: &[(&str, &str)],
     keep_data: bool,
 ) -> Result<(), LabError> {
-    for (name, text) in [(RESULTS, results), (REPORT, report)] {
+    for (name, text) in files {
         let path = dir.join(name);
         fs::write(&path, text).map_err(|error| LabError::file(&path, error))?;
     }

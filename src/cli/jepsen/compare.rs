@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use quorate_lab::HostsKind;
 use quorate_lab::compare::{
     CompareOptions, ComparePlan, Comparison, CutShape, HEADS, LEGEND, LeaderSide, Stage,
-    TargetKind, compare,
+    TargetKind, compare, write_report,
 };
+use quorate_lab::{HostsKind, Outcome};
 use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
@@ -27,8 +27,8 @@ const DRAW_PAUSE: Duration = Duration::from_millis(200);
   quorate jepsen compare
   quorate jepsen compare --leader majority --cut-time 30s --seed 7
   quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
-  quorate jepsen compare --target etcd --etcd-binary FILE --dir etcd
-  quorate jepsen compare --beside etcd/results.json      # both in one report
+  quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
+  quorate jepsen compare --beside earlier/results.json
 
 Five nodes are cut in two: three go on hearing each other, and so do two. On both sides the same
 clients make the same calls, one stream for each level of reads and writes: linearizable, bounded,
@@ -46,8 +46,9 @@ away alone.
 etcd is put through the same cut for what it has: linearizable puts and gets, and serializable gets.
 It takes --hosts netns, and its program: named, in ETCD, or in PATH.
 
-The folder holds report.html (look at this one), results.json, samples.jsonl (each call) and the
-nodes' logs.
+The folder holds report.html (look at this one), its pictures as SVG and its numbers as CSV,
+results.json, samples.jsonl (each call) and the nodes' logs. Several stores, cuts and sides run one
+after the other, each on a new cluster and in a folder of its own, and share one report.
 
 Hosts: netns (Linux, root, with `ip` and `nft`: the kernel drops packets), or proxy (anywhere:
 relays that stall).
@@ -55,8 +56,13 @@ relays that stall).
 Exit codes: 0 no promise was broken and all came back, 1 not so, 2 the run does not tell.")]
 pub(in crate::cli) struct CompareArgs {
     /// The store: quorate or etcd
-    #[arg(long, value_name = "STORE", default_value = "quorate")]
-    target: TargetKind,
+    #[arg(
+        long,
+        value_name = "STORE[,…]",
+        default_value = "quorate",
+        value_delimiter = ','
+    )]
+    target: Vec<TargetKind>,
     /// etcd's program [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
@@ -67,11 +73,21 @@ pub(in crate::cli) struct CompareArgs {
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
     /// How nodes are cut in two: halves, or leader (it alone)
-    #[arg(long, value_name = "CUT", default_value = "halves")]
-    cut: CutShape,
+    #[arg(
+        long,
+        value_name = "CUT[,…]",
+        default_value = "halves",
+        value_delimiter = ','
+    )]
+    cut: Vec<CutShape>,
     /// On which side the leader is then: minority or majority
-    #[arg(long, value_name = "SIDE", default_value = "minority")]
-    leader: LeaderSide,
+    #[arg(
+        long,
+        value_name = "SIDE[,…]",
+        default_value = "minority",
+        value_delimiter = ','
+    )]
+    leader: Vec<LeaderSide>,
     /// How long all is whole before
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     before: Duration,
@@ -110,40 +126,111 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
-    let options = options(args)?;
-    let report = options.dir.join("report.html");
-    let plan = ComparePlan::new(options).await.map_err(told)?;
-    let comparison = watched(plan, &mut signals).await?;
+    let cases = cases(&args);
+    let first = options(args)?;
+    // What cannot run is refused before anything has.
+    let mut plans = Vec::new();
+    for &(target, cut, leader) in &cases {
+        let mut options = CompareOptions {
+            target,
+            cut,
+            leader,
+            ..first.clone()
+        };
+        if cases.len() > 1 {
+            options
+                .dir
+                .push([target.name(), cut.name(), leader.name()].join("-"));
+        }
+        plans.push(ComparePlan::new(options).await.map_err(told)?);
+    }
+    let beside = plans[0].beside().to_vec();
+    let (mut all, mut is_stopped) = (Vec::new(), false);
+    for plan in plans {
+        let stop = async {
+            signals.next().await;
+            is_stopped = true;
+        };
+        let comparison = watched(plan, stop).await?;
+        show(&comparison, cases.len() > 1, &mut output)?;
+        all.push(comparison);
+        if is_stopped {
+            break;
+        }
+    }
+    if cases.len() > 1 {
+        write_report(&first.dir, &all[0], &[&all[1..], &beside].concat()).map_err(told)?;
+    }
+    if !output.is_json() {
+        output.line(format!(
+            "report: {}",
+            first.dir.join("report.html").display()
+        ))?;
+    }
+    output.flush()?;
+    let has = |outcome: &Outcome| all.iter().any(|one| one.outcome() == *outcome);
+    end([Outcome::Broken, Outcome::Open]
+        .into_iter()
+        .find(has)
+        .unwrap_or(Outcome::Held))
+}
+
+/// Each store with each cut, once.
+fn cases(args: &CompareArgs) -> Vec<(TargetKind, CutShape, LeaderSide)> {
+    let mut cases = Vec::new();
+    for &cut in &args.cut {
+        for &side in &args.leader {
+            // A leader that is cut off alone has no choice of side.
+            let side = if cut == CutShape::Leader {
+                LeaderSide::Minority
+            } else {
+                side
+            };
+            for &target in &args.target {
+                if !cases.contains(&(target, cut, side)) {
+                    cases.push((target, cut, side));
+                }
+            }
+        }
+    }
+    cases
+}
+
+fn show(
+    comparison: &Comparison,
+    is_one_of_several: bool,
+    output: &mut Output,
+) -> Result<(), CliError> {
     if output.is_json() {
         output.json(&comparison.to_json())?;
     } else {
+        if is_one_of_several {
+            output.line(format!("\n{}", comparison.name()))?;
+        }
         output.line(table(&HEADS, comparison.table()))?;
-        output.line("")?;
-        output.line(LEGEND)?;
-        output.line("")?;
+        output.line(format!("\n{LEGEND}\n"))?;
         output.line(comparison.summary())?;
-        output.line(format!("report: {}", report.display()))?;
     }
-    output.flush()?;
-    end(comparison.outcome())
+    output.flush()
 }
 
+/// Of the first store and cut.
 fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     let program = std::env::current_exe();
     let program =
         program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
     let dir = args.dir.unwrap_or_else(|| {
-        let name = format!("compare-{}-{}", args.target.name(), args.seed);
+        let name = format!("compare-{}-{}", args.target[0].name(), args.seed);
         PathBuf::from("quorate-jepsen").join(name)
     });
     let dir = std::path::absolute(&dir).map_err(|error| CliError::file("use", &dir, error))?;
     Ok(CompareOptions {
-        target: args.target,
+        target: args.target[0],
         etcd_binary: args.etcd_binary,
         nodes: args.nodes,
         replication: args.replication,
-        cut: args.cut,
-        leader: args.leader,
+        cut: args.cut[0],
+        leader: args.leader[0],
         before: args.before,
         cut_time: args.cut_time,
         after: args.after,
@@ -159,7 +246,10 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
 }
 
 /// Runs it with a bar on a terminal that says what is going on.
-async fn watched(plan: ComparePlan, signals: &mut StopSignals) -> Result<Comparison, CliError> {
+async fn watched(
+    plan: ComparePlan,
+    stop: impl Future<Output = ()>,
+) -> Result<Comparison, CliError> {
     let load = plan.load_time();
     let bar = bar(load);
     let begun = std::cell::Cell::new(None);
@@ -169,7 +259,7 @@ async fn watched(plan: ComparePlan, signals: &mut StopSignals) -> Result<Compari
             begun.set(Some(Instant::now()));
         }
     };
-    let mut running = std::pin::pin!(compare(plan, tell, signals.next()));
+    let mut running = std::pin::pin!(compare(plan, tell, stop));
     let mut drawn = tokio::time::interval(DRAW_PAUSE);
     let ended = loop {
         tokio::select! {

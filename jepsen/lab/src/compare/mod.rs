@@ -7,6 +7,7 @@
 //! it is. Correctness through arbitrary faults is not looked at here: that is `quorate jepsen run`.
 
 mod etcd;
+mod files;
 mod http;
 mod load;
 mod options;
@@ -22,6 +23,7 @@ mod statistics;
 mod table;
 mod target;
 
+pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, CutShape, LeaderSide, TargetKind};
 pub use page::html;
 pub use results::Comparison;

@@ -70,7 +70,8 @@ impl TargetKind {
 }
 
 impl CutShape {
-    const fn name(self) -> &'static str {
+    /// As it is typed.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Halves => "halves",
             Self::Leader => "leader",
@@ -79,7 +80,8 @@ impl CutShape {
 }
 
 impl LeaderSide {
-    const fn name(self) -> &'static str {
+    /// As it is typed.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Majority => "majority",
             Self::Minority => "minority",
@@ -172,6 +174,11 @@ pub struct ComparePlan {
 }
 
 impl ComparePlan {
+    /// The earlier comparisons that its report shows too.
+    pub fn beside(&self) -> &[Comparison] {
+        &self.beside
+    }
+
     /// Checks what can be checked before anything is started.
     ///
     /// # Errors

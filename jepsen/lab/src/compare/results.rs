@@ -190,6 +190,22 @@ impl Comparison {
         }
     }
 
+    /// The cut in a few words: how many nodes are on each side, and where the leader is.
+    pub(crate) fn cut_name(&self) -> String {
+        let [majority, minority] = &self.cut.sides;
+        let leader = match self.cut.leader {
+            Some(leader) if minority.contains(&leader) => "the leader cut off",
+            Some(_) => "the leader with the majority",
+            None => "no leader",
+        };
+        format!("{} | {} nodes, {leader}", majority.len(), minority.len())
+    }
+
+    /// Store and cut: what tells it from others on a page.
+    pub fn name(&self) -> String {
+        format!("{}: {}", self.setup.target, self.cut_name())
+    }
+
     /// What is wrong with the store.
     pub fn breaches(&self) -> &[String] {
         &self.breaches

@@ -9,9 +9,9 @@ use futures::StreamExt;
 use tokio::sync::watch;
 
 use super::etcd::Etcd;
+use super::files::write_report;
 use super::load::{self, Load};
 use super::options::{ComparePlan, TargetKind};
-use super::page::html;
 use super::quorate::Quorate;
 use super::results::{Comparison, CutTold, FORMAT, LedgerTold, Repair, Setup};
 use super::sample::{Moment, Sample, Side, Span};
@@ -22,7 +22,7 @@ use super::target::{LastLevel, Target};
 use crate::error::LabError;
 use crate::random::Random;
 use crate::results::Outcome;
-use crate::run::{fresh_folder, leave_files};
+use crate::run::{RESULTS, fresh_folder, leave_files};
 
 /// The calls, one a line.
 const SAMPLES: &str = "samples.jsonl";
@@ -74,7 +74,8 @@ pub async fn compare(
     let comparison = told(&plan, &*target, &worked, begin.elapsed());
     let keep_data = comparison.outcome() != Outcome::Held || plan.options.keep_data;
     let json = format!("{}\n", comparison.to_json());
-    leave_files(dir, &json, &html(&comparison, &plan.beside), keep_data)?;
+    write_report(dir, &comparison, &plan.beside)?;
+    leave_files(dir, &[(RESULTS, &json)], keep_data)?;
     Ok(comparison)
 }
 

@@ -15,6 +15,9 @@ const SLICE_MS: u64 = 500;
 /// Age is measured from outside: a read and an acknowledgement that cross on their way are no breach.
 const AGE_SLACK: Duration = Duration::from_millis(50);
 
+/// A call that is under way at the heal and takes longer than this has waited for it.
+const PROMPT: Duration = Duration::from_millis(50);
+
 /// The values of a key that one last read found.
 pub(crate) struct LastRead {
     pub(crate) key: Key,
@@ -59,13 +62,27 @@ impl Run<'_> {
     }
 
     /// A call belongs to the phase in which it began; one that was under way when it was cut, to
-    /// the cut.
+    /// the cut. What is served after the heal never counts as served in the cut.
     fn phase_of(&self, sample: &Sample) -> usize {
         match sample {
             sample if sample.end < self.cut.begin => 0,
+            sample if sample.is_done() && sample.end > self.cut.end => 2,
             sample if sample.begin < self.cut.end => 1,
             _ => 2,
         }
+    }
+
+    /// A call that was made in the cut and has waited for its end counts as not answered.
+    fn as_counted(&self, sample: &Sample) -> Sample {
+        let mut counted = sample.clone();
+        let spans_heal = sample.begin < self.cut.end && self.cut.end < sample.end;
+        // A lower rung has waited for the higher ones, and not for the heal.
+        if spans_heal && sample.came_to.rung() == Some(0) && sample.end.since(sample.begin) > PROMPT
+        {
+            counted.came_to = End::Silent;
+            counted.problem = Some("answered only after the heal".to_owned());
+        }
+        counted
     }
 
     fn part(&self, probe: usize, side: Side) -> Part {
@@ -73,7 +90,8 @@ impl Run<'_> {
         let own = |sample: &&Sample| {
             sample.probe == probe && sample.side == side && sample.begin >= self.whole.begin
         };
-        let samples: Vec<&Sample> = all.filter(own).collect();
+        let counted: Vec<Sample> = all.filter(own).map(|one| self.as_counted(one)).collect();
+        let samples: Vec<&Sample> = counted.iter().collect();
         let aged = self.aged(&samples);
         let first = |from: Moment, until: Moment| {
             let span = Span {
@@ -81,7 +99,7 @@ impl Run<'_> {
                 end: until,
             };
             let done = samples.iter().filter(|sample| sample.is_done());
-            let ends = done.filter(|sample| span.holds(sample.begin));
+            let ends = done.filter(|sample| span.holds(sample.begin) && sample.end <= until);
             let first = ends.map(|sample| sample.end).min();
             first.map(|end| ms(end.since(from)))
         };
@@ -336,6 +354,19 @@ mod tests {
             last,
         };
         (run.rows(), run.broken_promises())
+    }
+
+    #[test]
+    fn a_call_that_waits_for_the_heal_is_not_served_in_the_cut() {
+        let calls =
+            [(1_400, 700), (1_995, 10)].map(|(at, took)| call(0, Side::Minority, at, took, DONE));
+        let part = &rows(&calls, &[]).0[0].sides[Side::Minority.place()];
+        assert_eq!(
+            part.phases.each_ref().map(Phase::served),
+            [None, Some(0.0), Some(1.0)]
+        );
+        assert_eq!(part.first_after_cut_ms, None);
+        assert_eq!(part.course.silent, [0, 0, 1, 0, 0, 0]);
     }
 
     #[test]

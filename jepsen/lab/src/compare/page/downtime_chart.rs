@@ -60,7 +60,7 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
         let row = match line {
             Line::Level(row) => row,
             Line::Store(name) => {
-                svg += &store_name(name, y);
+                svg += &store_name(&name, y);
                 continue;
             }
         };

@@ -27,7 +27,7 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
     let width = left_of(PHASES.len() - 1, 1) + CELL.0 + 4.0;
     let mut svg = format!(
         "<p class=\"soft\">Calls that were served, of all that began then (those under way when it was cut count \
-         as cut); below, the median of their latency.</p><div class=\"scroll\"><svg width=\"{width}\" height=\"{height}\" \
+         as cut, those that waited for the heal as not served); below, the median of their latency.</p><div class=\"scroll\"><svg width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" role=\"img\" aria-label=\"availability by level and side\">"
     );
     for (number, phase) in PHASES.iter().enumerate() {
@@ -50,7 +50,7 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
         let row = match line {
             Line::Level(row) => row,
             Line::Store(name) => {
-                svg += &store_name(name, y);
+                svg += &store_name(&name, y);
                 continue;
             }
         };

@@ -39,20 +39,37 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         rate = setup.rate_per_second,
         timeout = time(setup.timeout_ms as f64),
     );
-    for breach in &comparison.breaches {
-        // Writing to a string does not fail.
-        let _ = write!(page, "<p class=\"alarm\">Broken: {}</p>", escaped(breach));
+    for store in &stores {
+        let whose = if beside.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", escaped(&store.name()))
+        };
+        for (what, texts) in [
+            ("Broken", &store.breaches),
+            ("It does not count", &store.doubts),
+        ] {
+            for text in texts {
+                // Writing to a string does not fail.
+                let _ = write!(
+                    page,
+                    "<p class=\"alarm\">{what}{whose}: {}</p>",
+                    escaped(text)
+                );
+            }
+        }
     }
-    for doubt in &comparison.doubts {
-        let _ = write!(
-            page,
-            "<p class=\"alarm\">It does not count: {}</p>",
-            escaped(doubt)
-        );
-    }
+    let of_each = |draw: fn(&Comparison) -> String| -> String {
+        if beside.is_empty() {
+            return draw(comparison);
+        }
+        let named =
+            |store: &&Comparison| format!("<h3>{}</h3>{}", escaped(&store.name()), draw(store));
+        stores.iter().map(named).collect()
+    };
     page += "<main>";
-    page += &section("nodes", "Who is where", &nodes::picture(comparison));
-    page += &section("said", "What happened", &summary::told(comparison));
+    page += &section("nodes", "Who is where", &of_each(nodes::picture));
+    page += &section("said", "What happened", &of_each(summary::told));
     page += &section(
         "grid",
         "Available, by level and side",
@@ -63,14 +80,40 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         "How long it was dark",
         &downtime_chart::picture(&stores),
     );
-    page += &section("lanes", "Call by call", &lanes::picture(comparison));
-    page += &section("numbers", "In numbers", &numbers::tables(comparison));
+    page += &section("lanes", "Call by call", &of_each(lanes::picture));
+    page += &section("numbers", "In numbers", &of_each(numbers::tables));
     page += &section(
         "reading",
         "How it was measured",
         &summary::measured(&stores),
     );
     page + "</main></body></html>\n"
+}
+
+/// The pictures of the page as files for slides, by name. Those that hold one store are of the first.
+pub(super) fn pictures(stores: &[&Comparison]) -> [(&'static str, String); 4] {
+    [
+        ("availability.svg", grid::picture(stores)),
+        ("downtime.svg", downtime_chart::picture(stores)),
+        ("calls.svg", lanes::picture(stores[0])),
+        ("nodes.svg", nodes::picture(stores[0])),
+    ]
+    .map(|(name, section)| (name, alone(&section)))
+}
+
+/// The picture of a section, without its legend, and with the style in it.
+fn alone(section: &str) -> String {
+    let from = section
+        .split_once("<div class=\"scroll\"><svg")
+        .unwrap_or_default()
+        .1;
+    let picture = from.split_once("</svg>").unwrap_or_default().0;
+    let (attributes, shapes) = picture.split_once('>').unwrap_or_default();
+    let style = style::of_pictures();
+    style::in_light_colours(format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\"{attributes}><style>{style}</style>\
+         <rect width=\"100%\" height=\"100%\" fill=\"var(--card)\"/>{shapes}</svg>\n"
+    ))
 }
 
 fn section(id: &str, title: &str, content: &str) -> String {

@@ -81,7 +81,7 @@ pub(super) fn level_names(row: &Row, middle: f64) -> String {
 /// What stands in a line of a picture with a line for each level.
 pub(super) enum Line<'a> {
     /// The name of a store, where there are several.
-    Store(&'a str),
+    Store(String),
     Level(&'a Row),
 }
 
@@ -99,7 +99,7 @@ pub(super) fn lines<'a>(
     for (place, store) in stores.iter().enumerate() {
         if stores.len() > 1 {
             y += if place > 0 { GROUP_GAP } else { 0.0 };
-            lines.push((y, Line::Store(&store.setup.target)));
+            lines.push((y, Line::Store(store.name())));
             y += STORE_HEIGHT;
         }
         for (place, row) in store.rows.iter().enumerate() {

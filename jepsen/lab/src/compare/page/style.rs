@@ -48,3 +48,18 @@ td{vertical-align:top}.scroll+p{margin-top:1.4em}tbody tr:hover td{background:va
 pub(super) const HATCH: &str = "<defs><pattern id=\"hatch\" width=\"5\" height=\"5\" \
     patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect width=\"5\" height=\"5\" \
     class=\"silent\"/><line x1=\"0\" y1=\"0\" x2=\"0\" y2=\"5\" class=\"hatch\"/></pattern></defs>";
+
+/// The part of the style sheet that pictures need.
+pub(super) fn of_pictures() -> &'static str {
+    &STYLE[STYLE.find("svg{").unwrap_or(0)..STYLE.find(".key{").unwrap_or(STYLE.len())]
+}
+
+/// Writes out the light colours: programs for slides know no variables.
+pub(super) fn in_light_colours(text: String) -> String {
+    let light = STYLE.split('}').next().unwrap_or_default().split(';');
+    light
+        .filter_map(|one| one.split_once(':'))
+        .fold(text, |text, (name, colour)| {
+            text.replace(&format!("var({name})"), colour)
+        })
+}

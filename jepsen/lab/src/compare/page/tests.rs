@@ -143,10 +143,36 @@ fn stores_stand_beside_each_other() {
     let (grid, darkness) = (section(&page, "grid"), section(&page, "darkness"));
     assert_eq!(grid.matches("class=\"bad\"").count(), 4, "{grid}");
     for picture in [grid, darkness] {
-        assert!(picture.contains(">a &lt;store&gt;</text>"), "{picture}");
-        assert!(picture.contains(">another</text>"), "{picture}");
+        assert!(picture.contains(">a &lt;store&gt;: "), "{picture}");
+        assert!(picture.contains(">another: "), "{picture}");
     }
-    assert!(!section(&page, "lanes").contains("another"));
+    assert!(section(&page, "lanes").contains("<h3>another: "));
+}
+
+#[test]
+fn pictures_and_tables_stand_by_themselves() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut other = comparison();
+    other.setup.target = "an \"other\"".to_owned();
+    crate::compare::write_report(dir.path(), &comparison(), &[other]).unwrap();
+    let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
+    for name in ["availability.svg", "downtime.svg", "calls.svg", "nodes.svg"] {
+        let picture = read(name);
+        assert!(
+            picture.starts_with("<svg xmlns=") && picture.ends_with("</svg>\n"),
+            "{picture}"
+        );
+        assert_eq!(picture.matches("<svg").count(), 1, "{picture}");
+        assert!(!picture.contains("var("), "{picture}");
+    }
+    let phases = read("availability.csv");
+    assert_eq!(phases.lines().count(), 1 + 2 * 12, "{phases}");
+    assert!(phases.contains("\n\"an \"\"other\"\"\","), "{phases}");
+    assert!(
+        phases.contains(",minority,cut,100,0,0,100,0,,\n"),
+        "{phases}"
+    );
+    assert!(read("calls.csv").contains(",majority,500,0,2,1,2,"));
 }
 
 #[test]
