@@ -63,6 +63,9 @@ async fn measure(folder: PathBuf, told: watch::Sender<NodeLoad>) {
         if let Some(share) = load.processor_share {
             metrics::gauge!(PROCESSOR_METRIC).set(share);
         }
+        if let Some(bytes) = resident_bytes() {
+            metrics::gauge!("quorate_resident_memory_bytes").set(bytes);
+        }
         told.send_replace(load);
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
@@ -120,6 +123,13 @@ impl Trend {
 /// What this process has had of its processors since it began; none where the system does not tell.
 fn processor_seconds() -> Option<f64> {
     seconds_in(&fs::read_to_string("/proc/self/stat").ok()?)
+}
+
+/// The memory that this process takes; none where the system does not tell.
+fn resident_bytes() -> Option<f64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
+    Some(kib.parse::<f64>().ok()? * 1024.0)
 }
 
 /// User and system time of a line of `/proc/PID/stat`.

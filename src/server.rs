@@ -330,10 +330,15 @@ async fn serve(
         grpc,
         until(stopped.clone()),
     ));
-    let pages =
-        quorate_gateway::serve_http(node.gateway.clone(), metrics, http, until(stopped.clone()));
+    let pages = quorate_gateway::serve_http(
+        node.gateway.clone(),
+        metrics.clone(),
+        http,
+        until(stopped.clone()),
+    );
     let pages = tokio::spawn(pages);
-    let etcd = etcd.map(|listener| serve_etcd(options, &node, listener, until(stopped.clone())));
+    let etcd =
+        etcd.map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
     tracing::info!(id = options.id, listen = %options.listen, http = %options.http_listen, "serving");
     notify::tell(Progress::Ready);
     if options.advertise.is_none() && options.listen.is_wildcard() {
@@ -411,6 +416,7 @@ fn disk_space(dir: &Path) -> DiskSpace {
 fn serve_etcd(
     options: &ServerOptions,
     node: &Node,
+    metrics: PrometheusHandle,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> tokio::task::JoinHandle<Result<(), ServeError>> {
@@ -420,6 +426,7 @@ fn serve_etcd(
     let etcd = EtcdOptions {
         keyspace: options.etcd_keyspace.clone(),
         progress_interval: options.etcd_progress_interval,
+        metrics,
     };
     tokio::spawn(quorate_gateway::serve_etcd(
         node.gateway.clone(),

@@ -52,6 +52,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 14] = [
             "quorate-raft",
             "quorate-eventual",
             "quorate-tls",
+            "quorate-client",
         ],
     ),
     (

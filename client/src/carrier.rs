@@ -1,7 +1,9 @@
 //! A connection that shows an access token with each call, if its client has one.
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::future::{BoxFuture, Either, FutureExt};
 use quorate_types::FieldError;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -35,27 +37,47 @@ impl Bearer {
     }
 }
 
+/// Services in this process, which are called without a connection.
+#[doc(hidden)]
+pub trait InProcess: std::fmt::Debug + Send + Sync {
+    /// Answers a call of gRPC's.
+    fn call(&self, call: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+}
+
+/// How calls get to a node.
+#[derive(Clone, Debug)]
+pub(crate) enum Way {
+    Network(Channel),
+    Process(Arc<dyn InProcess>),
+}
+
 /// One connection, as calls are made over it.
 #[derive(Clone, Debug)]
 pub(crate) struct Carrier {
-    pub(crate) channel: Channel,
+    pub(crate) channel: Way,
     pub(crate) bearer: Option<Bearer>,
 }
 
 impl Service<Request<Body>> for Carrier {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
-    type Future = ResponseFuture;
+    type Future = Either<ResponseFuture, BoxFuture<'static, Result<Response<Body>, Self::Error>>>;
 
     fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.channel.poll_ready(task)
+        match &mut self.channel {
+            Way::Network(channel) => channel.poll_ready(task),
+            Way::Process(_) => Poll::Ready(Ok(())),
+        }
     }
 
-    fn call(&mut self, mut call: Request<Body>) -> ResponseFuture {
+    fn call(&mut self, mut call: Request<Body>) -> Self::Future {
         if let Some(Bearer(value)) = &self.bearer {
             call.headers_mut().insert(AUTHORIZATION, value.clone());
         }
-        self.channel.call(call)
+        match &mut self.channel {
+            Way::Network(channel) => Either::Left(channel.call(call)),
+            Way::Process(services) => Either::Right(services.call(call).map(Ok).boxed()),
+        }
     }
 }
 

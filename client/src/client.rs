@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use quorate_types::{ClientId, NodeId, RangeId, Revision, validate_keyspace_name};
 
 use crate::admin::Admin;
-use crate::carrier::Bearer;
+use crate::carrier::{Bearer, InProcess, Way};
 use crate::endpoints::Endpoints;
 use crate::environment;
 use crate::error::ClientError;
@@ -76,12 +76,31 @@ impl Client {
 
     fn open(options: ClientOptions, tls: Option<&TlsOptions>) -> Result<Self, ClientError> {
         options.validate()?;
+        let endpoints = Endpoints::prepare(&options, tls)?;
+        Ok(Self::over(options, endpoints))
+    }
+
+    /// A client of services in this process, as a node's console has one. Its options' endpoints do not count.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Invalid`]: an option is not valid.
+    #[doc(hidden)]
+    pub fn in_process(
+        options: ClientOptions,
+        services: Arc<dyn InProcess>,
+    ) -> Result<Self, ClientError> {
+        options.validate()?;
+        Ok(Self::over(options, Endpoints::over(Way::Process(services))))
+    }
+
+    fn over(options: ClientOptions, endpoints: Endpoints) -> Self {
         let client_id = options
             .client_id
             .unwrap_or_else(environment::draw_client_id);
-        Ok(Self {
+        Self {
             shared: Arc::new(Shared {
-                endpoints: Endpoints::prepare(&options, tls)?,
+                endpoints,
                 routes: Routes::default(),
                 timeout: options.timeout,
                 attempt_timeout: options.attempt_timeout,
@@ -90,7 +109,7 @@ impl Client {
             identity: Arc::new(Identity::new(client_id, options.first_sequence)),
             keyspace: options.keyspace.into(),
             lanes: None,
-        })
+        }
     }
 
     /// The same client, as the user of an access token, or of the session that a login has answered with. The

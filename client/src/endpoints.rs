@@ -15,9 +15,9 @@ use quorate_tls::{Connector, Credentials, Holder};
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use quorate_types::{FieldError, NodeId};
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint as Dialer};
+use tonic::transport::Endpoint as Dialer;
 
-use crate::carrier::{Bearer, Carrier};
+use crate::carrier::{Bearer, Carrier, Way};
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,
 };
@@ -38,7 +38,7 @@ pub(crate) struct Endpoints {
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     address: String,
-    channels: Vec<Channel>,
+    channels: Vec<Way>,
     bearer: Option<Bearer>,
     turn: AtomicUsize,
     /// Passed over until then, while others are well; 0: it is well.
@@ -79,22 +79,23 @@ impl Endpoints {
         let secure = tls.map(secure).transpose()?;
         let count = options.connections_per_endpoint;
         let open = |address: &String| Endpoint::prepare(address, secure.as_ref(), count);
-        Ok(Self {
-            all: options
-                .endpoints
-                .iter()
-                .map(open)
-                .collect::<Result<_, _>>()?,
-            turn: AtomicUsize::new(0),
-            at_hand: AtomicUsize::new(0),
-            born: Instant::now(),
-        })
+        let all = options.endpoints.iter().map(open);
+        Ok(Self::of(all.collect::<Result<_, _>>()?))
     }
 
     /// The same endpoints over the same connections, with a token shown at each call.
     pub(crate) fn showing(&self, bearer: &Bearer) -> Self {
+        Self::of(self.all.iter().map(|it| it.showing(bearer)).collect())
+    }
+
+    /// One endpoint, which needs no address.
+    pub(crate) fn over(way: Way) -> Self {
+        Self::of(vec![Endpoint::new("this node", vec![way], None)])
+    }
+
+    fn of(all: Vec<Endpoint>) -> Self {
         Self {
-            all: self.all.iter().map(|it| it.showing(bearer)).collect(),
+            all,
             turn: AtomicUsize::new(0),
             at_hand: AtomicUsize::new(0),
             born: Instant::now(),
@@ -223,22 +224,20 @@ impl Endpoint {
                 .connect_timeout(CONNECT_TIMEOUT)
                 .connect_lazy(),
         };
-        Ok(Self {
-            address: address.to_owned(),
-            channels: (0..connections).map(|_| connect()).collect(),
-            bearer: None,
-            turn: AtomicUsize::new(0),
-            rests_until_millis: AtomicU64::new(0),
-            node: AtomicU64::new(0),
-        })
+        let channels = (0..connections).map(|_| Way::Network(connect()));
+        Ok(Self::new(address, channels.collect(), None))
     }
 
     /// The same connections, with another token.
     fn showing(&self, bearer: &Bearer) -> Self {
+        Self::new(&self.address, self.channels.clone(), Some(bearer.clone()))
+    }
+
+    fn new(address: &str, channels: Vec<Way>, bearer: Option<Bearer>) -> Self {
         Self {
-            address: self.address.clone(),
-            channels: self.channels.clone(),
-            bearer: Some(bearer.clone()),
+            address: address.to_owned(),
+            channels,
+            bearer,
             turn: AtomicUsize::new(0),
             rests_until_millis: AtomicU64::new(0),
             node: AtomicU64::new(0),

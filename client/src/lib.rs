@@ -279,6 +279,7 @@ pub use answer::{
     AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
     OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
 };
+pub use carrier::InProcess;
 pub use client::Client;
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};
 pub use leases::{Granted, LeaseKeeper, LeaseListed, LeaseLost, LeaseShown, Revoked};

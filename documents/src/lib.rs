@@ -5,6 +5,7 @@
 //! business.
 
 mod json;
+mod lines;
 mod number;
 mod readings;
 mod stream;
@@ -15,6 +16,7 @@ mod yaml;
 mod yaml_text;
 
 pub use json::{ReadError, line, read_json};
+pub use lines::{LineChange, line_changes};
 pub use number::{is_json as is_json_number, to_json as to_json_number};
 pub use readings::Readings;
 pub use stream::TextReader;

@@ -3,13 +3,12 @@
 //! What a step is, and how it is made, is in `quorate_client::config`.
 
 mod document;
-mod lines;
 mod source;
 mod template;
 mod variables;
 
 pub use document::{BundleError, flatten, nest};
-pub use lines::{LineChange, line_changes};
+pub use quorate_documents::{LineChange, line_changes};
 pub use source::{Bundle, SourceError, read_bundle};
 pub use template::{TemplateError, render};
 pub use variables::{VariableError, variables};

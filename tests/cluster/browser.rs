@@ -8,6 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -139,6 +141,29 @@ impl Browser {
             );
             std::thread::sleep(LOOK_PAUSE);
         }
+    }
+
+    /// Presses the first button or link with these words, by keyboard. A dialog that is open comes first.
+    pub fn press(&mut self, words: &str) {
+        self.shows(words);
+        self.tell(&format!(
+            "[...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button, a')]\
+             .find((one) => one.textContent.includes({words:?})).focus()"
+        ));
+        for kind in ["keyDown", "keyUp"] {
+            let enter =
+                json!({"type": kind, "key": "Enter", "windowsVirtualKeyCode": 13, "text": "\r"});
+            self.call("Input.dispatchKeyEvent", enter);
+        }
+    }
+
+    /// Saves what is seen as `target/tmp/console/NAME.png`.
+    pub fn photograph(&mut self, name: &str) {
+        let picture = self.call("Page.captureScreenshot", json!({}));
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
+        std::fs::create_dir_all(&dir).unwrap();
+        let bytes = STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
+        std::fs::write(dir.join(format!("{name}.png")), bytes).unwrap();
     }
 
     /// Errors of scripts, and what was to be loaded and could not be.

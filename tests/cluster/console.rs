@@ -1,23 +1,31 @@
-//! The console in a browser: every page of a healthy cluster, and of one that has lost its majority. What users
-//! have stored stays text.
+//! The console in a browser: every page of a healthy cluster, of one that has lost its majority, and of one with
+//! 2,000 ranges. What users have stored stays text. Pictures are left in `target/tmp/console`.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use quorate_client::WriteOptions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::browser::{Browser, PHONE_WIDTH};
 use crate::chromium::chromium;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, wait_until};
 
 /// As key and as value: it would leave a mark if a browser took it for more than text.
 const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
 
+const FIRST_PAINT_MAX_MS: f64 = 300.0;
+
 /// Opens each page, and waits until it shows what it is for.
-fn visit(browser: &mut Browser, console: &str, pages: &[(&str, &str)]) {
+fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str)]) {
     for (page, words) in pages {
         browser.open(&format!("{console}{page}"));
         browser.shows(words);
+        browser.photograph(&format!(
+            "{state}-{}",
+            page.split('/').nth(1).unwrap_or("cluster")
+        ));
         let width = browser.tell("document.documentElement.scrollWidth");
         assert!(
             width.as_u64() <= Some(PHONE_WIDTH),
@@ -26,6 +34,86 @@ fn visit(browser: &mut Browser, console: &str, pages: &[(&str, &str)]) {
         let made = "document.querySelectorAll('main img').length + (window.wasRun ?? 0)";
         assert_eq!(browser.tell(made), 0, "{page} has taken a value for markup");
     }
+    paints_soon(browser, console);
+}
+
+/// One load of several must be fast: the others may have waited for a processor.
+fn paints_soon(browser: &mut Browser, console: &str) {
+    let mut times = Vec::new();
+    for _ in 0..30 {
+        browser.open("about:blank");
+        browser.open(console);
+        browser.shows("Zone");
+        let time =
+            browser.tell("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
+        if time.as_f64().is_some_and(|ms| ms < FIRST_PAINT_MAX_MS) {
+            return eprintln!("first paint after {time} ms; slower loads: {times:?}");
+        }
+        times.push(time);
+    }
+    panic!("first paints, in ms: {times:?}");
+}
+
+/// Two steps of configuration, a flag, and a key with two values.
+async fn fill(cluster: &Cluster) {
+    let config = cluster.client().config("app").unwrap();
+    for value in ["first", MARKUP] {
+        let plan = config
+            .plan([("k".into(), value.into())].into(), false)
+            .await
+            .unwrap();
+        config.apply(&plan, MARKUP, MARKUP).await.unwrap();
+    }
+    cluster.expect(0, &["flag", "set", "dark", "true"]).await;
+    cluster
+        .expect(0, &["keyspace", "create", "docs", "--conflict", "siblings"])
+        .await;
+    let docs = cluster.client().keyspace("docs").unwrap();
+    for value in ["one", "two"] {
+        let blind = WriteOptions {
+            ladder: "eventual:all".parse().ok(),
+            context: Some("".into()),
+            ..WriteOptions::default()
+        };
+        docs.put_with("title", value, blind).await.unwrap();
+    }
+}
+
+async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Cluster) {
+    for (page, presses, outcome) in [
+        (
+            "config/default/app/1",
+            &["Go back", "Roll back", "Roll back"][..],
+            "What step 3 changed",
+        ),
+        (
+            "flags",
+            &["Turn off", "Cancel", "Turn off", "Turn off"],
+            "Turn on",
+        ),
+        (
+            "key/docs/title",
+            &["Keep this one", "Keep this one"],
+            "The other values are gone",
+        ),
+    ] {
+        browser.open(&format!("{console}#/{page}"));
+        presses.iter().for_each(|words| browser.press(words));
+        browser.shows(outcome);
+    }
+    assert_eq!(
+        cluster.expect(0, &["get", "app/k"]).await.stdout,
+        b"first\n"
+    );
+    let docs = cluster.client().keyspace("docs").unwrap();
+    let is_one = async || {
+        docs.get("title")
+            .await
+            .is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
+    };
+    wait_until("one value is left", Duration::from_secs(30), is_one).await;
+    docs.put("title", "while it is watched").await.unwrap();
+    browser.shows("while it is watched");
 }
 
 /// Asks for a page as any client may; the whole answer.
@@ -38,7 +126,7 @@ async fn ask(node: SocketAddr, request: &str) -> String {
     answer
 }
 
-/// Pages of others get nothing, and nothing can be changed.
+/// Pages of others get nothing, and can change nothing.
 async fn is_for_its_own_page_alone(node: SocketAddr) {
     let check = async |request: &str, status: &str| {
         let answer = ask(node, request).await;
@@ -66,12 +154,14 @@ async fn is_for_its_own_page_alone(node: SocketAddr) {
     .await;
     let changing = data.replace("GET", "POST");
     check(&format!("{changing}{node}\r\ncontent-length: 0"), "405").await;
+    let by_form = changing.replace("cluster", "do/switch");
+    check(&format!("{by_form}{node}\r\ncontent-length: 0"), "421").await;
     check(&format!("GET / HTTP/1.1\r\nhost: {node}"), "200").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_alone(3).await;
     let node = cluster.node(1).http;
     is_for_its_own_page_alone(node).await;
     let Some(chromium) = chromium("the console") else {
@@ -81,6 +171,7 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
     cluster
         .expect(0, &["put", "note", "{\"is\":\"json\"}"])
         .await;
+    fill(&cluster).await;
     let console = format!("http://{node}/");
     let mut browser = Browser::start(&chromium);
     let key = "#/key/default/%3Cimg%20src%3Dx%20onerror%3Dwindow.wasRun%3D1%3E";
@@ -91,8 +182,13 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         (key, "Read at linearizable"),
         ("#/key/default/note", "\"is\": \"json\""),
         ("#/ranges", "All ranges"),
+        ("#/traffic", "Last minute"),
+        ("#/config", "app/"),
+        ("#/config/default/app", &format!("+ {MARKUP}")),
+        ("#/flags", "Turn off"),
     ];
-    visit(&mut browser, &console, &healthy);
+    visit(&mut browser, &console, "healthy", &healthy);
+    changes_by_keyboard(&mut browser, &console, &cluster).await;
     cluster.node(2).kill();
     cluster.node(3).kill();
     let alone = [
@@ -103,12 +199,47 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         (key, "Read at eventual:one"),
         ("#/ranges", "All ranges"),
         ("#/ranges", "can be reached"),
+        ("#/traffic", "Served at"),
+        ("#/config/default/app", "Keys that begin with"),
+        ("#/flags", "Turn on"),
     ];
-    visit(&mut browser, &console, &alone);
+    visit(&mut browser, &console, "alone", &alone);
     assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);
 }
 
-/// What the test above looks for would be seen.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_browser_shows_thousands_of_ranges() {
+    let Some(chromium) = chromium("the console with many ranges") else {
+        return;
+    };
+    let mut cluster = Cluster::start_alone(1).await;
+    for name in ["a", "b", "c", "d"] {
+        let options = [
+            "--mode=strong",
+            "--replication=1",
+            "--partitioning=hash(500)",
+            "--timeout=50s",
+        ];
+        cluster
+            .expect(0, &[&["keyspace", "create", name][..], &options].concat())
+            .await;
+    }
+    let console = format!("http://{}/", cluster.node(1).http);
+    let mut browser = Browser::start(&chromium);
+    let pages = [
+        ("", "Zone"),
+        ("#/keys", "No keys here"),
+        ("#/key/d/k", "There is no such key"),
+        ("#/ranges", "1 to 100 of 200"),
+        ("#/traffic", "Last minute"),
+        ("#/config", "Nothing was applied"),
+        ("#/flags", "No flags here"),
+    ];
+    visit(&mut browser, &console, "many", &pages);
+    assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);
+}
+
+/// What the tests above look for would be seen.
 #[test]
 fn an_error_in_a_page_is_noticed() {
     let Some(chromium) = chromium("a page with an error") else {

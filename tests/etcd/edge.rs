@@ -101,6 +101,17 @@ async fn requests_are_limited_and_counted_and_watches_say_how_far_they_are() {
             refused += 1;
         }
     }
+    let as_etcd = send(endpoint, "GET /metrics", "").unwrap().text().unwrap();
+    let of_puts = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    for line in [
+        "etcd_server_has_leader 1\n",
+        "etcd_disk_wal_fsync_duration_seconds_bucket{le=",
+        "process_resident_memory_bytes ",
+        r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1"#,
+        &format!(r#"grpc_server_handled_total{{grpc_code="ResourceExhausted",{of_puts}}} "#),
+    ] {
+        assert!(as_etcd.contains(&format!("\n{line}")), "{line}: {as_etcd}");
+    }
     let metrics = send(&http, "GET /metrics", "").unwrap().text().unwrap();
     let counted = |op: &str, level: &str, code: &str| {
         let labels = format!(r#"op="{op}",level="{level}",code="{code}""#);

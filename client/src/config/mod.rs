@@ -11,6 +11,7 @@
 //!
 //! Not here: reading folders and files, and what a plan looks like (the command line).
 
+mod browse;
 mod error;
 mod history_gc;
 mod layers;

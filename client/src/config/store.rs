@@ -500,7 +500,7 @@ impl Config {
         }))
     }
 
-    async fn step_info(&self, number: u64) -> Result<StepInfo, ConfigError> {
+    pub(super) async fn step_info(&self, number: u64) -> Result<StepInfo, ConfigError> {
         let key = self.prefix.step_key(number);
         match self
             .client
@@ -547,7 +547,7 @@ impl Config {
         values.try_collect().await
     }
 
-    async fn content(&self, name: &str) -> Result<Bytes, ConfigError> {
+    pub(super) async fn content(&self, name: &str) -> Result<Bytes, ConfigError> {
         let damaged = |problem: &str| ConfigError::Damaged {
             what: format!("content {name}"),
             problem: problem.to_owned(),
@@ -623,7 +623,7 @@ impl Config {
         }
     }
 
-    fn damaged(&self, number: u64) -> ConfigError {
+    pub(super) fn damaged(&self, number: u64) -> ConfigError {
         ConfigError::Damaged {
             what: format!("step {number} of {:?}", self.prefix.as_str()),
             problem: "it cannot be read".to_owned(),

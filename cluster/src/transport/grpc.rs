@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_proto::internal::peer_client::PeerClient;
@@ -379,6 +379,7 @@ fn said_in(status: &Status) -> String {
 /// so that no frame is larger than the target, but for one envelope alone.
 fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
     let held: Option<Envelope> = None;
+    let sent = metrics::counter!("quorate_peer_sent_bytes_total");
     futures::stream::unfold((receiver, held), |(mut receiver, held)| async move {
         let first = match held.filter(can_be_sent) {
             Some(held) => held,
@@ -396,6 +397,7 @@ fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
         }
         Some((Frame { envelopes }, (receiver, None)))
     })
+    .inspect(move |frame| sent.increment(frame.encoded_len() as u64))
 }
 
 async fn next_envelope(receiver: &mut mpsc::Receiver<Envelope>) -> Option<Envelope> {
@@ -501,10 +503,12 @@ impl Peer for PeerService {
         let (ended, end) = tokio::sync::oneshot::channel::<()>();
         tokio::spawn(async move {
             let _ended = ended;
+            let received = metrics::counter!("quorate_peer_received_bytes_total");
             while let Ok(Some(frame)) = frames.message().await {
                 let Some(handler) = handler.upgrade() else {
                     return;
                 };
+                received.increment(frame.encoded_len() as u64);
                 handler.receive(from, frame.envelopes);
             }
         });

@@ -23,8 +23,8 @@ pub(crate) mod service;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use quorate_cluster::access::secret;
 use quorate_cluster::access::view::{AccessView, Claim, Need, Refusal, User};
@@ -90,12 +90,16 @@ impl Asker {
         ..Asker::PROCESS
     };
 
+    /// The header with a token, if there is one.
+    pub(crate) fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
+        headers
+            .get(AUTHORIZATION)
+            .or_else(|| headers.get(ETCD_TOKEN))
+    }
+
     /// Whoever sends these headers over a connection: a token counts before a certificate.
     pub(crate) fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
-        let token = headers
-            .get(AUTHORIZATION)
-            .or_else(|| headers.get(ETCD_TOKEN));
-        let shown = match (token, caller) {
+        let shown = match (Asker::token_in(headers), caller) {
             (Some(text), _) => {
                 let text = text.to_str().unwrap_or_default();
                 let is_bearer = text.get(..BEARER.len());

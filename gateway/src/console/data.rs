@@ -2,19 +2,20 @@
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Json, Router};
 use quorate_proto::v1;
 use serde_json::{Value, json};
 
-use super::{keys, ranges};
+use super::question::refusal;
+use super::{configuration, flags, keys, ranges};
 use crate::access::Asker;
 use crate::access::rules::Rule;
 use crate::admin::as_json::{advice_as_json, status_as_json};
 use crate::gateway::Gateway;
 
 /// Where the data is, and who may have it.
-pub(crate) const PAGES: [(&str, Rule); 5] = [
+pub(crate) const PAGES: [(&str, Rule); 11] = [
     // Every user may see the nodes. Ranges are counted of keyspaces that the user may read.
     ("/console/data/cluster", Rule::User),
     // No more than the user may know of.
@@ -22,6 +23,12 @@ pub(crate) const PAGES: [(&str, Rule); 5] = [
     ("/console/data/ranges", Rule::User),
     ("/console/data/keys", Rule::Request),
     ("/console/data/key", Rule::Request),
+    ("/console/data/prefixes", Rule::Request),
+    ("/console/data/steps", Rule::Request),
+    ("/console/data/flags", Rule::Request),
+    ("/console/data/do/resolve", Rule::Request),
+    ("/console/data/do/roll-back", Rule::Request),
+    ("/console/data/do/switch", Rule::Request),
 ];
 
 pub(super) fn router(gateway: Gateway) -> Router {
@@ -31,6 +38,12 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .route("/console/data/ranges", get(ranges::ranges))
         .route("/console/data/keys", get(keys::keys))
         .route("/console/data/key", get(keys::key))
+        .route("/console/data/prefixes", get(configuration::prefixes))
+        .route("/console/data/steps", get(configuration::steps))
+        .route("/console/data/flags", get(flags::flags))
+        .route("/console/data/do/resolve", post(keys::resolve))
+        .route("/console/data/do/roll-back", post(configuration::roll_back))
+        .route("/console/data/do/switch", post(flags::switch))
         .with_state(gateway)
 }
 
@@ -51,7 +64,7 @@ async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response
     let all = v1::ListKeyspacesRequest::default();
     let listed = match gateway.known_keyspaces(&asker, &all).await {
         Ok(listed) => listed,
-        Err(refused) => return keys::refusal(&refused.into()),
+        Err(refused) => return refusal(&refused.into()),
     };
     let shown = listed.keyspaces.iter().map(|keyspace| {
         let options = keyspace.options.clone().unwrap_or_default();

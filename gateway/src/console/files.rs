@@ -28,6 +28,11 @@ files! {
     "/console/levels.js": SCRIPT, "levels.js";
     "/console/keys.js": SCRIPT, "keys.js";
     "/console/ranges.js": SCRIPT, "ranges.js";
+    "/console/configuration.js": SCRIPT, "configuration.js";
+    "/console/flags.js": SCRIPT, "flags.js";
+    "/console/heat.js": SCRIPT, "heat.js";
+    "/console/metrics.js": SCRIPT, "metrics.js";
+    "/console/traffic.js": SCRIPT, "traffic.js";
 }
 
 /// Shows the file that a path names. A browser that has it already is told so.

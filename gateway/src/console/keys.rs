@@ -1,97 +1,79 @@
 //! Keys for the page: a page of a prefix, and one key with its value, its history, and the levels that serve it
 //! now. Requests go the way of all others, so rights are checked and the audit log has them.
 
-use std::time::Duration;
-
 use axum::Json;
-use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
-use quorate_types::{Ladder, Mode};
+use quorate_types::Mode;
 use serde_json::{Value, json};
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::query::Query;
+use super::question::{Question, answer, overtaken, refusal};
 use super::shown::{
     PREVIEW_BYTES, VALUE_SHOWN_BYTES, bytes_shown, entry_shown, receipt_shown, typed_shown,
 };
-use crate::access::Asker;
 use crate::admin::as_json::explain_as_json;
-use crate::gateway::Gateway;
-use crate::request::consistency::ladder_to_wire;
-use crate::request::context::Context;
 use crate::server::unary::served;
 
-/// Time for what one page asks.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the first choice, where a page names no level.
-const FIRST_CHOICE: &str = "400ms";
 const KEYS_MAX: u32 = 100;
 const VERSIONS_MAX: u32 = 50;
 
-/// A request of the page.
-struct Question {
-    gateway: Gateway,
-    asker: Asker,
-    query: Query,
-    keyspace: String,
-    context: Context,
-}
-
 impl Question {
-    fn of(gateway: Gateway, request: &Request) -> Question {
-        let now = Instant::now();
-        let query = Query::of(request.uri().query());
-        let keyspace = match query.text("keyspace") {
-            none if none.is_empty() => "default".to_owned(),
-            named => named,
-        };
-        Question {
-            gateway,
-            asker: Asker::of_call(request.extensions()).for_each(),
-            query,
-            keyspace,
-            context: Context::new(now, now + TIMEOUT),
-        }
-    }
-
-    fn mode(&self) -> Mode {
-        let catalog = self.gateway.node().catalog();
-        let keyspace = catalog.keyspace(&self.keyspace);
-        keyspace.map_or(Mode::default(), |known| known.options.mode)
-    }
-
-    /// The level that the page names; else the best that can be had soon, so that there is something to see
-    /// without a majority, too.
-    fn consistency(&self, is_of_log: bool) -> Result<v1::Consistency, Status> {
-        let named = self.query.text("level");
-        let ladder = match (self.mode(), is_of_log) {
-            _ if !named.is_empty() && !is_of_log => named,
-            (Mode::Eventual, _) => format!("eventual:quorum@{FIRST_CHOICE} > eventual:one"),
-            (Mode::Mixed, false) => format!("linearizable@{FIRST_CHOICE} > eventual:one"),
-            (Mode::Mixed | Mode::Strong, _) => format!("linearizable@{FIRST_CHOICE} > stale"),
-        };
-        let ladder: Ladder = ladder
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("level: {error}")))?;
-        Ok(v1::Consistency {
-            rungs: ladder_to_wire(&ladder),
-            ..v1::Consistency::default()
-        })
-    }
-
-    async fn get(&self) -> Result<Value, Status> {
+    async fn read(&self) -> Result<v1::GetResponse, Status> {
         let request = Asked::Get(v1::GetRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),
             consistency: Some(self.consistency(false)?),
             at_revision: 0,
         });
-        let got: v1::GetResponse =
-            served(&self.gateway, &self.asker, request, self.context).await?;
+        served(&self.gateway, &self.asker, request, self.context).await
+    }
+
+    /// Puts the value `pick` in the place of the concurrent values `seen`, all named by their dots.
+    async fn resolve(&self) -> Result<Value, Status> {
+        let got = self.read().await?;
+        let values = || got.entry.iter().chain(&got.siblings);
+        let (seen, pick) = (self.query.text("seen"), self.query.text("pick"));
+        let has_seen_all = values().all(|one| seen.split(',').any(|dot| dot == one.dot));
+        let picked = values()
+            .find(|one| one.dot == pick)
+            .filter(|_| has_seen_all && !got.siblings.is_empty());
+        let picked = picked.ok_or_else(|| overtaken("The key"))?;
+        let receipt = got.receipt.clone().unwrap_or_default();
+        let left_micros = picked
+            .expires_at
+            .saturating_sub(self.gateway.node().now().0);
+        let request = Asked::Put(v1::PutRequest {
+            keyspace: self.keyspace.clone(),
+            key: self.query.bytes("key"),
+            value: picked.value.clone(),
+            consistency: Some(v1::Consistency {
+                rungs: receipt
+                    .level
+                    .into_iter()
+                    .map(|level| v1::Rung {
+                        budget_ms: 0,
+                        ..level
+                    })
+                    .collect(),
+                ..v1::Consistency::default()
+            }),
+            ttl_ms: if picked.expires_at == 0 {
+                0
+            } else {
+                (left_micros / 1_000).max(1)
+            },
+            // What is written from now on stays beside it.
+            context: Some(receipt.context),
+            ..v1::PutRequest::default()
+        });
+        let _: v1::PutResponse = served(&self.gateway, &self.asker, request, self.context).await?;
+        Ok(json!({"done": "The other values are gone."}))
+    }
+
+    async fn get(&self) -> Result<Value, Status> {
+        let got = self.read().await?;
         let shown = |entry: &v1::KeyValue| entry_shown(entry, VALUE_SHOWN_BYTES);
         Ok(json!({
             "found": got.found,
@@ -134,8 +116,7 @@ impl Question {
 }
 
 /// One key: its value or siblings, its history, and its levels. Of these only the levels must be there.
-pub(super) async fn key(State(gateway): State<Gateway>, request: Request) -> Response {
-    let question = Question::of(gateway, &request);
+pub(super) async fn key(question: Question) -> Response {
     let (got, history) = tokio::join!(question.get(), async {
         match question.mode() {
             // It keeps none.
@@ -161,15 +142,17 @@ pub(super) async fn key(State(gateway): State<Gateway>, request: Request) -> Res
 }
 
 /// A page of the keys of a prefix, each with the beginning of its value.
-pub(super) async fn keys(State(gateway): State<Gateway>, request: Request) -> Response {
-    let question = Question::of(gateway, &request);
-    match scan(&question).await {
-        Ok(page) => Json(page).into_response(),
-        Err(refused) => refusal(&refused),
-    }
+pub(super) async fn keys(question: Question) -> Response {
+    answer(list(&question).await)
 }
 
-async fn scan(question: &Question) -> Result<Value, Status> {
+/// Keeps one of a key's concurrent values.
+pub(super) async fn resolve(question: Question) -> Response {
+    answer(question.resolve().await)
+}
+
+/// A page of the keys of the prefix that is asked for.
+pub(super) async fn scan(question: &Question) -> Result<v1::ScanResponse, Status> {
     let request = Asked::Scan(v1::ScanRequest {
         keyspace: question.keyspace.clone(),
         prefix: question.query.bytes("prefix"),
@@ -178,38 +161,31 @@ async fn scan(question: &Question) -> Result<Value, Status> {
         consistency: Some(question.consistency(false)?),
         ..v1::ScanRequest::default()
     });
-    let page: v1::ScanResponse = served(
+    served(
         &question.gateway,
         &question.asker,
         request,
         question.context,
     )
-    .await?;
+    .await
+}
+
+/// Where a scan goes on, as it stands in an address.
+pub(super) fn next_of(page: &v1::ScanResponse) -> String {
+    page.next_page_token
+        .iter()
+        .map(|byte| format!("%{byte:02x}"))
+        .collect()
+}
+
+async fn list(question: &Question) -> Result<Value, Status> {
+    let page = scan(question).await?;
     let rows = page.entries.iter();
     let rows = rows.map(|entry| entry_shown(entry, PREVIEW_BYTES));
-    let next = page
-        .next_page_token
-        .iter()
-        .map(|byte| format!("%{byte:02x}"));
     Ok(json!({
         "keyspace": question.keyspace,
         "entries": rows.collect::<Vec<_>>(),
-        // As it stands in an address.
-        "next": next.collect::<String>(),
+        "next": next_of(&page),
         "receipt": page.receipt.as_ref().map(receipt_shown),
     }))
-}
-
-/// A refusal with its reason as text.
-pub(super) fn refusal(refused: &Status) -> Response {
-    let code = match refused.code() {
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
-            StatusCode::BAD_REQUEST
-        }
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    (code, format!("{}\n", refused.message())).into_response()
 }

@@ -1,15 +1,18 @@
 //! The console: pages for operators in a browser, on the HTTP port. The files are inside the program and need
-//! nothing from elsewhere. They only show; nothing here changes anything.
+//! nothing from elsewhere.
 //!
 //! `files` serves the page itself, which says nothing of the cluster. What it shows it asks of `data`, with the
-//! rights of whoever asks. `origin` refuses pages of others.
+//! rights of whoever asks. `origin` refuses pages of others. Configuration and flags are the client
+//! library's business, so for those the console is a client of its own node (`question`).
 
+mod configuration;
 mod data;
 mod files;
+mod flags;
 mod keys;
-
 pub(crate) mod origin;
 mod query;
+mod question;
 mod ranges;
 mod shown;
 

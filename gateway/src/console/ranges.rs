@@ -14,7 +14,7 @@ use quorate_proto::v1;
 use quorate_types::RangeId;
 use serde_json::{Value, json};
 
-use super::keys::refusal;
+use super::question::refusal;
 use super::shown::bytes_shown;
 use crate::access::Asker;
 use crate::gateway::Gateway;
@@ -67,6 +67,8 @@ fn shown(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> V
         "leader": range.leader,
         "replicas": replicas.collect::<Vec<_>>(),
         "size": leader.and_then(|leader| leader.size_bytes),
+        "requests": range.replicas.iter().map(|one| one.requests_per_second).sum::<u64>(),
+        "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_shown(&hot.key, usize::MAX), "share": hot.share})),
         "problem": gateway.refuses_linearizable(id),
         "change": catalog.range(id).and_then(|(_, range)| change(range)),
     })

@@ -17,6 +17,7 @@ mod lease;
 mod lock;
 mod lock_queue;
 mod maintenance;
+mod metrics;
 mod pages;
 mod refusals;
 mod replica;
@@ -26,6 +27,7 @@ mod serve;
 mod snapshot;
 mod steps;
 mod streams;
+mod traffic;
 mod validate;
 mod watch;
 

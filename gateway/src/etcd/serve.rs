@@ -1,10 +1,13 @@
 //! The port that etcd's clients connect to.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::middleware::from_fn;
+use axum::middleware::{from_fn, from_fn_with_state};
+use axum::routing::get;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use quorate_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
 use quorate_proto::etcd::etcdserverpb::kv_server::KvServer;
@@ -27,9 +30,10 @@ use super::kv::KvService;
 use super::lease::LeaseService;
 use super::lock::LockService;
 use super::maintenance::MaintenanceService;
+use super::metrics::{self, Sources};
 use super::refusals::with_words;
 use super::watch::WatchService;
-use super::{EtcdStore, find};
+use super::{EtcdStore, find, traffic};
 use crate::access::door::Door;
 use crate::gateway::Gateway;
 use crate::server::grpc::{ServeError, serve_routes, watch_health};
@@ -43,6 +47,8 @@ pub struct EtcdOptions {
     /// How often a watch without events says how far it has come, if its client wants that; at
     /// least [`PROGRESS_INTERVAL_MIN`].
     pub progress_interval: Duration,
+    /// The node's metrics, of which some are shown under etcd's names.
+    pub metrics: PrometheusHandle,
 }
 
 /// How often watches say how far they have come, unless configured otherwise: as etcd has it.
@@ -100,9 +106,21 @@ async fn serve(
         etcd_keyspace: (&*store.keyspace).into(),
         refused,
     };
-    let routes = door.clone().before(routes);
+    let sources = Sources {
+        store: store.clone(),
+        traffic: Arc::default(),
+        node: options.metrics,
+    };
+    let counted = from_fn_with_state(sources.traffic.clone(), traffic::count);
+    let routes = Routes::from(
+        door.clone()
+            .before(routes)
+            .into_axum_router()
+            .layer(counted),
+    );
     let json = JsonGateway::new(store, door, routes.clone())?;
     let router = routes.into_axum_router();
+    let router = router.route("/metrics", get(metrics::show).with_state(sources));
     let router = router.fallback(move |request| json.clone().serve(request));
     let router = router.layer(from_fn(with_words));
     serve_routes("etcd", router.into(), true, listener, stopped).await

@@ -283,6 +283,21 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "quorate_watch_tentative_skipped_total",
         "Tentative events that slow watches missed.",
     ),
+    (
+        Counter,
+        "quorate_peer_received_bytes_total",
+        "Bytes of messages from other nodes.",
+    ),
+    (
+        Counter,
+        "quorate_peer_sent_bytes_total",
+        "Bytes of messages to other nodes.",
+    ),
+    (
+        Gauge,
+        "quorate_resident_memory_bytes",
+        "Memory that the process takes.",
+    ),
     (Gauge, "quorate_watches", "Open watches."),
 ];
 

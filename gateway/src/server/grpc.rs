@@ -78,6 +78,19 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
+    let routes = own_services(gateway)
+        .add_service(health)
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?);
+    Ok(door_of(gateway).before(routes))
+}
+
+/// Quorate's own services, behind their door: for callers in this process that act for somebody.
+pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
+    door_of(gateway).before(own_services(gateway)).prepare()
+}
+
+fn own_services(gateway: &Gateway) -> Routes {
     let kv = KvServer::new(KvService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
@@ -90,20 +103,19 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
     let lease = LeaseServer::new(LeaseService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    let routes = Routes::new(kv)
+    Routes::new(kv)
         .add_service(admin)
         .add_service(watch)
         .add_service(lease)
         .add_service(AccessServer::new(AccessService(gateway.clone())))
-        .add_service(health)
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?);
-    let door = Door {
+}
+
+fn door_of(gateway: &Gateway) -> Door {
+    Door {
         gateway: gateway.clone(),
         etcd_keyspace: "".into(),
         refused: Status::from,
-    };
-    Ok(door.before(routes))
+    }
 }
 
 /// Serves routes on a listener until `stopped`, and then until the calls in work have ended.

@@ -33,7 +33,7 @@ use crate::monitoring;
 use crate::server::secure::{Connection, Listener};
 
 /// Prometheus' own name for its text.
-const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Open connections of the HTTP port.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
@@ -173,6 +173,7 @@ async fn for_those_who_may(
     }
     if is_checked || caller.certificate.is_some() || !door.is_secure {
         request.extensions_mut().insert(asker);
+        request.extensions_mut().insert(caller);
         return next.run(request).await;
     }
     let refused = "this page is for clients with a certificate, as in `curl --cert client.USER.crt --key \

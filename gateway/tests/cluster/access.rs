@@ -75,12 +75,13 @@ impl Guarded {
         let never = || Box::pin(std::future::pending());
         let (grpc, etcd, http) = (listener().await, listener().await, listener().await);
         tokio::spawn(serve_grpc(routes(gateway).unwrap(), grpc.0.into(), never()));
+        let metrics = recorder().unwrap().handle();
         let options = EtcdOptions {
+            metrics: metrics.clone(),
             keyspace: "etcd".to_owned(),
             progress_interval: PATIENCE,
         };
         tokio::spawn(serve_etcd(gateway.clone(), options, etcd.0.into(), never()));
-        let metrics = recorder().unwrap().handle();
         tokio::spawn(serve_http(gateway.clone(), metrics, http.0.into(), never()));
         eventually("all nodes know of users", || {
             world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION

@@ -135,6 +135,9 @@ fn every_page_is_held_to_its_rights() {
                 service.methods().find(|method| method.name() == name)
             });
             let (address, body, like) = match method {
+                None if path.contains("/data/do/") => {
+                    (guarded.http, Some(String::new()), path.clone())
+                }
                 None if guarded.is_of_http_port(&path) => (guarded.http, None, path.clone()),
                 None => (guarded.etcd, None, path.clone()),
                 Some(None) => panic!("{path} stands for no call"),
@@ -158,6 +161,10 @@ fn every_page_is_held_to_its_rights() {
             }
             enable_again(&guarded, &like).await;
         }
+        assert_eq!(
+            page(guarded.etcd, "/metrics", None, None).await,
+            Verdict::Unknown
+        );
         assert_eq!(wrong, Vec::<String>::new());
     });
 }
@@ -289,7 +296,7 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
         format!("authorization: Bearer {token}\r\n")
     });
     let request = format!(
-        "{verb} {path} HTTP/1.1\r\nhost: x\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+        "{verb} {path}?key=k HTTP/1.1\r\nhost: x\r\nquorate-console: 1\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
         body.len()
     );
     socket.write_all(request.as_bytes()).await.unwrap();

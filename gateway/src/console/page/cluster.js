@@ -1,17 +1,31 @@
 // The cluster at a glance: what is wrong and what mends it, then the nodes by zone.
 
 import { levels } from "./levels.js";
+import { metrics } from "./metrics.js";
 import { ask, bytes, command, counted, el, show, span } from "./page.js";
 
+/** A certificate that ends sooner is a notice, in seconds. */
+const CERTIFICATE_SOON = 30 * 86400;
+
 export async function cluster(_, signal) {
-  const { status, served, advice } = await ask("cluster", "", signal);
+  const [{ status, served, advice }, ends] = await Promise.all([ask("cluster", "", signal), metrics("certificate_expiry_timestamp_seconds", signal)]);
+  const certificates = [...ends.values()].map(({ file, value }) => ({ file, left: value - Date.now() / 1000 })).sort((one, other) => one.file.localeCompare(other.file));
+  advice.notices.push(...certificates.filter(({ left }) => left < CERTIFICATE_SOON).map(({ file, left }) => ({
+    urgency: left > 0 ? "soon" : "now",
+    text: `${file} of node ${status.answered_by} ${lasts(left)}.`,
+    remedies: [{ what: "Put a new one into the node's folder of certificates: it needs no restart. See what is there:", command: "quorate cert list" }],
+  })));
   document.title = `${status.cluster} · Quorate`;
   document.getElementById("seen").textContent = `${status.cluster}, as node ${status.answered_by} sees it`;
   const isSettled = ["enough", "unknown"].includes(advice.verdict);
   const { reasons, remedies, verdict } = advice;
   const capacity = { urgency: verdict === "add" ? "soon" : "note", text: reasons.join(" "), remedies };
   show(headline(advice), notices(isSettled ? advice.notices : [capacity, ...advice.notices]),
-    levels(status, served), nodes(status, isSettled && capacity.text));
+    levels(status, served), nodes(status, isSettled && capacity.text, certificates));
+}
+
+function lasts(seconds) {
+  return seconds > 0 ? `expires in ${span(seconds)}` : "has expired";
 }
 
 function headline(advice) {
@@ -29,12 +43,12 @@ function notices(list) {
   return items.length > 0 && el("ul", { class: "notices" }, items);
 }
 
-function nodes(status, capacity) {
+function nodes(status, capacity, certificates) {
   const zones = Map.groupBy(status.nodes, (node) => node.zone);
   const groups = [...zones].sort(([one], [other]) => one.localeCompare(other)).map(([zone, members]) =>
     el("div", { class: "zone" },
       el("h3", {}, `Zone ${zone}`),
-      el("div", { class: "nodes" }, members.map((node) => card(node)))));
+      el("div", { class: "nodes" }, members.map((node) => card(node, node.id === status.answered_by ? certificates : [])))));
   return el("section", { "aria-label": "Nodes" },
     el("h2", {}, counted(status.nodes.length, "node")), capacity && el("p", {}, capacity), groups);
 }
@@ -45,7 +59,7 @@ function state(node) {
   return node.draining ? ["soon", "serves, is being drained"] : ["all", "serves"];
 }
 
-function card(node) {
+function card(node, certificates) {
   const [sign, word] = state(node);
   const fact = (name, text, isWrong) => [el("dt", {}, name), el("dd", { class: isWrong && "wrong" }, text)];
   const facts = node.reachable && [
@@ -58,6 +72,7 @@ function card(node) {
     fact("Memory", `${bytes(node.memory_bytes)} not flushed yet`),
     fact("Clock", `${node.clock_offset_ms > 0 ? "+" : ""}${node.clock_offset_ms} ms`, Math.abs(node.clock_offset_ms) > 250),
     fact("Runs", `for ${span(node.uptime_seconds)}, version ${node.version}`),
+    certificates.map(({ file, left }) => fact(file, lasts(left), left < CERTIFICATE_SOON)),
   ];
   return el("article", { class: `card node${node.reachable ? "" : " away"}` },
     el("header", {}, el("span", { class: `sign ${sign}` }), el("h3", {}, `Node ${node.id}`), el("span", {}, word)),

@@ -1,27 +1,20 @@
 // Keys: a page of a prefix, and one key with its value or siblings, its history, and the levels that serve it.
 
-import { Refused, address, ask, command, counted, el, quoted, show, span, text, time } from "./page.js";
+import { action, address, ask, askOrWhy, command, counted, el, quoted, show, span, table, text, time, why } from "./page.js";
 
 /** How often a list of keys is asked for anew, in milliseconds. */
 const PAUSE = 5000;
+/** The same for one key, which somebody may be watching. */
+const KEY_PAUSE = 1000;
 
 /** `#/keys/KEYSPACE/PREFIX/PAGE`; a prefix may have any bytes, each as `%XX`. */
 export async function keys([keyspace = "", prefix = "", page = ""], signal) {
-  const { keyspaces } = await ask("keyspaces", "", signal);
-  const here = keyspace || (keyspaces.find((one) => one.name === "default") ?? keyspaces[0])?.name;
-  document.title = `Keys · Quorate`;
-  if (here === undefined) {
-    show(el("h1", {}, "Keys"), el("p", { class: "quiet" }, "There is no keyspace that you may read."));
-    return PAUSE;
-  }
-  const head = [el("h1", {}, "Keys"), search(keyspaces, here, prefix), crumbs(here, prefix)];
-  let found;
-  try {
-    found = await ask("keys", `keyspace=${here}&prefix=${prefix}&page=${page}`, signal);
-  } catch (error) {
-    // Another prefix or keyspace may be served, and may be read: the form stays.
-    if (!(error instanceof Refused) || error.status === 401) throw error;
-    show(head, el("p", { class: "delivered lower" }, error.message));
+  const { here, head } = await chooser("keys", "Keys", keyspace, prefix, signal);
+  if (!here) return PAUSE;
+  head.push(crumbs(here, prefix));
+  const found = await askOrWhy("keys", `keyspace=${here}&prefix=${prefix}&page=${page}`, signal);
+  if (found.error) {
+    show(head, why(found.error));
     return PAUSE;
   }
   show(
@@ -37,18 +30,27 @@ export async function keys([keyspace = "", prefix = "", page = ""], signal) {
 /** Goes where the form says; it is sent by `main.js`, as all forms of a page are. */
 export function find(form) {
   const { keyspace, prefix } = Object.fromEntries(new FormData(form));
-  location.hash = `#/keys/${keyspace}/${encodeURIComponent(prefix)}`;
+  location.hash = `#/${form.dataset.page}/${keyspace}/${encodeURIComponent(prefix)}`;
 }
 
-function search(keyspaces, here, prefix) {
+/** The top of a page about a prefix, and its keyspace. Where there is none, the page says so. */
+export async function chooser(page, title, keyspace, prefix, signal) {
+  const { keyspaces } = await ask("keyspaces", "", signal);
+  const here = keyspace || (keyspaces.find((one) => one.name === "default") ?? keyspaces[0])?.name;
+  document.title = `${title} · Quorate`;
+  if (!here) show(el("h1", {}, title), el("p", { class: "quiet" }, "There is no keyspace that you may read."));
+  return { here, head: [el("h1", {}, title), search(page, keyspaces, here, prefix)] };
+}
+
+function search(page, keyspaces, here, prefix) {
   const option = (one) => el("option", { value: one.name, selected: one.name === here }, `${one.name} (${one.mode})`);
-  return el("form", { class: "search", "data-form": "keys" },
+  return el("form", { class: "search", "data-form": "find", "data-page": page },
     el("label", {}, "Keyspace", el("select", { name: "keyspace" }, keyspaces.map(option))),
     el("label", { class: "wide" }, "Keys that begin with", el("input", { name: "prefix", value: readable(prefix), autocomplete: "off", spellcheck: "false" })),
     el("button", {}, "Show"));
 }
 
-function readable(prefix) {
+export function readable(prefix) {
   try {
     return decodeURIComponent(prefix);
   } catch {
@@ -87,7 +89,7 @@ function list(keyspace, entries) {
 }
 
 /** Says at which level something was read, and why not at a better one. */
-function delivered(receipt) {
+export function delivered(receipt) {
   if (!receipt) return null;
   const isLower = receipt.rung > 0;
   return el("p", { class: `delivered${isLower ? " lower" : ""}` },
@@ -108,23 +110,27 @@ export async function key([keyspace, name, level = ""], signal) {
     levels(found, name, decodeURIComponent(level)),
     history(found.history),
   );
-  return PAUSE;
+  return KEY_PAUSE;
 }
 
 function value({ keyspace, key: name, got }) {
-  if (got.error) return el("p", { class: "delivered lower" }, got.error);
+  if (got.error) return why(got.error);
   if (got.typed) return [delivered(got.receipt), el("div", { class: "card value" }, typed(got.typed))];
   if (!got.found) return [delivered(got.receipt), el("p", { class: "card value quiet" }, "There is no such key.")];
   const isOne = got.values.length === 1;
   const argument = name.text === undefined ? "KEY" : quoted(name.text);
+  const seen = encodeURIComponent(got.values.map((one) => one.dot).join());
+  const keep = (one, at) => action("Keep this one", `Keep value ${at + 1}, and drop ${counted(got.values.length - 1, "other value")}?`,
+    `resolve?keyspace=${encodeURIComponent(keyspace)}&key=${address(name)}&seen=${seen}&pick=${encodeURIComponent(one.dot)}`);
   return [
     delivered(got.receipt),
     !isOne && el("p", {}, `${got.values.length} concurrent values: whoever wrote one had not seen the others. All stay until a write that has seen them replaces them.`),
     el("div", { class: "siblings" }, got.values.map((one, at) => el("article", { class: "card value" },
       el("header", {}, isOne ? kind(one.value) : `${at + 1}, ${kind(one.value)}`, el("span", {}, !one.dot || one.dot.startsWith("log:") ? time(one.revision) : one.dot)),
       el("pre", { tabindex: 0 }, pretty(one.value)),
-      one.expires_at > 0 && el("footer", {}, `Expires ${time(one.expires_at)}`)))),
-    !isOne && command(`quorate resolve ${argument} --keyspace ${keyspace} --pick 1`),
+      one.expires_at > 0 && el("footer", {}, `Expires ${time(one.expires_at)}`),
+      !isOne && keep(one, at)))),
+    !isOne && command(`quorate resolve ${argument} --keyspace ${keyspace} --edit`),
   ];
 }
 
@@ -174,9 +180,7 @@ function levels({ keyspace, levels: now }, name, chosen) {
   const heads = ["Level", "Now", "Through nodes", "Usual time"];
   return el("section", {}, el("h2", {}, "Levels that serve it now"),
     el("p", { class: "quiet" }, `Range ${now.range}, mode ${now.mode}, as node ${now.answered_by} sees it. Choose a level to read the key at it.`),
-    el("div", { class: "card scroll", tabindex: 0, role: "region", "aria-label": "Levels" }, el("table", {},
-      el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col" }, head)))),
-      el("tbody", {}, now.levels.map(row)))));
+    table("Levels", heads, now.levels.map(row)));
 }
 
 function history(found) {

@@ -65,13 +65,45 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
+/** Sends a request to this node, as whoever is logged in. */
+export async function send(path, options) {
+  const headers = { "quorate-console": "1" };
+  if (token.get()) headers.authorization = `Bearer ${token.get()}`;
+  const answer = await fetch(path, { headers, ...options });
+  if (answer.ok) return answer;
+  throw new Refused(answer.status, (await answer.text()).trim());
+}
+
 /** Asks this node for data. `query` is ready to stand in an address. */
 export async function ask(what, query = "", signal = undefined) {
-  const known = token.get();
-  const headers = known ? { authorization: `Bearer ${known}` } : {};
-  const answer = await fetch(`console/data/${what}${query && "?"}${query}`, { headers, signal });
-  if (answer.ok) return answer.json();
-  throw new Refused(answer.status, (await answer.text()).trim());
+  return (await send(`console/data/${what}${query && "?"}${query}`, { signal })).json();
+}
+
+/** The same, with `{ error }` for what is refused: another prefix may be served, so the page's form stays. */
+export async function askOrWhy(what, query, signal) {
+  try {
+    return await ask(what, query, signal);
+  } catch (error) {
+    if (!(error instanceof Refused) || error.status === 401) throw error;
+    return { error: error.message };
+  }
+}
+
+/** Why something is not shown. */
+export function why(words) {
+  return el("p", { class: "delivered lower" }, words);
+}
+
+/** A button that changes something once `question` is answered, and goes to the page `then`. */
+export function action(words, question, change, then = undefined) {
+  return el("button", { type: "button", "data-do": change, "data-question": question, "data-then": then }, words);
+}
+
+/** A table in a card, which scrolls where the screen is narrow. Columns of `numbers` stand on the right. */
+export function table(label, heads, rows, numbers = []) {
+  return el("div", { class: "card scroll", tabindex: 0, role: "region", "aria-label": label }, el("table", {},
+    el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col", class: numbers.includes(head) && "number" }, head)))),
+    el("tbody", {}, rows)));
 }
 
 /** A command with a button that copies it. */

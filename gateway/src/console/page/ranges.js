@@ -1,6 +1,7 @@
 // Ranges by keyspace: a map with a square for each, and a table of those that matter first. Made for thousands.
 
-import { ask, bytes, counted, el, show, text } from "./page.js";
+import { heat, remember } from "./heat.js";
+import { ask, bytes, counted, el, show, table, text } from "./page.js";
 
 /** How often ranges are asked for anew, in milliseconds. */
 const PAUSE = 3000;
@@ -22,15 +23,19 @@ export async function ranges([keyspace = "", page = "0"], signal) {
   const nodes = [...new Set(all.flatMap((range) => range.replicas.map((replica) => replica.node)))].sort((one, other) => one - other);
   const colour = (node) => nodes.indexOf(node) % COLOURS;
   const chosen = keyspace ? all.filter((range) => range.keyspace === keyspace) : all;
+  remember(all);
+  const [requests, paint] = heat(keyspace);
   show(
     el("h1", {}, counted(all.length, "range")),
     el("p", { class: "legend" }, nodes.map((node) => leader(node, colour, `Node ${node} leads ${all.filter((range) => range.leader === node).length}`)),
       el("span", {}, el("span", { class: "cell refuses" }), " refuses linearizable requests"),
       el("span", {}, el("span", { class: "cell changes" }), " is being moved, cut or joined")),
     map(all, colour, keyspace),
+    requests,
     happened(),
-    table(chosen, colour, keyspace, Number(page) || 0),
+    list(chosen, colour, keyspace, Number(page) || 0),
   );
+  paint();
   return PAUSE;
 }
 
@@ -75,7 +80,7 @@ function happened() {
     : el("ol", { class: "history" }, events.map(({ at, words }) => el("li", {}, el("span", { class: "when" }, at), el("span", {}, words)))));
 }
 
-function table(chosen, colour, keyspace, page) {
+function list(chosen, colour, keyspace, page) {
   const urgency = (range) => (range.problem ? 0 : range.change ? 1 : 2);
   const sorted = chosen.toSorted((one, other) => urgency(one) - urgency(other) || one.id - other.id);
   const shown = sorted.slice(page * ROWS_MAX, (page + 1) * ROWS_MAX);
@@ -91,14 +96,13 @@ function table(chosen, colour, keyspace, page) {
     el("td", {}, leader(range.leader, colour, range.leader ? `Node ${range.leader}` : "none")),
     el("td", {}, range.replicas.map((replica) => replica.node).join(", ")),
     el("td", { class: "number" }, range.size === null ? "–" : bytes(range.size)),
+    el("td", { class: "number" }, range.requests.toLocaleString("en")),
     el("td", { class: range.problem && "wrong" }, state(range)));
-  const heads = ["Range", "Keyspace", "From", "Leader", "On nodes", "Size", "State"];
+  const heads = ["Range", "Keyspace", "From", "Leader", "On nodes", "Size", "Keys a second", "State"];
   const link = (to, words) => el("a", { href: `#/ranges/${keyspace}/${to}` }, words);
   return el("section", {},
     el("h2", {}, keyspace ? `Ranges of ${keyspace}` : "All ranges"),
-    el("div", { class: "card scroll", tabindex: 0, role: "region", "aria-label": "Ranges" }, el("table", {},
-      el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col", class: head === "Size" && "number" }, head)))),
-      el("tbody", {}, shown.map(row)))),
+    table("Ranges", heads, shown.map(row), ["Size", "Keys a second"]),
     sorted.length > ROWS_MAX && el("p", { class: "more" },
       page > 0 && link(page - 1, "Previous"),
       el("span", {}, `${page * ROWS_MAX + 1} to ${page * ROWS_MAX + shown.length} of ${sorted.length}`),

@@ -1,0 +1,115 @@
+//! Calls and bytes on etcd's port, counted as etcd counts its own.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use axum::middleware::Next;
+use axum::response::Response;
+use http_body::Frame;
+use parking_lot::Mutex;
+use quorate_proto::Rpc;
+use tonic::{Code, Status};
+
+/// Since the port was opened.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    /// By path.
+    pub(super) calls: Mutex<BTreeMap<&'static str, Calls>>,
+    pub(super) received_bytes: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
+}
+
+/// Of one method.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Calls {
+    pub(super) started: u64,
+    /// By the number of the code that they ended with.
+    pub(super) ended: BTreeMap<i32, u64>,
+}
+
+/// A call that has ended when this is dropped.
+struct Running {
+    traffic: Arc<Traffic>,
+    rpc: Rpc,
+    code: Code,
+}
+
+impl Running {
+    fn hear(&mut self, headers: &HeaderMap) {
+        if let Some(code) = headers.get(Status::GRPC_STATUS) {
+            self.code = Code::from_bytes(code.as_bytes());
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let mut calls = self.traffic.calls.lock();
+        *calls
+            .entry(self.rpc.path())
+            .or_default()
+            .ended
+            .entry(self.code.into())
+            .or_default() += 1;
+    }
+}
+
+/// Counts a call, and what goes in and out with it.
+pub(super) async fn count(
+    State(traffic): State<Arc<Traffic>>,
+    call: Request,
+    next: Next,
+) -> Response {
+    let Some(rpc) = Rpc::of_path(call.uri().path()) else {
+        return next.run(call).await;
+    };
+    traffic.calls.lock().entry(rpc.path()).or_default().started += 1;
+    let mut running = Running {
+        traffic: traffic.clone(),
+        rpc,
+        code: Code::Cancelled,
+    };
+    let received = move |frame: &Frame<Bytes>| add(&traffic.received_bytes, frame);
+    let answer = next
+        .run(call.map(|body| Body::new(Watched(body, received))))
+        .await;
+    running.hear(answer.headers());
+    let sent = move |frame: &Frame<Bytes>| match frame.trailers_ref() {
+        Some(trailers) => running.hear(trailers),
+        None => add(&running.traffic.sent_bytes, frame),
+    };
+    answer.map(|body| Body::new(Watched(body, sent)))
+}
+
+fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {
+    bytes.fetch_add(
+        frame.data_ref().map_or(0, Bytes::len) as u64,
+        Ordering::Relaxed,
+    );
+}
+
+/// A body, and who sees each of its frames.
+struct Watched<F>(Body, F);
+
+impl<F: FnMut(&Frame<Bytes>) + Unpin> HttpBody for Watched<F> {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.0).poll_frame(task));
+        Poll::Ready(frame.map(|frame| frame.inspect(&mut self.1)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+}
