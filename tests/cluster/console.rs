@@ -88,8 +88,8 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
         ),
         (
             "flags",
-            &["Turn off", "Cancel", "Turn off", "Turn off"],
-            "Turn on",
+            &["Disable", "Cancel", "Disable", "Disable"],
+            "Enable",
         ),
         (
             "key/docs/title",
@@ -185,7 +185,7 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         ("#/traffic", "Last minute"),
         ("#/config", "app/"),
         ("#/config/default/app", &format!("+ {MARKUP}")),
-        ("#/flags", "Turn off"),
+        ("#/flags", "Disable"),
     ];
     visit(&mut browser, &console, "healthy", &healthy);
     changes_by_keyboard(&mut browser, &console, &cluster).await;
@@ -201,7 +201,7 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         ("#/ranges", "can be reached"),
         ("#/traffic", "Served at"),
         ("#/config/default/app", "Keys that begin with"),
-        ("#/flags", "Turn on"),
+        ("#/flags", "Enable"),
     ];
     visit(&mut browser, &console, "alone", &alone);
     assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);

@@ -22,6 +22,9 @@ use crate::tree::Sum;
 const ABSORB_BYTES_MAX: usize = 512 << 10;
 /// Rows looked at, or let go, before others have their turn.
 const TRIM_ROWS_MAX: usize = 1_024;
+/// Bytes of the rows looked at. While the log is behind they are read in vain, each round and in each
+/// range, on a thread that heartbeats need too.
+const TRIM_BYTES_MAX: usize = 64 << 10;
 /// Rows that wait together for the log's state to be brought to the disk.
 const LEAVING_ROWS_MAX: usize = 65_536;
 /// A range that has taken in nothing for this long rests: its rows go at once.
@@ -574,7 +577,7 @@ impl Replica {
             reverse: false,
             at: None,
             rows_max: TRIM_ROWS_MAX,
-            bytes_max: usize::MAX,
+            bytes_max: TRIM_BYTES_MAX,
             keys_only: false,
         })?;
         let (mut rows, mut committed, mut behind) = (Vec::new(), 0, false);

@@ -36,7 +36,7 @@ fn shown(entry: &v1::KeyValue) -> Value {
     shown
 }
 
-/// Turns a flag on that is off, or the other way round, if it is still at the revision `seen`.
+/// Enables a flag that is disabled, or the other way round, if it is still at the revision `seen`.
 pub(super) async fn switch(question: Question) -> Response {
     answer(Box::pin(turn(&question)).await)
 }
@@ -67,7 +67,7 @@ async fn turn(question: &Question) -> Result<Value, Status> {
     if matches!(set.await.map_err(failed)?, CasOutcome::Refused { .. }) {
         return Err(overtaken("The flag"));
     }
-    Ok(json!({"done": if is_on { "The flag is on." } else { "The flag is off." }}))
+    Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))
 }
 
 /// Whether a flag is on once it is switched, and its definition then, with all else as it was written.

@@ -178,6 +178,8 @@ pub struct Group {
     pub(crate) pace: Arc<Pace>,
     /// Ticks are off: nothing has happened for a while, and all replicas are equally far.
     pub(crate) quiet: AtomicBool,
+    /// The term in which they went off last. Held while they are switched.
+    pub(crate) quiet_term: Mutex<u64>,
     /// When leases end, while this replica leads.
     pub(crate) lease_timer: Mutex<LeaseTimer>,
     pub(crate) renewals: Renewals,
@@ -686,12 +688,12 @@ impl Group {
         Ok(())
     }
 
-    /// Marks the group as used. A leader's ticks start again if they had stopped; a follower's
+    /// Marks the group as used. Ticks that had stopped start again, but for a follower's: its
     /// leader is woken by what the follower asks of it, and wakes the follower.
     pub(crate) fn wake(&self) {
         self.uses.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
-        if self.is_quiet() && self.is_leader() {
+        if self.is_quiet() && self.leader_id().is_none_or(|leader| leader == self.id) {
             self.start_ticks();
         }
     }
@@ -706,11 +708,14 @@ impl Group {
     pub(crate) fn start_ticks(&self) {
         self.uses.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
+        let _switching = self.quiet_term.lock();
         self.quiet.store(false, Ordering::Release);
         self.raft.runtime_config().tick(true);
     }
 
-    pub(crate) fn stop_ticks(&self) {
+    pub(crate) fn stop_ticks(&self, term: u64) {
+        let mut switching = self.quiet_term.lock();
+        *switching = term;
         self.quiet.store(true, Ordering::Release);
         self.raft.runtime_config().tick(false);
     }

@@ -188,6 +188,20 @@ impl Inner {
         }
     }
 
+    /// A replica rests only under the leader that told it to. An election that was under way then may have
+    /// deposed that one, and without ticks nobody would hold another.
+    fn wake_if_unled(&self, group: &Group) {
+        if !group.is_quiet() {
+            return;
+        }
+        let term = group.raft.metrics().borrow_watched().current_term;
+        let is_led = term == *group.quiet_term.lock()
+            && group.leader().is_some_and(|leader| self.reaches(leader));
+        if !is_led {
+            group.start_ticks();
+        }
+    }
+
     /// A peer that restarted knows no leaders: the leaders here let themselves be heard.
     pub(crate) fn wake_groups_with(&self, peer: NodeId) {
         for group in self.all_groups() {
@@ -215,7 +229,7 @@ impl Inner {
                 .is_some_and(|id| id.index == last.index);
         drop(metrics);
         if same {
-            group.stop_ticks();
+            group.stop_ticks(quiesce.term);
         }
     }
 
@@ -274,6 +288,7 @@ impl Inner {
     }
 
     async fn tend(self: &Arc<Self>, group: &Arc<Group>, seen: &mut BTreeMap<RangeId, Seen>) {
+        self.wake_if_unled(group);
         // What is left of it is a log for those who have not come to its end.
         if group.has_ended() {
             return;
@@ -433,7 +448,7 @@ impl Inner {
         } else if is_far && self.groups.read().len() <= TICKING_GROUPS_MAX {
             group.pace.set_idle(true);
         } else if let Some(quiesce) = self.may_quiesce(group) {
-            group.stop_ticks();
+            group.stop_ticks(quiesce.term);
             self.tell_quiesce(group, quiesce);
             seen.quiesce = Some(quiesce);
         }

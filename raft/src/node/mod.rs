@@ -648,6 +648,7 @@ impl Inner {
             acknowledged,
             pace,
             quiet: AtomicBool::new(false),
+            quiet_term: Mutex::new(0),
             lease_timer: Mutex::new(LeaseTimer::default()),
             renewals: Renewals::default(),
             queue: Queue::default(),

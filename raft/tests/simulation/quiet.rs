@@ -7,7 +7,7 @@ use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::Instant;
 
 use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 const TIMES: usize = 9;
 /// The longest round trip of the simulated network: a message takes up to 2 ms.
@@ -93,6 +93,40 @@ fn many_ranges_go_quiet_however_far_their_nodes_seem() {
                 < 130
             {
                 assert!(Instant::now() < deadline, "the ranges do not go quiet");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        },
+    );
+}
+
+#[test]
+fn quiet_replicas_whose_candidate_dies_elect_another() {
+    run_all(
+        "quiet_replicas_whose_candidate_dies_elect_another",
+        3,
+        &Settings::default(),
+        async |world: Shared| {
+            timed_put(&world, world.await_leader().await).await;
+            await_quiet(&world).await;
+            let leader = world.await_leader().await;
+            let (candidate, voter) = ((leader + 1) % 3, world.group((leader + 2) % 3).unwrap());
+            world
+                .network
+                .partition(&[id_of(leader)], &[id_of(candidate)]);
+            let deadline = within(PATIENCE);
+            while voter.leader().is_some() {
+                assert!(Instant::now() < deadline, "nobody asks for a vote");
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            world.kill(candidate);
+            while voter
+                .leader()
+                .is_none_or(|leader| leader == id_of(candidate))
+            {
+                assert!(
+                    Instant::now() < deadline,
+                    "the range stays without a leader"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         },

@@ -18,15 +18,15 @@ export async function flags([keyspace = "", prefix = "flags%2F", page = ""], sig
 
 function card(keyspace, prefix, { key, revision, flag, problem }) {
   const name = text(key).slice(prefix.length);
-  const other = flag?.enabled ? "off" : "on";
+  const [verb, follows] = flag?.enabled ? ["Disable", "Programs then take their own default."] : ["Enable", "Its rules then count again."];
   return el("article", { class: "card node flag" },
     el("header", {}, el("span", { class: `sign ${problem ? "now" : flag.enabled ? "all" : "off"}` }),
       el("h3", { class: "stored" }, el("a", { href: `#/key/${keyspace}/${address(key)}` }, name)),
-      el("span", {}, problem ? "is no flag" : flag.enabled ? "on" : "off")),
+      el("span", {}, problem ? "is no flag" : flag.enabled ? "enabled" : "disabled")),
     el("p", { class: "quiet" }, problem ?? flag.description),
     flag && [
       el("dl", {}, (flag.rules ?? []).map(rule), el("dt", {}, flag.rules ? "Otherwise" : "Everybody"), el("dd", {}, flag.default)),
-      action(`Turn ${other}`, `Turn ${name} ${other}?`, `switch?keyspace=${encodeURIComponent(keyspace)}&key=${address(key)}&seen=${revision}`),
+      action(verb, `${verb} ${name}? ${follows}`, `switch?keyspace=${encodeURIComponent(keyspace)}&key=${address(key)}&seen=${revision}`),
     ]);
 }
 
