@@ -5625,7 +5625,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\aHistory\x12\x1a.quorate.v1.HistoryRequest\x1a\x1b.quorate.v1.HistoryResponse\x12B\n" +
 	"\aOutcome\x12\x1a.quorate.v1.OutcomeRequest\x1a\x1b.quorate.v1.OutcomeResponse\x12W\n" +
 	"\x0eAwaitConverged\x12!.quorate.v1.AwaitConvergedRequest\x1a\".quorate.v1.AwaitConvergedResponse\x12I\n" +
-	"\bPipeline\x12\x1b.quorate.v1.PipelineRequest\x1a\x1c.quorate.v1.PipelineResponse(\x010\x01b\x06proto3"
+	"\bPipeline\x12\x1b.quorate.v1.PipelineRequest\x1a\x1c.quorate.v1.PipelineResponse(\x010\x01B\x16Z\x14quorate/v1;quoratev1b\x06proto3"
 
 var (
 	file_quorate_v1_kv_proto_rawDescOnce sync.Once

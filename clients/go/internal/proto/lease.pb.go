@@ -33,7 +33,7 @@ const file_quorate_v1_lease_proto_rawDesc = "" +
 	"\tKeepAlive\x12!.quorate.v1.LeaseKeepAliveRequest\x1a\".quorate.v1.LeaseKeepAliveResponse(\x010\x01\x12N\n" +
 	"\x05Renew\x12!.quorate.v1.LeaseKeepAliveRequest\x1a\".quorate.v1.LeaseKeepAliveResponse\x12I\n" +
 	"\x06Revoke\x12\x1e.quorate.v1.LeaseRevokeRequest\x1a\x1f.quorate.v1.LeaseRevokeResponse\x12C\n" +
-	"\x04Show\x12\x1c.quorate.v1.LeaseShowRequest\x1a\x1d.quorate.v1.LeaseShowResponseb\x06proto3"
+	"\x04Show\x12\x1c.quorate.v1.LeaseShowRequest\x1a\x1d.quorate.v1.LeaseShowResponseB\x16Z\x14quorate/v1;quoratev1b\x06proto3"
 
 var file_quorate_v1_lease_proto_goTypes = []any{
 	(*LeaseGrantRequest)(nil),      // 0: quorate.v1.LeaseGrantRequest

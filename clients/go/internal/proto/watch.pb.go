@@ -585,7 +585,7 @@ const file_quorate_v1_watch_proto_rawDesc = "" +
 	"\asettled\x18\x04 \x03(\tR\asettled\x12+\n" +
 	"\x11tentative_skipped\x18\x05 \x01(\x04R\x10tentativeSkipped2G\n" +
 	"\x05Watch\x12>\n" +
-	"\x05Watch\x12\x18.quorate.v1.WatchRequest\x1a\x19.quorate.v1.WatchResponse0\x01b\x06proto3"
+	"\x05Watch\x12\x18.quorate.v1.WatchRequest\x1a\x19.quorate.v1.WatchResponse0\x01B\x16Z\x14quorate/v1;quoratev1b\x06proto3"
 
 var (
 	file_quorate_v1_watch_proto_rawDescOnce sync.Once
