@@ -157,7 +157,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /readyz
+              path: /readyz?caught-up
               port: http
               scheme: HTTPS
             periodSeconds: 5

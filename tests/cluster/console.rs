@@ -117,7 +117,7 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
 }
 
 /// Asks for a page as any client may; the whole answer.
-async fn ask(node: SocketAddr, request: &str) -> String {
+pub async fn ask(node: SocketAddr, request: &str) -> String {
     let mut socket = TcpStream::connect(node).await.unwrap();
     let request = format!("{request}\r\nconnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();

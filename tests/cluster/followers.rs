@@ -52,7 +52,25 @@ async fn a_follower_that_was_away_for_long_catches_up() {
         .try_for_each(async |_| Ok(()))
         .await
         .unwrap();
+    let committed = applied_at(&cluster, leader).await;
     cluster.node(away).start();
+    let http = cluster.node(away).http;
+    wait_until("its word that it has caught up", READY_MAX, async || {
+        let probe = "GET /readyz?caught-up HTTP/1.1\r\nhost: node";
+        std::net::TcpStream::connect(http).is_ok()
+            && crate::console::ask(http, probe)
+                .await
+                .starts_with("HTTP/1.1 200")
+    })
+    .await;
+    let here = crate::console::ask(http, "GET /debug/ranges HTTP/1.1\r\nhost: node").await;
+    let here: serde_json::Value =
+        serde_json::from_str(here.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let mut ranges = here["ranges"].as_array().unwrap().iter();
+    assert!(
+        ranges.any(|range| range["applied"].as_u64() >= Some(committed)),
+        "{committed}: {here}"
+    );
     caught_up(&cluster, away).await;
     // Replicas are hashed one after the other, so the range must be at rest.
     wait_until("equal replicas", READY_MAX, async || {
@@ -90,4 +108,19 @@ async fn caught_up(cluster: &Cluster, node: u64) {
         mine.is_some_and(|mine| mine.role == "follower" && Some(mine.applied) == farthest)
     })
     .await;
+}
+
+async fn applied_at(cluster: &Cluster, node: u64) -> u64 {
+    let ranges = cluster
+        .client()
+        .admin()
+        .ranges("default", false)
+        .await
+        .unwrap();
+    ranges[0]
+        .replicas
+        .iter()
+        .find(|one| one.node == node)
+        .unwrap()
+        .applied
 }

@@ -5,11 +5,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -22,6 +24,7 @@ use quorate_cluster::access::view::Need;
 use quorate_proto::internal::ReplicaReport;
 use quorate_tls::Caller;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::access::Asker;
@@ -35,6 +38,8 @@ use crate::server::secure::{Connection, Listener};
 /// Prometheus' own name for its text.
 pub(crate) const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// How long a probe waits for replicas that are nearly there.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 /// Open connections of the HTTP port.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 /// A port that cannot accept (no file descriptors are left, say) tries again after this.
@@ -44,6 +49,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 struct Shared {
     gateway: Gateway,
     metrics: PrometheusHandle,
+    /// Since the start. Once is enough: a busy node is always a little behind.
+    has_caught_up: Arc<AtomicBool>,
 }
 
 /// The pages of one node.
@@ -56,6 +63,7 @@ pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
         .with_state(Shared {
             gateway: gateway.clone(),
             metrics,
+            has_caught_up: Arc::default(),
         })
         .merge(monitoring::router())
         .merge(console::router(gateway))
@@ -196,8 +204,27 @@ async fn show_health() -> &'static str {
     "ok\n"
 }
 
-async fn show_readiness(State(shared): State<Shared>) -> (StatusCode, String) {
-    match shared.gateway.ready() {
+async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, String) {
+    let mut ready = shared.gateway.ready();
+    if ready.is_ok()
+        && uri.query() == Some("caught-up")
+        && !shared.has_caught_up.load(Ordering::Relaxed)
+    {
+        match shared
+            .gateway
+            .node()
+            .range_behind(Instant::now() + CATCH_UP_MAX)
+            .await
+        {
+            Some(range) => {
+                ready = Err(format!(
+                    "the replica of range {range} has not caught up yet"
+                ))
+            }
+            None => shared.has_caught_up.store(true, Ordering::Relaxed),
+        }
+    }
+    match ready {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }

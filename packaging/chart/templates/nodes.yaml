@@ -119,7 +119,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /readyz
+              path: /readyz?caught-up
               {{- include "quorate.probe" . | nindent 14 }}
             periodSeconds: 5
             timeoutSeconds: 3

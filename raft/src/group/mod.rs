@@ -516,7 +516,7 @@ impl Group {
     }
 
     /// Waits until something is so of what is applied here.
-    async fn applied_once(
+    pub(crate) async fn applied_once(
         &self,
         is_so: impl FnMut(&AppliedAt) -> bool,
         deadline: Instant,

@@ -429,7 +429,7 @@ impl Inner {
     }
 
     /// The ranges of which a catalog has a replica on this node, coming and leaving ones too.
-    fn held_in(&self, view: &CatalogView) -> BTreeSet<RangeId> {
+    pub(crate) fn held_in(&self, view: &CatalogView) -> BTreeSet<RangeId> {
         // Replaced: whatever is on this disk is not spoken for any more.
         if view.node(self.node).is_some_and(|node| node.removed) {
             return BTreeSet::new();

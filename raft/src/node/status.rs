@@ -11,7 +11,8 @@ use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::{NodeStatus, PeerView, ReplicaStatus};
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::{Inner, RaftNode};
@@ -73,6 +74,33 @@ impl RaftNode {
             async move { (node, self.inner.ask_report(node, request).await) }
         });
         futures::future::join_all(asked).await
+    }
+
+    /// A range whose replica here lacks what its leader had committed at the call, even at `deadline`, or has
+    /// heard of no leader yet, or is not filled. None: all have caught up.
+    pub async fn range_behind(&self, deadline: Instant) -> Option<RangeId> {
+        let plane = self.inner.eventual.get();
+        let mut awaited = Vec::new();
+        for range in self.inner.held_in(&self.catalog()) {
+            let Some(group) = self.inner.group(range) else {
+                return Some(range);
+            };
+            let committed = group.raft.metrics().borrow_watched().cluster_committed;
+            match committed.filter(|_| plane.is_none_or(|plane| plane.is_filled(range))) {
+                Some(committed) => awaited.push((group, committed.index)),
+                None => return Some(range),
+            }
+        }
+        for (group, index) in awaited {
+            if group
+                .applied_once(|at| at.index >= index, deadline)
+                .await
+                .is_err()
+            {
+                return Some(group.range);
+            }
+        }
+        None
     }
 
     /// What one node says of itself, and of no replica; `None`: it does not answer.
