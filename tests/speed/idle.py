@@ -12,8 +12,10 @@ import time
 
 from eventual import Cluster
 
-STEP_RANGES = 500
-SECONDS = 15
+# A new range ticks for some seconds. More at a time would keep two cores too busy for heartbeats.
+STEP_RANGES = 100
+STEP_SECONDS = 1.5
+SECONDS = 8
 ELECTIONS_MAX_SECONDS = 120
 
 
@@ -37,12 +39,13 @@ def main():
         for count in range(STEP_RANGES, chosen.ranges + 1, STEP_RANGES):
             create = ["keyspace", "create", f"idle-{count}", "--mode", chosen.mode, "--timeout", "60s"]
             cluster.run(cluster.nodes, [*create, "--partitioning", f"hash({STEP_RANGES})"])
+            time.sleep(STEP_SECONDS)
             deadline = time.monotonic() + ELECTIONS_MAX_SECONDS
             while led(cluster) < count:
                 if time.monotonic() > deadline:
                     raise SystemExit(f"of {count} ranges {led(cluster)} have a leader")
                 time.sleep(1)
-            if count in (1000, chosen.ranges):
+            if count in (1000, 5000, chosen.ranges):
                 time.sleep(SECONDS)
                 before = cluster.cpu_seconds()
                 time.sleep(SECONDS)
