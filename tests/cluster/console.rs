@@ -228,7 +228,7 @@ async fn a_browser_shows_thousands_of_ranges() {
     let mut browser = Browser::start(&chromium);
     let pages = [
         ("", "Zone"),
-        ("#/keys", "No keys here"),
+        ("#/keys", "Read at"),
         ("#/key/d/k", "There is no such key"),
         ("#/ranges", "1 to 100 of 200"),
         ("#/traffic", "Last minute"),

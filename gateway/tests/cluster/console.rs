@@ -1,6 +1,7 @@
 //! The console's data for a user with rights on a few keys: no more than the same user gets by gRPC.
 
 use quorate_client::{Client, ClientOptions};
+use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use serde_json::{Value, json};
@@ -59,7 +60,17 @@ fn a_user_sees_the_keys_of_the_grants_and_counts_of_no_others() {
 
 #[test]
 fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
-    Guarded::run(77, async |guarded| {
+    Guarded::run(77, async |mut guarded| {
+        guarded.change(Change::Enable(false)).await;
+        // The client library names its writes by the real time.
+        let ahead = SystemClock.now().0 - guarded.world.clocks[0].now().0;
+        for clock in &guarded.world.clocks {
+            clock.set_offset(i64::try_from(ahead).unwrap());
+        }
+        // Tokens from before have expired by now.
+        guarded.root = guarded.user("ada", &["root"]).await;
+        guarded.little = guarded.user("ben", &["own"]).await;
+        guarded.change(Change::Enable(true)).await;
         let options = ClientOptions {
             endpoints: vec![guarded.grpc.to_string()],
             ..ClientOptions::default()
@@ -114,7 +125,7 @@ fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
         assert_eq!(client.get("own/k").await.unwrap().entry.unwrap().value, "1");
         assert_eq!(
             client.config("own").unwrap().steps(1).await.unwrap()[0].author,
-            "bob"
+            "ben"
         );
         assert_eq!(
             ask(&guarded, "do/switch?key=own%2Fk&seen=1", little)

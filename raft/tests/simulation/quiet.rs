@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::clients::{put, within};
 use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
-const TIMES: usize = 9;
+const TIMES: usize = 31;
 /// The longest round trip of the simulated network: a message takes up to 2 ms.
 const ROUND_TRIP: Duration = Duration::from_millis(4);
 
@@ -20,6 +20,12 @@ async fn timed_put(world: &Shared, leader: usize) -> Duration {
     proposed.await.unwrap();
     world.count_answer();
     began.elapsed()
+}
+
+async fn use_a_little(world: &Shared) {
+    for _ in 0..TIMES {
+        timed_put(world, world.await_leader().await).await;
+    }
 }
 
 async fn await_quiet(world: &Shared) {
@@ -76,7 +82,7 @@ fn many_ranges_go_quiet_however_far_their_nodes_seem() {
         1,
         &settings,
         async |world: Shared| {
-            timed_put(&world, world.await_leader().await).await;
+            use_a_little(&world).await;
             let options = KeyspaceOptions {
                 partitioning: Partitioning::Hash(130),
                 ..KeyspaceOptions::default()
@@ -106,7 +112,7 @@ fn quiet_replicas_whose_candidate_dies_elect_another() {
         3,
         &Settings::default(),
         async |world: Shared| {
-            timed_put(&world, world.await_leader().await).await;
+            use_a_little(&world).await;
             await_quiet(&world).await;
             let leader = world.await_leader().await;
             let (candidate, voter) = ((leader + 1) % 3, world.group((leader + 2) % 3).unwrap());
