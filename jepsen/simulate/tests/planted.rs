@@ -49,7 +49,7 @@ fn a_replica_that_comes_back_under_its_old_number_is_noticed() {
 #[test]
 fn keys_that_are_compared_and_not_reserved_are_noticed() {
     must_be_noticed(
-        0,
+        121,
         Family::Network,
         Work::Transactions,
         Bug::ReserveOnlyWrites,
