@@ -10,9 +10,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "quorate/v1/watch.proto",
         "quorate/v1/lease.proto",
         "quorate/v1/access.proto",
+        "quorate/v1/backup.proto",
         "etcd/rpc.proto",
         "etcd/lock.proto",
         "etcd/election.proto",
+        "quorate/internal/v1/archive.proto",
         "quorate/internal/v1/eventual.proto",
         "quorate/internal/v1/log.proto",
         "quorate/internal/v1/peer.proto",
@@ -21,12 +23,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, [root])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     // Reflection shows clients the public surface only.
-    let public = protox::compile(&files[..5], [root])?;
+    let public = protox::compile(&files[..6], [root])?;
     std::fs::write(
         out.join("quorate_v1.bin"),
         prost::Message::encode_to_vec(&public),
     )?;
-    let etcd = protox::compile(&files[5..8], [root])?;
+    let etcd = protox::compile(&files[6..9], [root])?;
     std::fs::write(
         out.join("etcd_v3.bin"),
         prost::Message::encode_to_vec(&etcd),
@@ -64,6 +66,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".quorate.internal.v1.Envelope.body.etcd_answer")
         .boxed(".quorate.internal.v1.Envelope.body.transaction")
         .boxed(".quorate.internal.v1.Envelope.body.transaction_answer")
+        .boxed(".quorate.internal.v1.Envelope.body.backup")
+        .boxed(".quorate.internal.v1.Envelope.body.backup_answer")
+        .boxed(".quorate.internal.v1.Command.operation.load")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,12 +1,11 @@
 //! The one binary of Quorate as a library: its command line, the assembly of a node, the local
-//! development cluster, import, export, backups, and the load generator.
+//! development cluster, import, export, and the load generator.
 //!
 //! What the commands talk to lives in other crates: `quorate-client` speaks to a cluster,
 //! `quorate-gateway`, `quorate-raft` and `quorate-storage` make up a node.
 
 pub mod address;
 pub mod audit;
-pub mod backup;
 pub mod bench;
 pub mod certificates;
 pub mod cli;

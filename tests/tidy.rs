@@ -18,7 +18,7 @@ const FILE_MAX_LINES: usize = 800;
 const TEXT_MAX_BYTES: u64 = 4 << 20;
 
 /// Which of our crates each one may name, for code that runs. Everything else points back.
-const MAY_DEPEND_ON: [(&str, &[&str]); 14] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 15] = [
     ("quorate-types", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
@@ -64,6 +64,20 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 14] = [
             "quorate-tls",
         ],
     ),
+    (
+        "quorate-backup",
+        &[
+            "quorate-types",
+            "quorate-documents",
+            "quorate-proto",
+            "quorate-storage",
+            "quorate-cluster",
+            "quorate-raft",
+            "quorate-eventual",
+            "quorate-client",
+            "quorate-tls",
+        ],
+    ),
     ("quorate-jepsen", &[]),
     (
         "quorate-lab",
@@ -101,6 +115,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 14] = [
             "quorate-client",
             "quorate-tls",
             "quorate-jepsen",
+            "quorate-backup",
             "quorate-lab",
             "quorate-simulate",
         ],
@@ -125,7 +140,7 @@ const CONFINED: [(&str, &[&str], &str); 5] = [
 ];
 
 /// Licences under which a dependency may be used. Of an `OR` one is enough, of an `AND` all count.
-const LICENCES: [&str; 14] = [
+const LICENCES: [&str; 15] = [
     "0BSD",
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
@@ -133,6 +148,7 @@ const LICENCES: [&str; 14] = [
     "BSD-3-Clause",
     "BSL-1.0",
     "CC0-1.0",
+    "CDLA-Permissive-2.0",
     "ISC",
     "MIT",
     "MIT-0",

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_proto::v1::access_client::AccessClient;
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
@@ -265,6 +266,13 @@ impl Endpoint {
     /// Users and roles, over the next of this endpoint's connections.
     pub(crate) fn access(&self) -> AccessClient<Carrier> {
         AccessClient::new(self.channel())
+            .max_decoding_message_size(MESSAGE_MAX_BYTES)
+            .max_encoding_message_size(MESSAGE_MAX_BYTES)
+    }
+
+    /// Backups and restores, over the next of this endpoint's connections.
+    pub(crate) fn backup(&self) -> BackupClient<Carrier> {
+        BackupClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }

@@ -241,6 +241,7 @@ mod answer;
 #[doc(hidden)]
 pub mod atomic_file;
 mod attempts;
+mod backup;
 mod batch_retry;
 pub mod cached;
 mod carrier;

@@ -17,6 +17,7 @@ use quorate_types::{
 use crate::access::view::AccessView;
 use crate::moves;
 use crate::replica_ids::{incarnation_in, replica_in};
+use crate::restores::{self, Restore};
 use crate::splits::{self, Lineage};
 
 /// The key of the meta range that holds the catalog.
@@ -80,6 +81,8 @@ pub struct KeyspaceView {
     pub splitting: Splitting,
     /// Keys that are the same up to this separator stay in one range; empty: none.
     pub together: String,
+    /// The restore that has made it.
+    pub restore: Option<Restore>,
     /// Its ranges in the order of their intervals (and buckets).
     pub ranges: Vec<RangeView>,
     /// Ranges that serve nobody: they wait for another one's end, or have ended.
@@ -161,6 +164,7 @@ impl CatalogView {
                 incarnation: keyspace.incarnation,
                 splitting: keyspace.split.parse().unwrap_or_default(),
                 together: keyspace.together.clone(),
+                restore: restores::of_keyspace(&wire, keyspace.id),
                 ranges: Vec::new(),
                 aside: Vec::new(),
             });
@@ -403,6 +407,16 @@ pub fn with_keyspace(
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<wire::Catalog, CatalogError> {
+    with_ranges(base, name, options, |id| options.partitioning.intervals(id))
+}
+
+/// The same, where the keyspace begins with these ranges.
+pub(crate) fn with_ranges(
+    base: &wire::Catalog,
+    name: &str,
+    options: &KeyspaceOptions,
+    intervals: impl FnOnce(KeyspaceId) -> Vec<KeyInterval>,
+) -> Result<wire::Catalog, CatalogError> {
     if base.keyspaces.iter().any(|k| k.name == name) {
         return Err(CatalogError::KeyspaceExists(name.to_string()));
     }
@@ -425,7 +439,10 @@ pub fn with_keyspace(
         split: String::new(),
         together: String::new(),
     });
-    for (bucket, interval) in options.partitioning.intervals(id).into_iter().enumerate() {
+    for (bucket, interval) in (0..options.partitioning.buckets())
+        .cycle()
+        .zip(intervals(id))
+    {
         let range = RangeId(next.next_range);
         next.next_range += 1;
         let placement = ring.place(range, options.replication);
@@ -440,7 +457,7 @@ pub fn with_keyspace(
                 .iter()
                 .map(|node| replica_in(base, *node, 0))
                 .collect(),
-            bucket: u32::try_from(bucket).unwrap_or(0),
+            bucket: bucket.into(),
             ..wire::CatalogRange::default()
         });
     }
@@ -473,14 +490,16 @@ pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalo
     }
     let mut next = advance(base);
     let missing = || CatalogError::KeyspaceMissing(name.to_string());
-    let position = next
-        .keyspaces
-        .iter()
-        .position(|k| k.name == name)
-        .ok_or_else(missing)?;
-    let id = next.keyspaces.remove(position).id;
-    next.ranges.retain(|r| r.keyspace != id);
+    let found = base.keyspaces.iter().find(|k| k.name == name);
+    remove_keyspace(&mut next, found.ok_or_else(missing)?.id);
     Ok(next)
+}
+
+/// Takes a keyspace out, with all that is said of it.
+pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
+    next.keyspaces.retain(|k| k.id != id);
+    next.ranges.retain(|r| r.keyspace != id);
+    restores::set(next, id, None);
 }
 
 /// The next catalog, where `node` is registered as given. `None` if it is so already.

@@ -106,6 +106,11 @@ impl Hints {
         true
     }
 
+    /// The keys that have hints.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.of_key.keys()
+    }
+
     /// The hints of a key.
     pub fn of_key(&self, key: &[u8]) -> Vec<Dot> {
         let dots = self.of_key.get(key);

@@ -31,6 +31,7 @@ mod repair;
 mod replica;
 mod replicate;
 mod report;
+mod restore;
 mod retire_incarnations;
 mod rows;
 mod scan;
@@ -44,7 +45,7 @@ pub use error::EventualError;
 pub use node::{Answer, EventualNode, EventualOptions, WeakEventualNode};
 pub use read::{ReadDone, ReadRequest, Wanted};
 pub use repair::Repaired;
-pub use replica::{FoundVisible, VisiblePlace, VisibleSubscriber, VisibleWrite};
+pub use replica::{FoundVisible, Remains, VisiblePlace, VisibleSubscriber, VisibleWrite};
 pub use report::{BackgroundWork, RangeReport};
 pub use scan::{ScanDone, ScanRequest};
 pub use seam::{

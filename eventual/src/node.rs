@@ -721,7 +721,7 @@ fn joined(states: Vec<WireState>) -> Response {
 }
 
 /// Joins what a peer knows of some keys, and says what is known here then.
-async fn take_join(
+pub(crate) async fn take_join(
     replica: &Replica,
     join: quorate_proto::internal::Join,
 ) -> Result<Response, EventualError> {

@@ -15,6 +15,7 @@
 mod access;
 mod admin;
 mod background;
+mod backup;
 mod console;
 mod etcd;
 mod eventual;

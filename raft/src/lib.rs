@@ -7,12 +7,14 @@ mod consensus;
 mod group;
 pub mod machine;
 mod node;
+pub mod remains;
 
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedAt;
 pub use group::committed_view::CommittedView;
 pub use group::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
 pub use group::reserved::Reserved;
+pub use group::saving::PageWanted;
 pub use group::{Group, ProposeError, Proposed, ReadError, ReadPoint};
 pub use node::backlog::MemoryFull;
 pub use node::disks::{DiskFault, Standing};

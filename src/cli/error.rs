@@ -5,13 +5,13 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use quorate_backup::BackupError;
 use quorate_client::ClientError;
 use quorate_tls::{CertsError, Problem};
 use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
 
 use super::exit::Exit;
-use crate::backup::BackupError;
 use crate::bench::BenchError;
 use crate::dev::DevError;
 use crate::server::ServerError;

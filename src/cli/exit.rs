@@ -5,11 +5,11 @@
 use std::io::ErrorKind;
 use std::process::ExitCode;
 
+use quorate_backup::BackupError;
 use quorate_client::ClientError;
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 
-use crate::backup::BackupError;
 use crate::bench::BenchError;
 use crate::dev::DevError;
 use crate::transfer::TransferError;
@@ -157,20 +157,12 @@ impl From<&TransferError> for Exit {
 impl From<&BackupError> for Exit {
     fn from(error: &BackupError) -> Self {
         match error {
-            BackupError::Transfer(error) => Self::from(error),
-            BackupError::Client { source, .. } | BackupError::Key { source, .. } => {
-                Self::from(source)
-            }
+            BackupError::Client { source, .. } => Self::from(source),
             BackupError::Damaged { .. } => Self::DataLoss,
-            BackupError::NotFound { .. }
-            | BackupError::NotSaved { .. }
-            | BackupError::KeyspaceMissing { .. } => Self::NotFound,
-            BackupError::Exists { .. } | BackupError::HalfRestored { .. } => Self::Condition,
-            BackupError::Etcd { .. } => Self::Usage,
-            BackupError::Unfinished { .. }
-            | BackupError::Later { .. }
-            | BackupError::ClockBehind { .. }
-            | BackupError::HistoryKept { .. } => Self::Failed,
+            BackupError::NotFound { .. } => Self::NotFound,
+            BackupError::Exists { .. } => Self::Condition,
+            BackupError::Refused { .. } => Self::Usage,
+            BackupError::Outside { .. } | BackupError::Raced { .. } => Self::Failed,
         }
     }
 }

@@ -247,7 +247,13 @@ impl GlobalArgs {
         let text = match &self.access_token_file {
             Some(path) => {
                 let text = read_file(path, TOKEN_MAX_BYTES)?;
-                Some(String::from_utf8_lossy(&text).trim().to_owned())
+                let text = quorate_documents::into_text(text).map_err(|error| {
+                    CliError::usage(
+                        format!("{}: {error}", path.display()),
+                        "it is to hold the token as text",
+                    )
+                })?;
+                Some(text.trim().to_owned())
             }
             None => std::env::var(TOKEN_VARIABLE)
                 .ok()

@@ -167,6 +167,8 @@ enum Command {
     /// Back up keyspaces, check backups, and bring keyspaces back
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Build a new cluster from the folders of one that has lost its majority for good
+    Salvage(backup::salvage::SalvageArgs),
     /// Show the nodes
     Status(status::StatusArgs),
     /// Say whether nodes should be added or removed, and what else there is to do
@@ -273,6 +275,7 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
         | Command::Import(_)
         | Command::Export(_)
         | Command::Backup(_)
+        | Command::Salvage(_)
         | Command::Jepsen(_)
         | Command::Simulate(_) => Builder::new_multi_thread(),
         _ => Builder::new_current_thread(),
@@ -293,6 +296,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         | Command::Server(_)
         | Command::Cert(_)
         | Command::Storage(_)
+        | Command::Salvage(_)
         | Command::Audit(_)
         | Command::Jepsen(_)
         | Command::Simulate(_)
@@ -342,6 +346,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Import(args) => transfer::import(args, global.session()?).await,
         Command::Export(args) => transfer::export(args, global.session()?).await,
         Command::Backup(command) => backup::run(command, global.session()?).await,
+        Command::Salvage(args) => backup::salvage::run(args, global.output()).await,
         Command::Status(_) => status::run(global.session()?).await,
         Command::Advise(_) => advise::run(global.session()?).await,
         Command::Ranges(args) => ranges::run(args, global.session()?).await,
@@ -533,6 +538,11 @@ mod tests {
             "quorate backup create d",
             "quorate backup create d --keyspace a --keyspace b",
             "quorate backup list d",
+            "quorate backup follow s3://b/p --every 5s",
+            "quorate backup expire d --older-than 7d",
+            "quorate backup restore d --at 2026-12-24T12:15:00Z --keyspace a=b --prefix p/",
+            "quorate salvage a b --to c",
+            "quorate import --from-etcd 127.0.0.1:2379",
             "quorate backup describe d 20261224T121500Z",
             "quorate backup verify d --output json",
             "quorate backup restore d --dry-run",

@@ -14,6 +14,7 @@ use quorate_proto::options::from_wire;
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
 use serde_json::{Value, json};
 
+use super::backup::from_etcd;
 use super::consistency::LevelArgs;
 use super::error::CliError;
 use super::global::Session;
@@ -26,7 +27,7 @@ use crate::transfer::{
 };
 
 /// How often a progress bar is drawn anew.
-const DRAW_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const DRAW_PAUSE: Duration = Duration::from_millis(100);
 /// Names of each kind that are passed over and told; the others are counted.
 const SKIPPED_NAMED_MAX: u64 = 5;
 
@@ -34,6 +35,8 @@ const SKIPPED_NAMED_MAX: u64 = 5;
 #[command(after_help = "Example:
   quorate import /etc --prefix etc/
   quorate import keys.jsonl
+  quorate import snapshot.db
+  quorate import --from-etcd 10.0.0.5:2379
 
 One key a file, named by its path in the folder; or one key a line: {\"key\":…,\"value\":…}, with
 key_base64 and value_base64 where bytes are not UTF-8. Lines of `quorate export`, and of `scan` and
@@ -41,8 +44,9 @@ key_base64 and value_base64 where bytes are not UTF-8. Lines of `quorate export`
 siblings, counter, set, map. Other fields are refused by name. What is stored already is not
 written again, so it can be stopped and repeated.")]
 pub(super) struct ImportArgs {
-    /// A folder, or a file whose name ends in .jsonl
-    path: PathBuf,
+    /// A folder, a file whose name ends in .jsonl, or a snapshot of etcd's
+    #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
+    path: Option<PathBuf>,
     /// Goes in front of each key
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
@@ -51,6 +55,8 @@ pub(super) struct ImportArgs {
     follow_links: bool,
     #[command(flatten)]
     level: LevelArgs,
+    #[command(flatten)]
+    etcd: from_etcd::EtcdArgs,
 }
 
 #[derive(Args, Debug)]
@@ -103,10 +109,20 @@ async fn options_of(client: &Client) -> Result<Option<KeyspaceOptions>, CliError
 }
 
 pub(super) async fn import(args: ImportArgs, session: Session) -> Result<(), CliError> {
+    let path = match args.path {
+        Some(path) if !quorate_backup::etcd::is_snapshot(&path) => path,
+        _ if args.prefix.is_some() => {
+            return Err(CliError::usage(
+                "etcd's keys keep their names",
+                "leave out --prefix",
+            ));
+        }
+        snapshot => return from_etcd::run(snapshot, args.etcd, session).await,
+    };
     let Session { client, mut output } = session;
     let store = store(&client, &args.level).await?;
     let options = ImportOptions {
-        path: args.path,
+        path,
         prefix: args
             .prefix
             .as_deref()

@@ -20,6 +20,7 @@ mod configuration;
 mod console;
 mod crashes;
 mod cuts;
+mod differing;
 mod disks;
 mod documented;
 mod eventual;

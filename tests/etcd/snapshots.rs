@@ -1,7 +1,9 @@
-//! A snapshot that etcd's client saves here becomes an etcd with the same keys, revisions and leases.
+//! A snapshot that etcd's client saves here becomes an etcd with the same keys, revisions and leases;
+//! and the other way round, by a snapshot or from a living one.
 
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,7 +14,7 @@ use quorate_proto::etcd::etcdserverpb::{
     RangeResponse, SnapshotRequest,
 };
 
-use crate::servers::{Server, find, start_etcd_from, start_nodes};
+use crate::servers::{Server, find, start_etcd, start_etcd_from, start_nodes};
 use crate::streamed::connect;
 
 /// A store that has just been started serves by then.
@@ -97,10 +99,14 @@ async fn etcd_goes_on_where_a_snapshot_of_ours_ends() {
             .unwrap();
         assert!(restore.status.success(), "{restore:?}");
     });
-    let after = all(&restored).await;
+    has_all(&restored, &before).await;
+}
+
+async fn has_all(restored: &Server, before: &RangeResponse) {
+    let after = all(restored).await;
     assert!(after.kvs == before.kvs);
     let revision = |answer: &RangeResponse| answer.header.as_ref().unwrap().revision;
-    assert_eq!(revision(&after), revision(&before));
+    assert_eq!(revision(&after), revision(before));
     let mut leases = LeaseClient::connect(restored.endpoints[0].clone())
         .await
         .unwrap();
@@ -111,4 +117,111 @@ async fn etcd_goes_on_where_a_snapshot_of_ours_ends() {
     let lease = leases.lease_time_to_live(look).await.unwrap().into_inner();
     let with_lease = before.kvs.iter().filter(|row| row.lease == LEASE).count();
     assert_eq!((lease.granted_ttl, lease.keys.len()), (600, with_lease));
+}
+
+fn quorate(server: &Server, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command
+        .env("QUORATE_ENDPOINTS", &server.own[0])
+        .args(arguments);
+    command
+}
+
+fn expect(code: i32, server: &Server, arguments: &[&str]) {
+    let output = quorate(server, arguments).output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+}
+
+/// etcd, filled; where there is none, Quorate stands in for it.
+async fn source() -> Server {
+    let source =
+        find("etcd", "QUORATE_ETCD").map_or_else(|| start_nodes(1), |etcd| start_etcd(&etcd));
+    all(&source).await;
+    fill(&source).await;
+    source
+}
+
+/// Returns its revision.
+async fn put(server: &Server, key: String) -> i64 {
+    let put = PutRequest {
+        key: key.into(),
+        ..PutRequest::default()
+    };
+    let answer = connect(&server.endpoints[0]).await.put(put).await.unwrap();
+    answer.into_inner().header.unwrap().revision
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn we_go_on_where_a_snapshot_ends_and_beyond_where_a_backup_does() {
+    let (source, target, dir) = (source().await, start_nodes(1), tempfile::tempdir().unwrap());
+    let [copy, cut, backups] =
+        ["copy.db", "cut.db", "backups"].map(|name| dir.path().join(name).display().to_string());
+    save(&source, copy.as_ref()).await;
+    std::fs::write(&cut, &std::fs::read(&copy).unwrap()[..100_000]).unwrap();
+    expect(7, &target, &["import", &cut]);
+    expect(0, &target, &["import", &copy]);
+    expect(4, &target, &["import", &copy]);
+    let before = all(&source).await;
+    has_all(&target, &before).await;
+
+    expect(0, &target, &["backup", "create", &backups]);
+    let ghost = put(&target, "ghost".into()).await;
+    assert_eq!(ghost, put(&source, "ghost".into()).await);
+    let restored = start_nodes(1);
+    expect(0, &restored, &["backup", "restore", &backups]);
+    assert!(all(&restored).await.kvs == before.kvs);
+    assert!(put(&restored, "new".into()).await > ghost);
+    let read = RangeRequest {
+        key: "ghost".into(),
+        revision: ghost,
+        ..RangeRequest::default()
+    };
+    let refused = connect(&restored.endpoints[0])
+        .await
+        .range(read)
+        .await
+        .unwrap_err();
+    assert!(refused.message().contains("compacted"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_living_store_is_followed_until_the_switch() {
+    let (source, target) = (source().await, start_nodes(1));
+    let mut import = quorate(
+        &target,
+        &[
+            "import",
+            "--from-etcd",
+            &source.endpoints[0],
+            "--switch-after",
+            "1m",
+        ],
+    )
+    .stderr(Stdio::piped())
+    .spawn()
+    .unwrap();
+    let mut said = BufReader::new(import.stderr.take().unwrap()).lines();
+    for at in 0..100 {
+        put(&source, format!("key/{}", at * 5)).await;
+        if at == 50 {
+            let first = said.next().unwrap().unwrap();
+            assert!(first.starts_with("caught up"), "{first}");
+        }
+    }
+    let delete = DeleteRangeRequest {
+        key: "key/1".into(),
+        range_end: "key/2".into(),
+        ..DeleteRangeRequest::default()
+    };
+    connect(&source.endpoints[0])
+        .await
+        .delete_range(delete)
+        .await
+        .unwrap();
+    Command::new("kill")
+        .arg(import.id().to_string())
+        .status()
+        .unwrap();
+    assert!(import.wait().unwrap().success(), "{:?}", said.next());
+    has_all(&target, &all(&source).await).await;
 }

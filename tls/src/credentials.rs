@@ -27,6 +27,12 @@ use crate::{files, pem, refusal};
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
+/// Lets libraries that make connections of their own use the same.
+pub fn lend_cryptography() {
+    // It fails where it was done before.
+    let _ = CryptoProvider::clone(&PROVIDER).install_default();
+}
+
 /// Whose certificate is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {

@@ -19,7 +19,7 @@ pub use accept::{Accepted, Acceptor, Port};
 pub use caller::Caller;
 pub use certificate::{Certificate, NODE_ORGANIZATION};
 pub use connect::{Connector, SecureStream};
-pub use credentials::{Credentials, Holder, Installed};
+pub use credentials::{Credentials, Holder, Installed, lend_cryptography};
 pub use error::{CertsError, Problem};
 pub use refusal::refusal_of;
 pub use replay::Replay;

@@ -72,6 +72,11 @@ pub struct Actor {
 impl Actor {
     /// The range's Raft log, whose dots are its own numbers.
     pub const LOG: Actor = Actor { disk: 0, start: 0 };
+    /// Who names the eventual values that a restore brings. No node has this id.
+    pub const RESTORE: Actor = Actor {
+        disk: 1 << 32,
+        start: 1,
+    };
 }
 
 impl fmt::Display for Actor {

@@ -138,6 +138,17 @@ fn encode_parts(keyspace: KeyspaceId, bucket: Option<u16>, rest: &[u8]) -> Bytes
     encoded.freeze()
 }
 
+/// Where an encoded key lies within its keyspace, whichever id that has: its bucket and its user key.
+/// Both ends of a keyspace are empty.
+pub fn position_of(encoded: &Bytes) -> Bytes {
+    encoded.slice(KEYSPACE_BYTES.min(encoded.len())..)
+}
+
+/// The encoded key of a position: see [`position_of`].
+pub fn key_at(keyspace: KeyspaceId, position: &[u8]) -> Bytes {
+    encode_parts(keyspace, None, position)
+}
+
 /// Keyspace and user key of an encoded key; `None` if it is too short, or its bucket is not
 /// the one that its user key hashes to.
 pub fn decode_key(partitioning: &Partitioning, encoded: &[u8]) -> Option<(KeyspaceId, Bytes)> {

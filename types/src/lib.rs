@@ -30,8 +30,8 @@ pub use duration::{format_duration, parse_duration};
 pub use error::{Effect, FieldError, ParseError, Reason, chain};
 pub use ids::{Author, ClientId, KeyspaceId, LeaseId, NodeId, RangeId, RequestHandle, RequestId};
 pub use key::{
-    KeyInterval, Partitioning, RESERVED_PREFIX, decode_key, encode_key, keyspace_interval,
-    partition_interval, prefix_end, user_interval,
+    KeyInterval, Partitioning, RESERVED_PREFIX, decode_key, encode_key, key_at, keyspace_interval,
+    partition_interval, position_of, prefix_end, user_interval,
 };
 pub use ladder::{Ladder, Rung};
 pub use level::{Ack, Copies, Level, LevelError, ReadLevel, WriteLevel};

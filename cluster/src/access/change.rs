@@ -140,6 +140,57 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     Ok(next)
 }
 
+/// Gives a name its number as an author, unless it has one.
+pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result<(), CatalogError> {
+    if !access.authors.iter().any(|known| known == name) {
+        if access.authors.len() >= AUTHORS_MAX {
+            return Err(refused(format!(
+                "users of this cluster have had {AUTHORS_MAX} names, which is the most: use one again"
+            )));
+        }
+        access.authors.push(name.to_owned());
+    }
+    Ok(())
+}
+
+/// The next catalog, with those users and roles of a backup whose names are free. `session_key`: random
+/// bytes, for a cluster that has none yet.
+///
+/// # Errors
+///
+/// [`CatalogError::Refused`] as where they are added one by one.
+pub fn with_users_restored(
+    base: &wire::Catalog,
+    saved: &wire::CatalogAccess,
+    session_key: &[u8],
+) -> Result<wire::Catalog, CatalogError> {
+    all_know(base, ACCESS_VERSION, "users and roles")?;
+    let mut next = advance(base);
+    let generation = next.epoch;
+    let access = next.access.get_or_insert_default();
+    for role in &saved.roles {
+        if access.has_role(&role.name).is_err() {
+            access.add_role(&role.name)?;
+            access.role(&role.name)?.clone_from(role);
+        }
+    }
+    for user in &saved.users {
+        if access.user(&user.name).is_err() {
+            access.add_user(&user.name, &user.roles, generation)?;
+            *access.user(&user.name)? = wire::CatalogUser {
+                generation,
+                ..user.clone()
+            };
+        }
+    }
+    if access.session_key.is_empty() {
+        access.session_key = Bytes::copy_from_slice(session_key);
+    }
+    access.enabled |= saved.enabled && AccessView::new(access).has_administrator();
+    access.changes += 1;
+    Ok(next)
+}
+
 /// What a catalog's users and roles do by themselves.
 trait Editing {
     fn make(&mut self, change: &Change, epoch: u64) -> Result<(), CatalogError>;
@@ -281,14 +332,7 @@ impl Editing for wire::CatalogAccess {
             return Err(refused(format!("a cluster has at most {USERS_MAX} users")));
         }
         roles.iter().try_for_each(|role| self.has_role(role))?;
-        if !self.authors.iter().any(|known| known == name) {
-            if self.authors.len() >= AUTHORS_MAX {
-                return Err(refused(format!(
-                    "users of this cluster have had {AUTHORS_MAX} names, which is the most: use one again"
-                )));
-            }
-            self.authors.push(name.to_owned());
-        }
+        add_author(self, name)?;
         let mut roles = roles.to_vec();
         roles.sort();
         roles.dedup();

@@ -389,15 +389,19 @@ fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
         let mut envelopes = vec![first];
         while envelopes.len() < FRAME_ENVELOPES_MAX {
             let Ok(next) = receiver.try_recv() else { break };
-            bytes += next.encoded_len();
-            if bytes > FRAME_BYTES_TARGET {
-                return Some((Frame { envelopes }, (receiver, Some(next))));
+            let with_next = bytes + next.encoded_len();
+            if with_next > FRAME_BYTES_TARGET {
+                return Some(((envelopes, bytes), (receiver, Some(next))));
             }
             envelopes.push(next);
+            bytes = with_next;
         }
-        Some((Frame { envelopes }, (receiver, None)))
+        Some(((envelopes, bytes), (receiver, None)))
     })
-    .inspect(move |frame| sent.increment(frame.encoded_len() as u64))
+    .map(move |(envelopes, bytes)| {
+        sent.increment(bytes as u64);
+        Frame { envelopes }
+    })
 }
 
 async fn next_envelope(receiver: &mut mpsc::Receiver<Envelope>) -> Option<Envelope> {

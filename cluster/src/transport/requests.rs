@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::eventual_request::Request as Eventual;
 use quorate_proto::internal::{
-    CatalogUpdate, CatalogUpdated, EtcdAnswer, EtcdCall, EventsRequest, EventsResponse,
-    EventualRequest, EventualResponse, Forward, ForwardResponse, ReplaceVoter,
+    BackupAnswer, BackupCall, CatalogUpdate, CatalogUpdated, EtcdAnswer, EtcdCall, EventsRequest,
+    EventsResponse, EventualRequest, EventualResponse, Forward, ForwardResponse, ReplaceVoter,
     ReplaceVoterResponse, StatusRequest, StatusResponse, TransactionAnswer, TransactionStep,
 };
 use quorate_types::{NodeId, RangeId};
@@ -67,6 +67,7 @@ questions! {
         Body::Transaction => TransactionAnswer, Body::TransactionAnswer(told) => *told;
     EventualRequest, eventual_class,
         Body::Eventual => EventualResponse, Body::EventualResponse(told) => *told;
+    BackupCall, |_| Class::Bulk, Body::Backup => BackupAnswer, Body::BackupAnswer(told) => *told;
     EventsRequest, |_| Class::Bulk,
         Body::Events => EventsResponse, Body::EventsResponse(told) => *told;
     StatusRequest, |_| Class::Bulk,

@@ -34,7 +34,14 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::EtcdMaintenanceStatus
         | Rpc::EtcdAuthAuthStatus => Rule::User,
 
-        Rpc::AdminReplaceNode
+        Rpc::BackupSurvey | Rpc::BackupKeepHistory | Rpc::BackupSettle | Rpc::BackupReadRows => {
+            Rule::Everything(Read)
+        }
+        Rpc::BackupBeginRestore
+        | Rpc::BackupLoadRows
+        | Rpc::BackupEndRestore
+        | Rpc::BackupRestoreUsers
+        | Rpc::AdminReplaceNode
         | Rpc::AdminHandOver
         | Rpc::AdminMoveRange
         | Rpc::AdminDrainNode

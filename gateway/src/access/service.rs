@@ -176,7 +176,7 @@ impl Gateway {
         })
     }
 
-    fn random_bytes<const COUNT: usize>(&self) -> [u8; COUNT] {
+    pub(crate) fn random_bytes<const COUNT: usize>(&self) -> [u8; COUNT] {
         let mut bytes = [0; COUNT];
         for part in bytes.chunks_mut(size_of::<u64>()) {
             part.copy_from_slice(&self.node().random().to_be_bytes()[..part.len()]);

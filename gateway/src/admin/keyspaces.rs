@@ -22,7 +22,7 @@ use crate::access::Asker;
 use crate::etcd::without_alarms;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, known};
+use crate::request::key::{any_keyspace, is_open, known};
 
 /// How long a new keyspace's answer waits for its ranges to have leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -80,6 +80,7 @@ impl Gateway {
         self.learn_keyspace(&request.name).await;
         let catalog = self.node().catalog();
         let present = any_keyspace(&catalog, &request.name)?;
+        is_open(present)?;
         let wire = request.options.unwrap_or_default();
         let next = from_wire(&wire, present.options.clone()).map_err(bad_options)?;
         unchangeable(&present.options, &next)?;
@@ -178,7 +179,7 @@ impl Gateway {
         Ok(listed)
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         deadline: Instant,
         name: &str,
@@ -229,7 +230,7 @@ fn defaults(catalog: &CatalogView) -> KeyspaceOptions {
 }
 
 /// Who cuts a keyspace's ranges, where a request says it.
-fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
+pub(crate) fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
     let parsed = (!said.is_empty()).then(|| said.parse::<Splitting>());
     let parsed = parsed.transpose();
     parsed.map_err(|error| GatewayError::field("split", error.to_string()))

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::key::any_keyspace;
+use crate::request::key::{any_keyspace, is_open};
 use crate::request::validate;
 
 impl Gateway {
@@ -28,6 +28,7 @@ impl Gateway {
         self.learn_keyspace(&request.keyspace).await;
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
+        is_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let at = encode_key(keyspace.id, &keyspace.options.partitioning, &request.key);
         if let Some(told) = told(keyspace, &at) {

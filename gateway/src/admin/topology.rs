@@ -280,7 +280,7 @@ impl Gateway {
         risen.map_err(|error| not_changed("upgrade", error))
     }
 
-    pub(super) async fn change_topology(
+    pub(crate) async fn change_topology(
         &self,
         deadline: Instant,
         field: &'static str,

@@ -52,7 +52,8 @@ async fn look(gateway: &Gateway) {
     let leased = catalog
         .keyspaces()
         .iter()
-        .filter(|keyspace| keyspace.options.mode != Mode::Eventual && keyspace.ranges.len() > 1);
+        .filter(|keyspace| keyspace.options.mode != Mode::Eventual && keyspace.ranges.len() > 1)
+        .filter(|keyspace| !keyspace.is_closed());
     let mut questions = Vec::new();
     for keyspace in leased {
         for range in &keyspace.ranges {

@@ -47,7 +47,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::gateway::Gateway;
 use crate::request::deadline;
-use crate::request::key::known;
+use crate::request::key::{is_open, known};
 use crate::routing::attempt::{Policy, Prefer, Unserved};
 
 pub(crate) use self::alarms::without_alarms;
@@ -90,6 +90,7 @@ fn find<'a>(
         ))
     };
     let keyspace = catalog.keyspace(name).ok_or_else(missing)?;
+    is_open(keyspace).map_err(|closed| Status::unavailable(format!("etcdserver: {closed}")))?;
     match (keyspace.options.api, &keyspace.ranges[..]) {
         (Api::Etcd, [range]) => Ok((keyspace, range)),
         _ => Err(missing()),

@@ -19,6 +19,7 @@ pub(crate) fn keyspace<'a>(
     name: &str,
 ) -> Result<&'a KeyspaceView, GatewayError> {
     let keyspace = any_keyspace(catalog, name)?;
+    is_open(keyspace)?;
     match keyspace.options.api {
         Api::Quorate => Ok(keyspace),
         Api::Etcd => {
@@ -29,6 +30,18 @@ pub(crate) fn keyspace<'a>(
             Err(GatewayError::field("keyspace", problem))
         }
     }
+}
+
+/// Whether no restore keeps clients out of a keyspace.
+///
+/// # Errors
+///
+/// `NO_LEADER`: a later moment may serve it.
+pub(crate) fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
+    if keyspace.is_closed() {
+        return Err(GatewayError::Restoring(keyspace.name.clone()));
+    }
+    Ok(())
 }
 
 /// Whether this node has a catalog: without one it cannot tell what there is.

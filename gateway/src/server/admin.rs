@@ -41,7 +41,7 @@ impl AdminService {
     }
 }
 
-fn deadline_of<T>(request: &Request<T>) -> Result<Instant, GatewayError> {
+pub(crate) fn deadline_of<T>(request: &Request<T>) -> Result<Instant, GatewayError> {
     deadline::of_call(request.metadata(), Instant::now())
 }
 

@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use quorate_proto::FILE_DESCRIPTOR_SET;
 use quorate_proto::v1::access_server::AccessServer;
 use quorate_proto::v1::admin_server::AdminServer;
+use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
@@ -24,6 +25,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::access::door::Door;
 use crate::access::service::AccessService;
+use crate::backup::BackupService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::server::admin::AdminService;
@@ -63,7 +65,7 @@ pub enum ServeError {
     Descriptors(#[from] prost_reflect::DescriptorError),
 }
 
-/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, health, and reflection in both versions that clients
+/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection in both versions that clients
 /// ask for. Others may be added.
 ///
 /// # Errors
@@ -103,7 +105,11 @@ fn own_services(gateway: &Gateway) -> Routes {
     let lease = LeaseServer::new(LeaseService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
+    let backup = BackupServer::new(BackupService(gateway.clone()))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(MESSAGE_MAX_BYTES);
     Routes::new(kv)
+        .add_service(backup)
         .add_service(admin)
         .add_service(watch)
         .add_service(lease)

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use quorate_proto::internal::{
-    EtcdAnswer, EtcdCall, EventsRequest, EventsResponse, Forward, ForwardResponse,
-    TransactionAnswer, TransactionStep,
+    BackupAnswer, BackupCall, EtcdAnswer, EtcdCall, EventsRequest, EventsResponse, Forward,
+    ForwardResponse, TransactionAnswer, TransactionStep,
 };
 use quorate_proto::v1::{self, pipeline_response::Response};
 use quorate_raft::ForwardHandler;
@@ -82,6 +82,13 @@ impl ForwardHandler for Handler {
         match self.gateway.upgrade() {
             Some(gateway) => gateway.etcd_for_peer(range, call).await,
             None => EtcdAnswer::default(),
+        }
+    }
+
+    async fn backup(&self, range: RangeId, call: BackupCall) -> BackupAnswer {
+        match self.gateway.upgrade() {
+            Some(gateway) => gateway.backup_here(range, call).await,
+            None => BackupAnswer::default(),
         }
     }
 

@@ -189,6 +189,7 @@ async fn read_history(
                     key: written.key.clone(),
                     revision,
                     version: written.version(),
+                    author: written.author(),
                 });
             }
         };

@@ -74,6 +74,7 @@ mod tests {
 
     fn event(revision: u64, key: &'static str) -> Event {
         Event {
+            author: quorate_types::Author::NONE,
             key: Bytes::from_static(key.as_bytes()),
             revision: Revision(revision),
             version: None,

@@ -181,6 +181,17 @@ impl Gateway {
         if keyspace.options.mode == Mode::Eventual {
             return self.visible_here((keyspace, range), asked, until).await;
         }
+        // Whoever comes from before a restore may have seen what is gone. etcd's clients are told by its counter.
+        if let (Some(restore), Some(after)) = (&keyspace.restore, &asked.after)
+            && after.whole() < restore.ended
+            && keyspace.options.api == Api::Quorate
+        {
+            return Err(GatewayError::EventsCollected {
+                range: range.id,
+                from: Revision(after.whole().0 + 1),
+                first: Revision(restore.ended.0 + 1),
+            });
+        }
         let group = self.node().group(range.id);
         let group = group.ok_or(GatewayError::RangeMoved { range: range.id })?;
         self.events_here(&group, (keyspace, range), asked, until)

@@ -356,6 +356,7 @@ mod tests {
     fn a_watch_goes_on_once_all_that_had_the_keys_are_over() {
         let joined = range(7, &[(4, keys("a", "m")), (5, keys("m", "z"))]);
         let keyspace = KeyspaceView {
+            restore: None,
             id: quorate_types::KeyspaceId(9),
             name: "k".to_owned(),
             options: Default::default(),

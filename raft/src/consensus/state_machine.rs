@@ -263,7 +263,10 @@ impl RangeMachine {
     }
 
     /// Applies a run of entries, makes them visible, then answers who waits.
-    fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<Consensus>>) -> Result<(), io::Error> {
+    pub(crate) fn apply_batch(
+        &mut self,
+        batch: &mut Vec<EntryResponder<Consensus>>,
+    ) -> Result<(), io::Error> {
         let mut answers: Vec<(ApplyResponder<Consensus>, Reply)> = Vec::with_capacity(batch.len());
         let is_restarted = self.since_start < FAULTY_ENTRIES && self.applied.is_some();
         let twice = is_planted(Bug::ApplyTwice) && is_restarted;
@@ -332,7 +335,7 @@ impl RangeMachine {
 
     /// Waits for the disk where memory is full: a follower that is slower than its leader, and a
     /// start that replays its log, have nobody to refuse.
-    async fn make_room(&mut self) -> Result<(), io::Error> {
+    pub(crate) async fn make_room(&mut self) -> Result<(), io::Error> {
         if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait()) {
             self.freeze();
             let flushed = self.shared.table.flushed(position(&applied)).await;
@@ -416,12 +419,22 @@ impl<'a> Staged<'a> {
 
 fn event_of(change: &Change) -> Event {
     match change {
-        Change::Put { key, version, .. } => Event {
+        Change::Put {
+            key,
+            version,
+            author,
+        } => Event {
+            author: *author,
             key: key.clone(),
             revision: Revision(version.revision),
             version: Some(version.clone()),
         },
-        Change::Delete { key, revision, .. } => Event {
+        Change::Delete {
+            key,
+            revision,
+            author,
+        } => Event {
+            author: *author,
             key: key.clone(),
             revision: Revision(*revision),
             version: None,

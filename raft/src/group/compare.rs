@@ -122,7 +122,14 @@ impl Inner {
                 continue;
             };
             last = *range;
-            if let Some(group) = led.get(range) {
+            // A restore still adds to past revisions.
+            let view = self.catalog.borrow().clone();
+            let is_closed = view
+                .range(*range)
+                .is_some_and(|(keyspace, _)| keyspace.is_closed());
+            if let Some(group) = led.get(range)
+                && !is_closed
+            {
                 self.compare_slice(group, pass).await;
             }
         }

@@ -9,6 +9,7 @@ pub(crate) mod pace;
 pub(crate) mod read_index;
 pub(crate) mod recent_events;
 pub(crate) mod reserved;
+pub(crate) mod saving;
 pub(crate) mod voters;
 mod wrong_leases;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_storage::engine::Version;
-use quorate_types::{KeyInterval, Revision};
+use quorate_types::{Author, KeyInterval, Revision};
 use tokio::time::Instant;
 
 /// Most events in the window of one range, unless chosen otherwise.
@@ -47,6 +47,8 @@ pub struct Event {
     pub revision: Revision,
     /// What was put; none: the key was deleted.
     pub version: Option<Version>,
+    /// Who did it.
+    pub author: Author,
 }
 
 impl Event {
@@ -459,6 +461,7 @@ mod tests {
             causal: None,
         };
         Event {
+            author: Author::NONE,
             key: Bytes::from_static(key.as_bytes()),
             revision: Revision(revision),
             version: Some(version),

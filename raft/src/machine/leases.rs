@@ -18,6 +18,7 @@ use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision};
 
+use super::past_leases::PastLeases;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
 
 /// First byte of the names of stored leases.
@@ -56,6 +57,7 @@ pub struct Leases {
     attached: HashMap<Bytes, LeaseName>,
     changed: BTreeSet<LeaseId>,
     changed_keys: BTreeSet<(LeaseName, Bytes)>,
+    pub(super) past: PastLeases,
 }
 
 impl Leases {
@@ -174,7 +176,8 @@ impl Leases {
         }
     }
 
-    fn attach(&mut self, key: Bytes, name: LeaseName) {
+    pub(super) fn attach(&mut self, key: Bytes, name: LeaseName) {
+        self.past.key_had(&key, None);
         self.changed_keys.insert((name, key.clone()));
         self.keys.entry(name).or_default().insert(key.clone());
         self.attached.insert(key, name);
@@ -185,6 +188,7 @@ impl Leases {
         let Some(name) = self.attached.remove(key) else {
             return;
         };
+        self.past.key_had(key, Some(name.id));
         if let Some(keys) = self.keys.get_mut(&name) {
             keys.remove(key);
             if keys.is_empty() {
@@ -194,7 +198,7 @@ impl Leases {
         self.changed_keys.insert((name, key.clone()));
     }
 
-    fn set(&mut self, id: LeaseId, lease: Lease) {
+    pub(super) fn set(&mut self, id: LeaseId, lease: Lease) {
         if let Some(before) = self.kept.insert(id, lease) {
             self.by_renewal.remove(&(before.renewed, id));
         }
@@ -205,6 +209,7 @@ impl Leases {
     /// Forgets a lease, and tells its name.
     fn end(&mut self, id: LeaseId) -> Option<LeaseName> {
         let lease = self.kept.remove(&id)?;
+        self.past.ended(id, &lease);
         self.by_renewal.remove(&(lease.renewed, id));
         self.changed.insert(id);
         let granted = lease.granted;

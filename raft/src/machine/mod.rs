@@ -9,8 +9,10 @@ pub mod expiry;
 mod heirs;
 mod joined;
 pub mod leases;
+mod load;
 mod operations;
 pub mod outcome;
+mod past_leases;
 #[cfg(test)]
 pub(crate) mod plain_store;
 mod quota;
@@ -61,6 +63,8 @@ pub struct Machine {
     causal: Committed,
     transactions: Transactions,
     hold: heirs::LogHold,
+    /// The number of the last step of a restore.
+    loaded: u64,
     ended: Option<End>,
 }
 
@@ -86,6 +90,7 @@ impl Default for Machine {
             causal: Committed::default(),
             transactions: Transactions::default(),
             hold: heirs::LogHold::default(),
+            loaded: 0,
             ended: None,
         }
     }
@@ -124,6 +129,7 @@ impl Machine {
                 parts = meta.parts;
                 machine.hold = heirs::LogHold::restore(meta.hold, meta.is_held);
                 machine.ended = meta.ended;
+                machine.loaded = meta.loaded;
                 machine.transactions.set_drains(meta.drains);
             } else if name.first() == Some(&WINDOW_PREFIX) {
                 windows.push(ClientWindow::decode(value).map_err(|_| corrupt())?);
@@ -163,6 +169,7 @@ impl Machine {
             hold: self.hold.number(),
             is_held: self.hold.is_held(),
             parts: self.windows.parts(),
+            loaded: self.loaded,
         };
         let mut records = vec![(
             Bytes::from_static(META_RECORD),
@@ -237,6 +244,7 @@ impl Machine {
         store.set_author(Author(author));
         let least = least_revision(operation.as_ref());
         let revision = self.next_revision(Revision(proposed).max(least));
+        self.leases.past.now = revision;
         if let Some(command::Operation::CloseRequest(request)) = &operation {
             return Ok(self.close_request(revision, request, first_tried));
         }

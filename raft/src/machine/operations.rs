@@ -106,6 +106,13 @@ impl Machine {
                     results,
                 }
             }
+            Operation::Load(load) => self.load(revision, *load, store)?,
+            // A later row of the key may still come, with an older revision than this entry has.
+            Operation::Expire(_) | Operation::LeaseExpire(_) | Operation::LeaseCut(_)
+                if self.is_loading() =>
+            {
+                ApplyOutcome::Nothing
+            }
             Operation::Expire(expire) => self.expire(revision, expire, store)?,
             // Of an etcd keyspace nothing goes that was not compacted.
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
@@ -113,6 +120,7 @@ impl Machine {
                 let floor = self.below_reserved(Revision(floor.min(revision.0)));
                 self.floor = self.floor.max(floor);
                 store.collect_below(self.floor);
+                self.leases.past.forget(self.floor);
                 ApplyOutcome::Nothing
             }
             Operation::Ceiling(ceiling) => {

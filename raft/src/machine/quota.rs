@@ -168,6 +168,8 @@ impl Machine {
             | Operation::Prepare(_)
             | Operation::Decide(_)
             | Operation::Forget(_)
+            // Counted after the last one.
+            | Operation::Load(_)
             // Judged and counted where it is known what it comes to: `take_prefixes`.
             | Operation::Etcd(_) => Vec::new(),
         };

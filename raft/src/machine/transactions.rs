@@ -349,6 +349,7 @@ pub(super) fn is_settled_record(name: &[u8]) -> bool {
 pub(super) fn least_revision(operation: Option<&Operation>) -> Revision {
     match operation {
         Some(Operation::Decide(decide)) => Revision(decide.above.saturating_add(1)),
+        Some(Operation::Load(load)) => Revision(load.seal.map_or(0, |seal| seal.revision)),
         Some(Operation::Finish(finish)) if !is_planted(Bug::FinishBelow) => {
             Revision(finish.revision.saturating_add(1))
         }
@@ -553,6 +554,7 @@ impl Machine {
             let is_named = reservation.is_mixed && !is_planted(Bug::NameByDecision);
             let entry = if is_named { revision } else { decided };
             store.set_author(Author(reservation.author));
+            self.leases.past.now = decided;
             self.run_as(decided, entry, list, store)?;
         }
         Ok(ApplyOutcome::Nothing)

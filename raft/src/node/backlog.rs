@@ -165,6 +165,7 @@ pub(crate) fn is_held(operation: Option<&Operation>) -> bool {
             | Operation::Absorb(_)
             | Operation::Tentative(_)
             | Operation::Etcd(_)
+            | Operation::Load(_)
             | Operation::Prepare(_)
             | Operation::Decide(_),
         ) => true,

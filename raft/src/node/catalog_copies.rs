@@ -1,7 +1,9 @@
 //! How fresh the nodes' copies of the catalog are, by what their beats say. Not here: fetching a newer one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_cluster::catalog::CatalogView;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
@@ -27,6 +29,15 @@ impl RaftNode {
         let mut ages: Vec<Duration> = catalog.replicas(RangeId::META).iter().map(age_by).collect();
         ages.sort_unstable();
         ages.get(ages.len() / 2).copied().unwrap_or(uptime)
+    }
+
+    /// The catalog with all changes that were answered before this call; none: its range does not answer.
+    pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
+        let newest = self.inner.newest_catalog(None, 0, deadline).await?;
+        if newest.epoch > self.catalog().epoch() {
+            self.inner.take_catalog(newest);
+        }
+        Some(self.catalog())
     }
 
     /// Waits until all nodes in reach have the catalog of this epoch, or until the deadline.

@@ -46,6 +46,9 @@ pub trait ForwardHandler: Send + Sync {
     async fn events(&self, range: RangeId, request: wire::EventsRequest) -> wire::EventsResponse;
     /// Serves a call to an etcd keyspace.
     async fn etcd(&self, range: RangeId, call: wire::EtcdCall) -> wire::EtcdAnswer;
+    /// Takes a step of a backup or a restore.
+    async fn backup(&self, range: RangeId, call: wire::BackupCall) -> wire::BackupAnswer;
+
     /// Takes a step of a transaction over several ranges.
     async fn transaction(
         &self,
@@ -277,6 +280,7 @@ impl Inner {
             | Body::Status(_)
             | Body::Events(_)
             | Body::Etcd(_)
+            | Body::Backup(_)
             | Body::Transaction(_) => self.serve_node(from, range, id, body),
             Body::Eventual(request) => self.serve_eventual(from, range, id, *request),
             Body::AppendResponse(_)
@@ -291,6 +295,7 @@ impl Inner {
             | Body::EventualResponse(_)
             | Body::EventsResponse(_)
             | Body::EtcdAnswer(_)
+            | Body::BackupAnswer(_)
             | Body::TransactionAnswer(_)
             | Body::Failure(_) => {
                 tracing::warn!(%from, "an answer that was sent as a question");
@@ -381,7 +386,7 @@ impl Inner {
 
     fn serve_node(&self, from: NodeId, range: RangeId, id: u64, body: Body) {
         let Some(inner) = self.this() else { return };
-        let is_large = matches!(&body, Body::Status(_) | Body::Events(_));
+        let is_large = matches!(&body, Body::Status(_) | Body::Backup(_) | Body::Events(_));
         tokio::spawn(async move {
             let answer = inner.serve_request(from, range, body).await;
             let class = match &answer {
@@ -442,6 +447,10 @@ impl Inner {
         match body {
             Body::Etcd(call) => match self.forward.get() {
                 Some(handler) => Body::EtcdAnswer(Box::new(handler.etcd(range, *call).await)),
+                None => failure("no gateway"),
+            },
+            Body::Backup(call) => match self.forward.get() {
+                Some(handler) => Body::BackupAnswer(Box::new(handler.backup(range, *call).await)),
                 None => failure("no gateway"),
             },
             Body::Transaction(step) => match self.forward.get() {

@@ -414,7 +414,14 @@ impl Inner {
         drop(machine);
         let oldest = Revision(now.0.saturating_sub(history));
         // Nothing is superseded after the last change: an idle range is collected once, and rests.
-        let floor = oldest.min(at.last_change);
+        let mut floor = oldest.min(at.last_change);
+        let view = self.catalog.borrow().clone();
+        if floor > at.floor
+            && let Some((keyspace, _)) = view.range(group.range)
+            && let Some(kept) = view.kept_from(keyspace, now)
+        {
+            floor = floor.min(kept);
+        }
         let far = floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS);
         let last = floor == at.last_change && floor > at.floor;
         if history > 0 && (far || last) {

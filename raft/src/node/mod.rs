@@ -17,7 +17,7 @@ mod range_costs;
 pub(crate) mod range_sizes;
 pub(crate) mod reconcile;
 pub(crate) mod replace_node;
-mod sealed_file;
+pub(crate) mod sealed_file;
 pub(crate) mod settle;
 pub(crate) mod shutdown;
 pub(crate) mod splits;
@@ -39,6 +39,7 @@ use quorate_cluster::environment::{Clock, Randomness};
 use quorate_cluster::failure_detector::{PHI_MAX_DEFAULT, PeerLiveness};
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::transport::{CallError, Calls, PeerHandler, PeerRequest, SharedTransport};
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
 use quorate_storage::engine::{Engine, EngineError};
@@ -174,6 +175,11 @@ pub enum StartError {
     /// The catalog's copy cannot be read.
     #[error("the copy of the catalog: {0}")]
     CatalogCopy(#[source] std::io::Error),
+    /// A later program has used what this one does not know.
+    #[error(
+        "this folder is of cluster version {found}, and this program knows those up to {CLUSTER_VERSION}: run the newer program"
+    )]
+    Newer { found: ClusterVersion },
     /// The engine cannot open the range.
     #[error("the engine cannot open range {range}")]
     Engine {

@@ -11,7 +11,7 @@ use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, Key
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, name_founding_version, too_old_to_join,
+    CLUSTER_VERSION, ClusterVersion, name_founding_version, too_old_to_join, version_of,
 };
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
@@ -27,7 +27,7 @@ use crate::node::disks::is_other_cluster;
 use crate::node::range_costs::Surveys;
 use crate::node::{Inner, RaftNode, StartError, sealed_file};
 
-const COPY_FILE: &str = "catalog.copy";
+pub(crate) const COPY_FILE: &str = "catalog.copy";
 /// A change of the catalog is given up after this long without an answer, among near nodes.
 pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -352,6 +352,10 @@ impl Inner {
         let path = self.options.dir.join(COPY_FILE);
         let read = sealed_file::read::<wire::Catalog>(&*self.seams.disk, &path);
         if let Some(copy) = read.map_err(StartError::CatalogCopy)? {
+            let found = version_of(&copy);
+            if found > CLUSTER_VERSION {
+                return Err(StartError::Newer { found });
+            }
             // It is a copy: the meta range has the truth.
             *self.saved_epoch.lock() = copy.epoch;
             self.take_catalog(copy);
@@ -584,7 +588,8 @@ impl Inner {
             .get(SETTING_WINDOW)
             .and_then(|w| w.parse().ok());
         for keyspace in view.keyspaces() {
-            let history = keyspace.options.history.as_micros();
+            let is_kept = view.kept_from(keyspace, self.clock.now()).is_some();
+            let history = keyspace.options.history.as_micros().max(is_kept.into());
             let wanted = RangeOptions {
                 history: u64::try_from(history).unwrap_or(u64::MAX),
                 quota: quota_of_a_range(keyspace),

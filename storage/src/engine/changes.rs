@@ -11,6 +11,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_types::Author;
 use redb::{Range, ReadOnlyTable};
 
 use super::Version;
@@ -28,6 +29,8 @@ pub struct Changes {
     past: Past,
     interval: (Bytes, Bytes),
     above: u64,
+    /// Also the versions that were the newest ones at `above`.
+    with_base: bool,
     /// Newest first.
     layers: Vec<Arc<MemTable>>,
     view: Arc<FileView>,
@@ -53,7 +56,7 @@ pub struct Written<'a> {
 }
 
 enum What<'a> {
-    Deleted,
+    Deleted(Author),
     Slot(&'a Slot),
     Record(Record<'a>),
 }
@@ -61,13 +64,22 @@ enum What<'a> {
 impl Written<'_> {
     /// Whether the key was deleted.
     pub fn is_delete(&self) -> bool {
-        matches!(self.what, What::Deleted)
+        matches!(self.what, What::Deleted(_))
+    }
+
+    /// Who did it.
+    pub fn author(&self) -> Author {
+        match &self.what {
+            What::Deleted(author) => *author,
+            What::Slot(slot) => slot.author,
+            What::Record(record) => record.author,
+        }
     }
 
     /// What was put; none: the key was deleted. Copies what lies in the file.
     pub fn version(&self) -> Option<Version> {
         match &self.what {
-            What::Deleted => None,
+            What::Deleted(_) => None,
             What::Slot(slot) => slot.version(),
             What::Record(record) => Some(record.version()),
         }
@@ -82,9 +94,22 @@ impl RangeTable {
     /// # Errors
     /// [`EngineError::BelowFloor`]: not all of it can be read any more. Or as [`RangeTable::get`].
     pub fn changes(&self, above: u64) -> Result<Changes, EngineError> {
+        self.written(Some(above))
+    }
+
+    /// The same for all versions that can be read: the state at [`Changes::above`], and what followed.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub fn versions(&self) -> Result<Changes, EngineError> {
+        self.written(None)
+    }
+
+    fn written(&self, after: Option<u64>) -> Result<Changes, EngineError> {
         let mut state = self.range.state.write();
         self.check_served(&state)?;
         let floor = state.effective_floor();
+        let above = after.unwrap_or(floor);
         if above < floor {
             return Err(EngineError::BelowFloor {
                 asked: above,
@@ -97,6 +122,7 @@ impl RangeTable {
             past: state.past(self.range.id),
             interval: self.range.interval.clone(),
             above,
+            with_base: after.is_none(),
             layers: state.tables_newest_first(),
             view: state.view.clone(),
             engine: self.engine.clone(),
@@ -105,6 +131,11 @@ impl RangeTable {
 }
 
 impl Changes {
+    /// The revision behind which no write is left out.
+    pub fn above(&self) -> u64 {
+        self.above
+    }
+
     /// Shows all writes of keys from `start` up to, not including, `end` (empty: no end), and
     /// returns where to go on after some `keys_max` keys were looked at; none: at the end.
     ///
@@ -141,12 +172,16 @@ impl Changes {
                 return Ok(Some(key));
             }
             looked_at += 1;
-            let mut was_written = false;
+            // Heads of runs stand last. To look into a run costs a block.
+            let of_runs = heads[heads.len() - runs.len()..].iter().zip(&runs);
+            let with_key = of_runs.filter(|(head, _)| head.key() == Some(&key));
+            let with_key: Vec<Run> = with_key.map(|(_, run)| *run).collect();
+            let mut was_written = self.with_base;
             for head in &mut heads {
                 was_written |= head.step_past(&key, self.above)?;
             }
             if was_written {
-                self.tell(&key, &runs, see)?;
+                self.tell(&key, &with_key, see)?;
             }
         }
         Ok(None)
@@ -161,7 +196,7 @@ impl Changes {
     ) -> Result<Vec<Head<'a>>, EngineError> {
         let mut sources = Vec::with_capacity(self.layers.len() + runs.len() + 1);
         for layer in &self.layers {
-            if layer.last_revision() > self.above {
+            if self.with_base || layer.last_revision() > self.above {
                 sources.push(Source::Layer(Box::new(layer.range(start, end))));
             }
         }
@@ -195,6 +230,7 @@ impl Changes {
         let mut telling = Telling {
             key,
             above: self.above,
+            with_base: self.with_base,
             newer: None,
             see,
         };
@@ -202,7 +238,7 @@ impl Changes {
             for slot in slots.as_slice().iter().rev() {
                 let what = match slot.version() {
                     Some(_) => What::Slot(slot),
-                    None => What::Deleted,
+                    None => What::Deleted(slot.author),
                 };
                 if !telling.take(slot.revision, what) {
                     return Ok(());
@@ -223,7 +259,8 @@ impl Changes {
                 && found == key
             {
                 let (record, ending) = history::decode(run.name, key, &stored)?;
-                let goes_on = !ending.by_delete || telling.take(ending.revision, What::Deleted);
+                let goes_on = !ending.by_delete
+                    || telling.take(ending.revision, What::Deleted(ending.deleter));
                 if !goes_on || !telling.take(record.revision, What::Record(record)) {
                     return Ok(());
                 }
@@ -239,8 +276,9 @@ impl Changes {
 struct Telling<'a, 's> {
     key: &'a Bytes,
     above: u64,
-    /// The write that came next after those to come, and whether it was a delete.
-    newer: Option<(u64, bool)>,
+    with_base: bool,
+    /// The write that came next after those to come, and who did it if it was a delete.
+    newer: Option<(u64, Option<Author>)>,
     see: &'s mut dyn FnMut(&Written<'_>),
 }
 
@@ -251,19 +289,22 @@ impl Telling<'_, '_> {
         if self.newer.is_some_and(|(newer, _)| newer == revision) {
             return true;
         }
-        let is_delete = matches!(what, What::Deleted);
-        if !is_delete {
+        let deleter = match what {
+            What::Deleted(author) => Some(author),
+            What::Slot(_) | What::Record(_) => None,
+        };
+        if deleter.is_none() {
             match self.newer {
                 Some((ended, _)) if ended <= self.above => return false,
                 // A delete took effect where there was something to delete.
-                Some((ended, true)) => self.show(ended, What::Deleted),
-                Some((_, false)) | None => {}
+                Some((ended, Some(author))) => self.show(ended, What::Deleted(author)),
+                Some((_, None)) | None => {}
             }
-            if revision > self.above {
+            if revision > self.above || self.with_base {
                 self.show(revision, what);
             }
         }
-        self.newer = Some((revision, is_delete));
+        self.newer = Some((revision, deleter));
         revision > self.above
     }
 

@@ -37,6 +37,13 @@ impl Dots {
         }
     }
 
+    /// The dots of an actor up to a counter.
+    pub fn up_to(actor: Actor, counter: u64) -> Self {
+        let mut dots = Self::new();
+        dots.insert_all(actor, &Intervals::up_to(counter));
+        dots
+    }
+
     /// Whether it holds no dot.
     pub const fn is_empty(&self) -> bool {
         self.actors.is_empty() && self.closed.is_empty()

@@ -43,6 +43,17 @@ impl Default for Revisions {
 }
 
 impl Revisions {
+    /// A counter that goes on from a revision, of which nothing earlier is known.
+    pub(in crate::machine) fn from(first: i64, moment: Revision) -> Revisions {
+        Revisions {
+            compacted: first,
+            first,
+            moments: VecDeque::from([moment.0]),
+            changed: BTreeSet::from([page_of(first)]),
+            is_changed: true,
+        }
+    }
+
     /// The newest revision.
     pub fn current(&self) -> i64 {
         self.first + self.moments.len() as i64 - 1

@@ -1,0 +1,330 @@
+//! The backups in one place: their names, and reading, checking and removing them. No cluster is needed.
+
+use std::collections::BTreeSet;
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use prost::Message;
+use quorate_proto::internal::{Chunk, ChunkRef, Draft, Manifest};
+use quorate_proto::v1::SavedCatalog;
+use quorate_types::Timestamp;
+
+use crate::seal::{self, Key};
+use crate::store::Store;
+use crate::{BackupError, Observer};
+
+const MANIFEST: &str = ".manifest";
+const CHUNK: &str = ".rows";
+const DRAFT: &str = "draft";
+/// Small objects that are asked for at a time.
+const REQUESTS_MAX: usize = 16;
+/// Each 0 stands for a digit.
+const ID_SHAPE: &str = "00000000T000000.000000Z";
+
+/// A place with backups.
+pub struct Archive {
+    store: Store,
+    key: Option<Key>,
+}
+
+/// A backup as of its last pass.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// The time of its beginning.
+    pub id: String,
+    /// Says what can be restored.
+    pub last: Manifest,
+    /// The keyspaces that it has.
+    pub catalog: SavedCatalog,
+}
+
+/// A backup's id, and the backup; none: its first pass has not ended.
+pub type Listed = (String, Result<Option<Backup>, BackupError>);
+
+/// Ids sort as their times do.
+pub(crate) fn id_at(time: Timestamp) -> String {
+    time.to_rfc3339().replace(['-', ':'], "")
+}
+
+fn manifest_name(id: &str, number: u64) -> String {
+    format!("{id}/{number:010}{MANIFEST}")
+}
+
+impl Archive {
+    /// The backups in a folder, or at `s3://`, `gs://` or `az://`. `makes`: a missing folder is made.
+    ///
+    /// # Errors
+    /// The place cannot be used.
+    pub fn open(url: &str, key: Option<Key>, makes: bool) -> Result<Archive, BackupError> {
+        Ok(Archive {
+            store: Store::open(url, makes)?,
+            key,
+        })
+    }
+
+    /// Where it is.
+    pub fn url(&self) -> &str {
+        &self.store.url
+    }
+
+    /// An object with its checksum; none: it is not there.
+    async fn read<M: Message + Default>(
+        &self,
+        name: &str,
+    ) -> Result<Option<(M, String)>, BackupError> {
+        let Some(sealed) = self.store.get(name).await? else {
+            return Ok(None);
+        };
+        let message = M::decode(seal::open(name, &sealed, self.key.as_ref())?)
+            .map_err(|error| BackupError::damaged(name, error))?;
+        Ok(Some((message, seal::checksum_of(&sealed))))
+    }
+
+    fn sealed(&self, name: &str, message: &impl Message) -> bytes::Bytes {
+        seal::seal(name, message.encode_to_vec(), self.key.as_ref())
+    }
+
+    async fn manifest(&self, id: &str, number: u64) -> Result<Manifest, BackupError> {
+        let name = manifest_name(id, number);
+        match self.read::<Manifest>(&name).await? {
+            Some((manifest, _)) if manifest.number == number => Ok(manifest),
+            Some(_) => Err(BackupError::damaged(name, "it is another one")),
+            None => Err(BackupError::damaged(name, "it is not there")),
+        }
+    }
+
+    /// The manifests of a backup up to one, in order.
+    pub(crate) fn manifests<'a>(
+        &'a self,
+        id: &'a str,
+        last: u64,
+    ) -> impl Stream<Item = Result<Manifest, BackupError>> + 'a {
+        // In whole groups: no request waits half done while the reader works.
+        let groups = stream::iter(0..=last).chunks(REQUESTS_MAX);
+        let read = groups.then(move |numbers| {
+            futures::future::join_all(numbers.into_iter().map(|number| self.manifest(id, number)))
+        });
+        read.flat_map(stream::iter)
+    }
+
+    pub(crate) async fn chunk(&self, id: &str, chunk: &ChunkRef) -> Result<Chunk, BackupError> {
+        let name = format!("{id}/{}", chunk.name);
+        match self.read(&name).await? {
+            Some((found, sum)) if sum == chunk.sha256 => Ok(found),
+            Some(_) => Err(BackupError::damaged(name, "it is another one")),
+            None => Err(BackupError::damaged(name, "it is not there")),
+        }
+    }
+
+    pub(crate) async fn add_chunk(
+        &self,
+        id: &str,
+        pass: u64,
+        chunk: &Chunk,
+    ) -> Result<ChunkRef, BackupError> {
+        let name = format!(
+            "{pass:010}-{}{CHUNK}",
+            seal::hexadecimal(&seal::random::<12>())
+        );
+        let path = format!("{id}/{name}");
+        let sealed = self.sealed(&path, chunk);
+        let sha256 = seal::checksum_of(&sealed);
+        self.store.put(&path, sealed).await?;
+        let keyspaces: BTreeSet<u64> = chunk
+            .items
+            .iter()
+            .filter_map(|item| Some(item.part?.incarnation))
+            .collect();
+        Ok(ChunkRef {
+            sha256,
+            name,
+            incarnations: keyspaces.into_iter().collect(),
+        })
+    }
+
+    /// With this a pass counts.
+    pub(crate) async fn add_manifest(
+        &self,
+        id: &str,
+        manifest: &Manifest,
+    ) -> Result<(), BackupError> {
+        let name = manifest_name(id, manifest.number);
+        self.store.create(&name, self.sealed(&name, manifest)).await
+    }
+
+    /// How far a pass had come that was broken off. A damaged draft only costs that work again.
+    pub(crate) async fn draft(&self, id: &str) -> Result<Option<Draft>, BackupError> {
+        match self.read(&format!("{id}/{DRAFT}")).await {
+            Err(BackupError::Damaged { .. }) => Ok(None),
+            found => Ok(found?.map(|(draft, _)| draft)),
+        }
+    }
+
+    pub(crate) async fn set_draft(
+        &self,
+        id: &str,
+        draft: Option<&Draft>,
+    ) -> Result<(), BackupError> {
+        let name = format!("{id}/{DRAFT}");
+        match draft {
+            Some(draft) => self.store.put(&name, self.sealed(&name, draft)).await,
+            None => self.store.delete(&name).await,
+        }
+    }
+
+    /// The oldest first. What has another kind of name is not ours.
+    pub(crate) async fn ids(&self) -> Result<Vec<String>, BackupError> {
+        let mut names = self.store.list("").await?;
+        names.retain(|name| name.replace(|sign: char| sign.is_ascii_digit(), "0") == ID_SHAPE);
+        Ok(names)
+    }
+
+    /// None: it has no pass.
+    pub(crate) async fn backup(&self, id: &str) -> Result<Option<Backup>, BackupError> {
+        let names = self.store.list(id).await?;
+        let numbers = names
+            .iter()
+            .filter_map(|name| name.strip_suffix(MANIFEST)?.parse().ok());
+        let Some(number) = numbers.max() else {
+            return Ok(None);
+        };
+        let last = self.manifest(id, number).await?;
+        let catalog = self
+            .manifest(id, last.catalog_of)
+            .await?
+            .catalog
+            .unwrap_or_default();
+        Ok(Some(Backup {
+            id: id.to_owned(),
+            last,
+            catalog,
+        }))
+    }
+
+    /// All backups, the oldest first.
+    ///
+    /// # Errors
+    /// The place cannot be listed.
+    pub async fn list(&self) -> Result<Vec<Listed>, BackupError> {
+        let mut listed = Vec::new();
+        for id in self.ids().await? {
+            let found = self.backup(&id).await;
+            listed.push((id, found));
+        }
+        Ok(listed)
+    }
+
+    /// The backup of this id, or else the last one begun; of those that can restore `at`.
+    ///
+    /// # Errors
+    /// [`BackupError::NotFound`] names the nearest moment. A newer backup that cannot be read is never
+    /// passed over in silence.
+    pub async fn choose(
+        &self,
+        id: Option<&str>,
+        at: Option<Timestamp>,
+    ) -> Result<Backup, BackupError> {
+        let mut moments = Vec::new();
+        for known in self
+            .ids()
+            .await?
+            .iter()
+            .rev()
+            .filter(|known| id.is_none_or(|id| id == *known))
+        {
+            let Some(backup) = self.backup(known).await? else {
+                continue;
+            };
+            let spans = &backup.last.spans;
+            if at.is_none_or(|at| {
+                spans
+                    .iter()
+                    .any(|span| (span.from..=span.through).contains(&at.0))
+            }) {
+                return Ok(backup);
+            }
+            moments.extend(spans.iter().flat_map(|span| [span.from, span.through]));
+        }
+        let url = self.url();
+        let nearest = at.and_then(|at| {
+            Some((
+                at,
+                moments.into_iter().min_by_key(|one| one.abs_diff(at.0))?,
+            ))
+        });
+        Err(match nearest {
+            Some((at, nearest)) => BackupError::NotFound {
+                problem: format!("no backup in {url} has the moment {}", at.to_rfc3339()),
+                hint: format!(
+                    "the nearest is --at {}; `quorate backup describe {url}` shows all",
+                    Timestamp(nearest).to_rfc3339()
+                ),
+            },
+            None => BackupError::NotFound {
+                problem: format!("no backup {} in {url}", id.unwrap_or("is")),
+                hint: format!(
+                    "`quorate backup list {url}` shows what is there; `quorate import` reads the .keys files of format 1"
+                ),
+            },
+        })
+    }
+
+    /// Reads and decodes all of a backup.
+    ///
+    /// # Errors
+    /// [`BackupError::Damaged`] with the first object that is not as it was written.
+    pub async fn verify(
+        &self,
+        backup: &Backup,
+        observer: &dyn Observer,
+    ) -> Result<(), BackupError> {
+        let tell = |chunk: Chunk| {
+            let rows = chunk
+                .items
+                .iter()
+                .filter_map(|item| Some(item.page.as_ref()?.rows.len() as u64));
+            observer.advanced(rows.sum(), chunk.encoded_len() as u64);
+        };
+        let mut manifests = Box::pin(self.manifests(&backup.id, backup.last.number));
+        while let Some(manifest) = manifests.try_next().await? {
+            for chunk in &manifest.chunks {
+                tell(self.chunk(&backup.id, chunk).await?);
+            }
+            tell(manifest.rest.unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// The backups that have no moment from `before` on, but for the newest of each cluster and choice
+    /// of keyspaces.
+    ///
+    /// # Errors
+    /// One cannot be read: nobody knows then which is the newest.
+    pub async fn expired(&self, before: Timestamp) -> Result<Vec<String>, BackupError> {
+        let (mut kinds, mut expired) = (BTreeSet::new(), Vec::new());
+        for (id, found) in self.list().await?.into_iter().rev() {
+            let goes = match found? {
+                Some(Backup { last, catalog, .. }) => {
+                    !kinds.insert((catalog.cluster_id, last.chosen)) && last.through < before.0
+                }
+                // Without a later whole one it may still be in the making.
+                None => !kinds.is_empty() && id < id_at(before),
+            };
+            expired.extend(goes.then_some(id));
+        }
+        Ok(expired)
+    }
+
+    /// Removes a backup from its end, so that what a break leaves can still be restored.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn remove(&self, id: &str) -> Result<(), BackupError> {
+        let names = self.store.list(id).await?;
+        for kind in [DRAFT, MANIFEST, CHUNK] {
+            for name in names.iter().rev().filter(|name| name.ends_with(kind)) {
+                self.store.delete(&format!("{id}/{name}")).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! Why a backup, a restore, a salvage or an import has stopped.
+
+use std::error::Error;
+
+use quorate_client::ClientError;
+use quorate_types::Reason;
+
+/// Why it was not done, or not all of it. The same command may be run again after each.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say what the fields are")]
+pub enum BackupError {
+    /// A file, an object store, or etcd.
+    #[error("cannot {doing}")]
+    Outside {
+        doing: String,
+        #[source]
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// The cluster, or the way to it.
+    #[error("cannot {doing}")]
+    Client {
+        doing: String,
+        #[source]
+        source: ClientError,
+    },
+    /// Something is not as it was written. Nothing of it was used.
+    #[error("{name} is damaged: {problem}")]
+    Damaged { name: String, problem: String },
+    /// A backup, a keyspace or a moment is not there.
+    #[error("{problem}")]
+    NotFound { problem: String, hint: String },
+    /// What was asked for cannot be done so.
+    #[error("{problem}")]
+    Refused { problem: String, hint: &'static str },
+    /// A restore never writes to a keyspace that has keys.
+    #[error("keyspace {name} is there already, and has keys")]
+    Exists { name: String },
+    /// Another process was faster.
+    #[error("another backup has written {name} meanwhile")]
+    Raced { name: String },
+}
+
+impl BackupError {
+    /// For `map_err`: what could not be done outside of the cluster.
+    pub fn outside<E: Into<Box<dyn Error + Send + Sync>>>(
+        doing: impl Into<String>,
+    ) -> impl FnOnce(E) -> Self {
+        move |source| Self::Outside {
+            doing: doing.into(),
+            source: source.into(),
+        }
+    }
+
+    pub(crate) fn damaged(name: impl ToString, problem: impl ToString) -> Self {
+        Self::Damaged {
+            name: name.to_string(),
+            problem: problem.to_string(),
+        }
+    }
+
+    pub(crate) fn refused(problem: impl Into<String>, hint: &'static str) -> Self {
+        Self::Refused {
+            problem: problem.into(),
+            hint,
+        }
+    }
+
+    /// Why the cluster has refused, if it has.
+    pub(crate) fn reason(&self) -> Option<Reason> {
+        let Self::Client { source, .. } = self else {
+            return None;
+        };
+        source.reason()
+    }
+
+    /// What to do about it.
+    pub fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::NotFound { hint, .. } => hint.clone(),
+            Self::Refused { hint, .. } => (*hint).to_owned(),
+            Self::Exists { name } => format!(
+                "use another name (a restore: `--keyspace {name}=NEW`), or drop it for good with `quorate keyspace drop {name}`"
+            ),
+            Self::Client { source, .. } if source.code() == tonic::Code::Unimplemented => {
+                "the nodes run an older program: upgrade them, or use `quorate export`".to_owned()
+            }
+            Self::Client { source, .. } if source.is_retryable() => {
+                "`quorate status` says what is wrong; then run the same command again".to_owned()
+            }
+            Self::Client { .. }
+            | Self::Outside { .. }
+            | Self::Damaged { .. }
+            | Self::Raced { .. } => return None,
+        })
+    }
+}

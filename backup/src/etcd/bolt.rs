@@ -1,0 +1,210 @@
+//! Reading a file of bbolt, etcd's engine: the rows of a bucket, in order.
+//!
+//! Two pages name the root; trees of branches and leaves follow. Numbers are little-endian. No length or
+//! page number in the file is trusted.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+
+const MAGIC: u64 = 0xED0C_DAED;
+/// Of a page's header, of an element, and of what names a bucket.
+const HEAD_BYTES: usize = 16;
+/// A page's header, what it says of the file, and the checksum of that.
+const META_BYTES: usize = 80;
+const BRANCH: u64 = 0x01;
+const LEAF: u64 = 0x02;
+
+fn invalid(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+fn part(bytes: &Bytes, at: usize, length: usize) -> io::Result<Bytes> {
+    let found = bytes
+        .get(at..at.saturating_add(length))
+        .ok_or_else(|| invalid("a row lies outside of its page"))?;
+    Ok(bytes.slice_ref(found))
+}
+
+fn number(bytes: &Bytes, at: usize, length: usize) -> io::Result<u64> {
+    Ok(part(bytes, at, length)?
+        .iter()
+        .rfold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+/// An open file.
+pub(super) struct Bolt {
+    file: File,
+    length: u64,
+    page_bytes: u64,
+    root: u64,
+}
+
+impl Bolt {
+    pub(super) fn is_one(file: &File) -> bool {
+        let mut magic = [0; 4];
+        file.read_exact_at(&mut magic, HEAD_BYTES as u64).is_ok()
+            && u64::from(u32::from_le_bytes(magic)) == MAGIC
+    }
+
+    pub(super) fn open(file: File) -> io::Result<Bolt> {
+        let mut bolt = Bolt {
+            length: file.metadata()?.len(),
+            file,
+            page_bytes: 0,
+            root: 0,
+        };
+        let first = bolt.read(0, META_BYTES as u64)?;
+        bolt.page_bytes = number(&first, 24, 4)?.max(META_BYTES as u64);
+        let second = bolt.read(bolt.page_bytes, META_BYTES as u64)?;
+        let newer = if number(&first, 64, 8)? >= number(&second, 64, 8)? {
+            first
+        } else {
+            second
+        };
+        bolt.root = number(&newer, 32, 8)?;
+        Ok(bolt)
+    }
+
+    fn read(&self, at: u64, length: u64) -> io::Result<Bytes> {
+        if at.saturating_add(length) > self.length {
+            return Err(invalid("it is cut short"));
+        }
+        let mut bytes = vec![0; length as usize];
+        self.file.read_exact_at(&mut bytes, at)?;
+        Ok(bytes.into())
+    }
+
+    fn page(&self, id: u64) -> io::Result<Bytes> {
+        let at = id.saturating_mul(self.page_bytes);
+        let first = self.read(at, self.page_bytes)?;
+        match number(&first, 12, 4)? {
+            0 => Ok(first),
+            further => self.read(at, (further + 1) * self.page_bytes),
+        }
+    }
+
+    fn rows(&self, root: Bytes) -> Rows<'_> {
+        Rows {
+            bolt: self,
+            way: vec![(root, 0)],
+            bytes_left: self.length,
+        }
+    }
+
+    /// The rows of a bucket.
+    pub(super) fn bucket(&self, name: &str) -> io::Result<Rows<'_>> {
+        let mut buckets = self.rows(self.page(self.root)?);
+        while let Some((key, value)) = buckets.next()? {
+            if key == name {
+                return Ok(self.rows(match number(&value, 0, 8)? {
+                    // A small one stands behind what names it.
+                    0 => value.slice(HEAD_BYTES.min(value.len())..),
+                    root => self.page(root)?,
+                }));
+            }
+        }
+        Err(invalid(&format!("it has no bucket `{name}`")))
+    }
+}
+
+/// A walk through a tree.
+pub(super) struct Rows<'a> {
+    bolt: &'a Bolt,
+    /// Pages from the root down, each with its next element.
+    way: Vec<(Bytes, usize)>,
+    /// No tree is larger than its file.
+    bytes_left: u64,
+}
+
+impl Rows<'_> {
+    /// The next key and value.
+    pub(super) fn next(&mut self) -> io::Result<Option<(Bytes, Bytes)>> {
+        while let Some((page, next)) = self.way.last_mut() {
+            if *next as u64 >= number(page, 10, 2)? {
+                self.way.pop();
+                continue;
+            }
+            *next += 1;
+            let element = *next * HEAD_BYTES;
+            let field = |at| number(page, element + at, 4).map(|number| number as usize);
+            match number(page, 8, 2)? {
+                LEAF => {
+                    let (at, key) = (element + field(4)?, field(8)?);
+                    return Ok(Some((
+                        part(page, at, key)?,
+                        part(page, at + key, field(12)?)?,
+                    )));
+                }
+                BRANCH => {
+                    let below = self.bolt.page(number(page, element + 8, 8)?)?;
+                    self.bytes_left = self
+                        .bytes_left
+                        .checked_sub(below.len() as u64)
+                        .ok_or_else(|| invalid("its pages form a loop"))?;
+                    self.way.push((below, 0));
+                }
+                _ => return Err(invalid("a page of a tree is of another kind")),
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pages of 128 bytes: two that name the root, a branch, and a leaf with one row.
+    fn sample() -> Vec<u8> {
+        let mut bytes = vec![0; 512];
+        for (at, byte) in [
+            (24, 128),
+            (32, 2),
+            (264, 1),
+            (266, 1),
+            (280, 3),
+            (392, 2),
+            (394, 1),
+            (404, 16),
+            (408, 1),
+            (412, 1),
+            (416, b'k'),
+            (417, b'v'),
+        ] {
+            bytes[at] = byte;
+        }
+        bytes
+    }
+
+    fn first_row(bytes: &[u8]) -> io::Result<Option<(Bytes, Bytes)>> {
+        let file = tempfile::tempfile()?;
+        file.write_all_at(bytes, 0)?;
+        let bolt = Bolt::open(file)?;
+        bolt.rows(bolt.page(bolt.root)?).next()
+    }
+
+    #[test]
+    fn no_number_in_the_file_is_trusted() {
+        assert_eq!(
+            first_row(&sample()).unwrap(),
+            Some(("k".into(), "v".into()))
+        );
+        for (at, byte, problem) in [
+            (280, 2, "loop"),
+            (287, 255, "cut short"),
+            (399, 255, "cut short"),
+            (415, 255, "outside"),
+            (392, 4, "another kind"),
+        ] {
+            let mut bytes = sample();
+            bytes[at] = byte;
+            assert!(
+                first_row(&bytes).unwrap_err().to_string().contains(problem),
+                "{at}"
+            );
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! A living etcd: its keys as of one revision, then each change by a watch, until the switch.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use http_body_util::BodyExt;
+use quorate_client::Admin;
+use quorate_proto::etcd::etcdserverpb::{
+    self as etcd, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
+};
+use quorate_proto::etcd::mvccpb::event::EventType;
+use tokio::time::{sleep, timeout};
+use tonic::{Status, Streaming};
+
+use super::{Imported, begin, finish, row};
+use crate::filling::Filling;
+use crate::{BackupError, Observer};
+
+const PAGE_KEYS: i64 = 500;
+/// As both ends of a range: all keys.
+const ALL: Bytes = Bytes::from_static(&[0]);
+/// A connection that is silent for so long is asked whether it lives, and given up after as long again.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A watch that broke is begun again so often in a row.
+const WATCH_ATTEMPTS: u32 = 60;
+const WATCH_PAUSE: Duration = Duration::from_secs(1);
+
+/// A member of an etcd cluster.
+#[derive(Clone, Debug)]
+pub struct Source {
+    client: reqwest::Client,
+    origin: http::Uri,
+}
+
+impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
+    type Response = http::Response<reqwest::Body>;
+    type Error = reqwest::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, call: http::Request<tonic::body::Body>) -> Self::Future {
+        let client = self.client.clone();
+        let call = call.map(|body| reqwest::Body::wrap_stream(body.into_data_stream()));
+        Box::pin(async move { Ok(client.execute(call.try_into()?).await?.into()) })
+    }
+}
+
+impl Source {
+    /// `HOST:PORT` or a URL. In PEM: the authorities to trust, and a client's certificate with its key.
+    ///
+    /// # Errors
+    /// One of them cannot be used.
+    pub fn new(
+        endpoint: &str,
+        authorities: Option<&str>,
+        identity: Option<&str>,
+    ) -> Result<Source, BackupError> {
+        quorate_tls::lend_cryptography();
+        let url = match (endpoint.contains("://"), authorities.or(identity)) {
+            (true, _) => endpoint.to_owned(),
+            (false, Some(_)) => format!("https://{endpoint}"),
+            (false, None) => format!("http://{endpoint}"),
+        };
+        let client = || {
+            let mut client = reqwest::Client::builder()
+                .http2_prior_knowledge()
+                .no_proxy()
+                .connect_timeout(SILENCE_MAX)
+                .http2_keep_alive_interval(SILENCE_MAX)
+                .http2_keep_alive_timeout(SILENCE_MAX);
+            if authorities.is_some() || url.starts_with("http:") {
+                client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(
+                    authorities.unwrap_or_default().as_bytes(),
+                )?);
+            }
+            if let Some(identity) = identity {
+                client = client.identity(reqwest::Identity::from_pem(identity.as_bytes())?);
+            }
+            client.build()
+        };
+        Ok(Source {
+            client: client().map_err(BackupError::outside("use the certificates for etcd"))?,
+            origin: url
+                .parse()
+                .map_err(BackupError::outside(format!("use the address {endpoint}")))?,
+        })
+    }
+
+    fn failed(&self, status: &Status) -> BackupError {
+        let problem = std::error::Error::source(status)
+            .map_or(status.message().to_owned(), |source| {
+                quorate_types::chain(source)
+            });
+        BackupError::outside(format!("read etcd at {}", self.origin))(problem)
+    }
+
+    async fn range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, BackupError> {
+        let mut client = KvClient::with_origin(self.clone(), self.origin.clone())
+            .max_decoding_message_size(usize::MAX);
+        Ok(client
+            .range(request)
+            .await
+            .map_err(|status| self.failed(&status))?
+            .into_inner())
+    }
+
+    async fn revision(&self) -> Result<i64, BackupError> {
+        let answer = self
+            .range(etcd::RangeRequest {
+                key: ALL,
+                ..Default::default()
+            })
+            .await?;
+        Ok(answer.header.unwrap_or_default().revision)
+    }
+
+    async fn watch(&self, start_revision: i64) -> Result<Streaming<etcd::WatchResponse>, Status> {
+        let create = etcd::WatchCreateRequest {
+            key: ALL,
+            range_end: ALL,
+            start_revision,
+            ..Default::default()
+        };
+        let requests = stream::iter([etcd::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        }])
+        .chain(stream::pending());
+        let mut client = WatchClient::with_origin(self.clone(), self.origin.clone())
+            .max_decoding_message_size(usize::MAX);
+        Ok(client.watch(requests).await?.into_inner())
+    }
+
+    /// Their ids and seconds.
+    async fn leases(&self) -> Result<Vec<(i64, i64)>, Status> {
+        let mut client = LeaseClient::with_origin(self.clone(), self.origin.clone())
+            .max_decoding_message_size(usize::MAX);
+        let mut leases = Vec::new();
+        for etcd::LeaseStatus { id } in client
+            .lease_leases(etcd::LeaseLeasesRequest {})
+            .await?
+            .into_inner()
+            .leases
+        {
+            let lease = client
+                .lease_time_to_live(etcd::LeaseTimeToLiveRequest { id, keys: false })
+                .await?
+                .into_inner();
+            leases.extend((lease.granted_ttl > 0).then_some((id, lease.granted_ttl)));
+        }
+        Ok(leases)
+    }
+}
+
+/// The changes behind a revision. etcd never parts those of one revision.
+struct Changes<'a> {
+    source: &'a Source,
+    revision: i64,
+    watch: Option<Streaming<etcd::WatchResponse>>,
+}
+
+impl Changes<'_> {
+    /// The next answer. It may be cancelled.
+    async fn next(&mut self) -> Result<etcd::WatchResponse, BackupError> {
+        let mut attempts = 1;
+        loop {
+            let next = async {
+                let watch = match &mut self.watch {
+                    Some(watch) => watch,
+                    none => none.insert(self.source.watch(self.revision + 1).await?),
+                };
+                watch
+                    .message()
+                    .await?
+                    .ok_or_else(|| Status::unavailable("the watch has ended"))
+            };
+            match next.await {
+                Ok(answer) if answer.canceled || answer.compact_revision > 0 => {
+                    let problem = format!(
+                        "etcd does not tell the changes after revision {} {}",
+                        self.revision, answer.cancel_reason
+                    );
+                    return Err(BackupError::refused(
+                        problem,
+                        "have it compact less often, and import again",
+                    ));
+                }
+                Ok(answer) => return Ok(answer),
+                Err(status) if attempts == WATCH_ATTEMPTS => {
+                    return Err(self.source.failed(&status));
+                }
+                Err(_) => (self.watch, attempts) = (None, attempts + 1),
+            }
+            sleep(WATCH_PAUSE).await;
+        }
+    }
+
+    async fn pass_on(
+        &mut self,
+        answer: etcd::WatchResponse,
+        filling: &mut Filling<'_>,
+    ) -> Result<(), BackupError> {
+        for event in answer.events {
+            let is_delete = event.r#type() == EventType::Delete;
+            let record = event.kv.unwrap_or_default();
+            self.revision = record.mod_revision;
+            filling.add(row(record, is_delete)).await?;
+        }
+        Ok(())
+    }
+
+    /// Passes on all that etcd has acknowledged by now.
+    async fn catch_up(&mut self, filling: &mut Filling<'_>) -> Result<(), BackupError> {
+        let wanted = self.source.revision().await?;
+        while self.revision < wanted {
+            let answer = self.next().await?;
+            self.pass_on(answer, filling).await?;
+        }
+        filling.flush().await
+    }
+}
+
+/// Copies etcd into a keyspace that is not there or has no keys, and keeps up until `switch` ends or
+/// nothing has changed for `quiet`. `switch` is first polled once the copy has caught up.
+///
+/// # Errors
+/// etcd or the cluster fails; the keyspace stays closed until the import is run again.
+pub async fn import_live(
+    admin: &Admin,
+    source: &Source,
+    keyspace: &str,
+    (switch, quiet): (impl Future<Output = ()>, Duration),
+    observer: &dyn Observer,
+) -> Result<Imported, BackupError> {
+    let revision = source.revision().await?;
+    let mut filling = begin(admin, keyspace, observer).await?;
+    let mut next = Some(ALL);
+    while let Some(key) = next {
+        let page = source
+            .range(etcd::RangeRequest {
+                key,
+                range_end: ALL,
+                revision,
+                limit: PAGE_KEYS,
+                ..Default::default()
+            })
+            .await?;
+        next = page
+            .kvs
+            .last()
+            .filter(|_| page.more)
+            .map(|last| [&last.key[..], &[0]].concat().into());
+        for record in page.kvs {
+            filling.add(row(record, false)).await?;
+        }
+    }
+    let mut changes = Changes {
+        source,
+        revision,
+        watch: None,
+    };
+    changes.catch_up(&mut filling).await?;
+    tokio::pin!(switch);
+    loop {
+        let next = tokio::select! {
+            next = timeout(quiet, changes.next()) => next,
+            () = &mut switch => break,
+        };
+        match next {
+            Ok(answer) => changes.pass_on(answer?, &mut filling).await?,
+            // A watch that broke is quiet too.
+            Err(_) if source.revision().await? == changes.revision => break,
+            Err(_) => changes.catch_up(&mut filling).await?,
+        }
+    }
+    changes.catch_up(&mut filling).await?;
+    let leases = source
+        .leases()
+        .await
+        .map_err(|status| source.failed(&status))?;
+    let imported = finish(filling, changes.revision, &leases).await?;
+    if let Ok(now) = source.revision().await
+        && now > imported.revision
+    {
+        observer.remark(&format!(
+            "etcd is still written to: its revisions after {} are not here",
+            imported.revision
+        ));
+    }
+    Ok(imported)
+}

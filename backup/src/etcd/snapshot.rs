@@ -1,0 +1,113 @@
+//! What `etcdctl snapshot save` writes: etcd's engine, and its SHA-256 behind it.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use prost::Message;
+use quorate_client::Admin;
+use quorate_proto::etcd::mvccpb::KeyValue;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::bolt::Bolt;
+use super::{Imported, begin, finish, row};
+use crate::{BackupError, Observer};
+
+/// A revision, `_`, and a count within it. A delete has one byte more.
+const REVISION_KEY_BYTES: usize = 17;
+const READ_BYTES: u64 = 1 << 20;
+
+/// A row of the bucket `lease`.
+#[derive(Message)]
+struct Lease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    seconds: i64,
+}
+
+/// Whether a file begins as a snapshot does.
+pub fn is_snapshot(path: &Path) -> bool {
+    path.is_file() && File::open(path).is_ok_and(|file| Bolt::is_one(&file))
+}
+
+fn check(mut file: &File) -> io::Result<()> {
+    let mut left = file
+        .metadata()?
+        .len()
+        .saturating_sub(SHA256_OUTPUT_LEN as u64);
+    let (mut sum, mut bytes) = (Context::new(&SHA256), Vec::new());
+    while left > 0 {
+        bytes.resize(left.min(READ_BYTES) as usize, 0);
+        file.read_exact(&mut bytes)?;
+        sum.update(&bytes);
+        left -= bytes.len() as u64;
+    }
+    bytes.clear();
+    file.read_to_end(&mut bytes)?;
+    if bytes != sum.finish().as_ref() {
+        return Err(io::Error::other(
+            "it does not end with its checksum, as what `etcdctl snapshot save` writes does",
+        ));
+    }
+    Ok(())
+}
+
+fn revision_of(key: &[u8]) -> io::Result<i64> {
+    let main = key
+        .first_chunk()
+        .ok_or_else(|| io::Error::other("a revision is cut short"))?;
+    Ok(i64::from_be_bytes(*main))
+}
+
+/// Up to where it was compacted, and its leases.
+fn beside_keys(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
+    let (mut revision, mut leases) = (1, Vec::new());
+    let mut rows = bolt.bucket("meta")?;
+    while let Some((name, value)) = rows.next()? {
+        if name.ends_with(b"CompactRev") {
+            revision = revision.max(revision_of(&value)?);
+        }
+    }
+    let mut rows = bolt.bucket("lease")?;
+    while let Some((_, value)) = rows.next()? {
+        let Lease { id, seconds } = Lease::decode(value)?;
+        leases.push((id, seconds));
+    }
+    Ok((revision, leases))
+}
+
+/// Brings a snapshot into a keyspace that is not there, or has no keys.
+///
+/// # Errors
+/// [`BackupError::Damaged`], [`BackupError::Exists`]; or the cluster fails.
+pub async fn import_snapshot(
+    admin: &Admin,
+    path: &Path,
+    keyspace: &str,
+    observer: &dyn Observer,
+) -> Result<Imported, BackupError> {
+    let damaged = |error: io::Error| BackupError::damaged(path.display(), error);
+    let file =
+        File::open(path).map_err(BackupError::outside(format!("read {}", path.display())))?;
+    check(&file).map_err(damaged)?;
+    let bolt = Bolt::open(file).map_err(damaged)?;
+    let (mut revision, leases) = beside_keys(&bolt).map_err(damaged)?;
+    let mut rows = bolt.bucket("key").map_err(damaged)?;
+    let mut filling = begin(admin, keyspace, observer).await?;
+    while let Some((name, value)) = rows.next().map_err(damaged)? {
+        let record = KeyValue::decode(value).map_err(|error| damaged(error.into()))?;
+        let mod_revision = revision_of(&name).map_err(damaged)?;
+        revision = revision.max(mod_revision);
+        filling
+            .add(row(
+                KeyValue {
+                    mod_revision,
+                    ..record
+                },
+                name.len() > REVISION_KEY_BYTES,
+            ))
+            .await?;
+    }
+    finish(filling, revision, &leases).await
+}

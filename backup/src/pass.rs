@@ -1,0 +1,210 @@
+//! One pass over a cluster: the pages of all ranges as of one revision, gathered into chunks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use prost::Message;
+use quorate_proto::internal::{Chunk, Draft, Manifest, Part, chunk::Item};
+use quorate_proto::v1::{self, ReadRowsRequest, RowCursor, SavedCatalog, SavedPage};
+use tokio::time::Instant;
+
+use crate::cluster::patiently;
+use crate::{Backup, BackupError, Saver};
+
+/// The page that crosses it is the last of a chunk.
+const CHUNK_BYTES: usize = 8 << 20;
+/// So much stands in a manifest itself.
+const REST_BYTES_MAX: usize = 64 << 10;
+/// Ranges that are asked at a time.
+pub(crate) const RANGES_AT_ONCE: usize = 16;
+
+/// How far the changes of each range without a log are saved, by incarnation and number.
+pub(crate) type Seen = BTreeMap<(u64, u32), v1::ReplicaCursor>;
+
+/// The ranges of all keyspaces, each with the request for its first page.
+pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
+    let (open, mut parts) = (Bytes::new(), Vec::new());
+    for v1::SavedKeyspace {
+        name,
+        incarnation,
+        cuts,
+        ..
+    } in &catalog.keyspaces
+    {
+        let bounds = [&open]
+            .into_iter()
+            .chain(cuts)
+            .zip(cuts.iter().chain([&open]));
+        for (number, (start, end)) in (0..).zip(bounds) {
+            let request = ReadRowsRequest {
+                keyspace: Some(v1::KeyspaceRef {
+                    name: name.clone(),
+                    incarnation: *incarnation,
+                }),
+                from: Some(RowCursor {
+                    position: start.clone(),
+                    ..RowCursor::default()
+                }),
+                end: end.clone(),
+                ..ReadRowsRequest::default()
+            };
+            parts.push((
+                Part {
+                    incarnation: *incarnation,
+                    number,
+                },
+                request,
+            ));
+        }
+    }
+    parts
+}
+
+/// A pass in the making.
+pub(crate) struct Pass<'a> {
+    saver: &'a Saver<'a>,
+    id: &'a str,
+    manifest: Manifest,
+    seen: Seen,
+    chunk: Chunk,
+    chunk_bytes: usize,
+    /// When the throttle lets the next page be read.
+    next_read: Instant,
+}
+
+impl<'a> Pass<'a> {
+    /// Reads what a draft lacks. Its chunks are stored; its manifest is the caller's to complete.
+    pub(crate) async fn run(
+        saver: &'a Saver<'a>,
+        id: &'a str,
+        before: Option<&Backup>,
+        draft: Draft,
+        seen: &Seen,
+    ) -> Result<(Manifest, Seen), BackupError> {
+        let manifest = draft.manifest.unwrap_or_default();
+        let mut parts = manifest.catalog.as_ref().map(parts).unwrap_or_default();
+        for (part, request) in &mut parts {
+            let has_it = |backup: &&Backup| {
+                backup
+                    .catalog
+                    .keyspaces
+                    .iter()
+                    .any(|one| one.incarnation == part.incarnation)
+            };
+            request.after = before
+                .filter(has_it)
+                .map_or(0, |backup| backup.last.through);
+            (request.through, request.all_leases) = (manifest.through, manifest.all_leases);
+            request.seen = seen.get(&(part.incarnation, part.number)).copied();
+        }
+        let mut done = draft.parts_done;
+        let left = parts.get_mut(done as usize..).unwrap_or_default();
+        if let (Some((_, request)), Some(cursor)) = (left.first_mut(), draft.cursor) {
+            request.from = Some(cursor);
+        }
+        let mut pass = Pass {
+            saver,
+            id,
+            manifest,
+            seen: Seen::new(),
+            chunk: Chunk::default(),
+            chunk_bytes: 0,
+            next_read: Instant::now(),
+        };
+        // Most ranges have few changes; a first pass would only read in bursts.
+        for some in left.chunks(if before.is_some() { RANGES_AT_ONCE } else { 1 }) {
+            let firsts =
+                try_join_all(some.iter().map(|(_, request)| pass.read(request.clone()))).await?;
+            for ((part, request), mut page) in some.iter().zip(firsts) {
+                while let Some(from) = pass.take(*part, page, request.after == 0, done).await? {
+                    page = pass
+                        .read(ReadRowsRequest {
+                            from: Some(from),
+                            ..request.clone()
+                        })
+                        .await?;
+                }
+                done += 1;
+            }
+        }
+        if pass.chunk_bytes > REST_BYTES_MAX {
+            pass.store_chunk().await?;
+        }
+        Ok((
+            Manifest {
+                rest: Some(pass.chunk),
+                ..pass.manifest
+            },
+            pass.seen,
+        ))
+    }
+
+    async fn read(&self, request: ReadRowsRequest) -> Result<SavedPage, BackupError> {
+        tokio::time::sleep_until(self.next_read).await;
+        let doing = format!(
+            "read keyspace {}",
+            request.keyspace.clone().unwrap_or_default().name
+        );
+        patiently(&doing, || self.saver.admin.read_rows(request.clone())).await
+    }
+
+    /// Takes a page, and says where its range goes on.
+    async fn take(
+        &mut self,
+        part: Part,
+        mut page: SavedPage,
+        is_new: bool,
+        parts_done: u32,
+    ) -> Result<Option<RowCursor>, BackupError> {
+        let next = page.next.take();
+        self.seen.extend(
+            page.seen
+                .take()
+                .map(|seen| ((part.incarnation, part.number), seen)),
+        );
+        self.manifest
+            .copied
+            .extend(page.begins_copy.then_some(part));
+        self.manifest.floor = self.manifest.floor.max(page.floor);
+        if !is_new && page.rows.is_empty() && page.leases.is_empty() && page.sweep.is_none() {
+            return Ok(next);
+        }
+        let (rows, bytes) = (page.rows.len() as u64, page.encoded_len());
+        self.saver.observer.advanced(rows, bytes as u64);
+        self.manifest.rows += rows;
+        self.manifest.bytes += bytes as u64;
+        if self.saver.bytes_per_second > 0 {
+            let takes = Duration::from_secs_f64(bytes as f64 / self.saver.bytes_per_second as f64);
+            self.next_read = (self.next_read + takes).max(Instant::now());
+        }
+        self.chunk.items.push(Item {
+            part: Some(part),
+            page: Some(page),
+        });
+        self.chunk_bytes += bytes;
+        if self.chunk_bytes >= CHUNK_BYTES {
+            self.store_chunk().await?;
+            let draft = Draft {
+                manifest: Some(self.manifest.clone()),
+                parts_done: parts_done + u32::from(next.is_none()),
+                cursor: next.clone(),
+            };
+            self.saver.archive.set_draft(self.id, Some(&draft)).await?;
+        }
+        Ok(next)
+    }
+
+    async fn store_chunk(&mut self) -> Result<(), BackupError> {
+        let chunk = std::mem::take(&mut self.chunk);
+        self.manifest.chunks.push(
+            self.saver
+                .archive
+                .add_chunk(self.id, self.manifest.number, &chunk)
+                .await?,
+        );
+        self.chunk_bytes = 0;
+        Ok(())
+    }
+}

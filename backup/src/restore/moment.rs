@@ -1,0 +1,179 @@
+//! Which pages of a backup make up one moment.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use quorate_proto::internal::{Chunk, Manifest};
+use quorate_proto::v1::{SavedCatalog, SavedKeyspace, SavedPage};
+use quorate_types::{Mode, Timestamp};
+
+use crate::cluster::options_of;
+use crate::{Archive, Backup, BackupError};
+
+/// The passes that count for one keyspace.
+#[derive(Debug, Default)]
+struct Passes {
+    last: u64,
+    as_of: u64,
+    /// Leases of earlier ones are told again here.
+    leases_from: u64,
+    /// By range without a log, the last that has all of it.
+    copies: BTreeMap<u32, u64>,
+}
+
+/// A moment of a backup.
+pub(super) struct Moment<'a> {
+    archive: &'a Archive,
+    id: String,
+    pub(super) at: Timestamp,
+    /// What there was. Changes of it are known to the pass, no closer.
+    pub(super) catalog: SavedCatalog,
+    passes: BTreeMap<u64, Passes>,
+}
+
+impl<'a> Moment<'a> {
+    /// Reads the manifests up to the one that has `at`.
+    pub(super) async fn find(
+        archive: &'a Archive,
+        backup: &Backup,
+        at: Timestamp,
+    ) -> Result<Moment<'a>, BackupError> {
+        let mut moment = Moment {
+            archive,
+            id: backup.id.clone(),
+            at,
+            catalog: SavedCatalog::default(),
+            passes: BTreeMap::new(),
+        };
+        let mut manifests = Box::pin(archive.manifests(&backup.id, backup.last.number));
+        let mut through = 0;
+        while through < at.0
+            && let Some(mut pass) = manifests.try_next().await?
+        {
+            let before = pass
+                .catalog
+                .take()
+                .map(|catalog| std::mem::replace(&mut moment.catalog, catalog));
+            moment.count(&pass)?;
+            if let Some(before) = before.filter(|_| at.0 < pass.through && pass.floor <= through) {
+                moment.prefer(before);
+            }
+            through = pass.through;
+        }
+        Ok(moment)
+    }
+
+    fn count(&mut self, pass: &Manifest) -> Result<(), BackupError> {
+        for keyspace in &self.catalog.keyspaces {
+            let has_log = options_of(keyspace)?.mode != Mode::Eventual;
+            let is_later = pass.ended > self.at.0 && pass.through != self.at.0;
+            if !has_log && is_later && self.passes.contains_key(&keyspace.incarnation) {
+                continue;
+            }
+            let passes = self.passes.entry(keyspace.incarnation).or_default();
+            passes.last = pass.number;
+            passes.as_of = if has_log {
+                pass.through.min(self.at.0)
+            } else {
+                pass.through
+            };
+            if pass.all_leases {
+                passes.leases_from = pass.number;
+            }
+            let copied = pass
+                .copied
+                .iter()
+                .filter(|part| part.incarnation == keyspace.incarnation);
+            passes
+                .copies
+                .extend(copied.map(|part| (part.number, pass.number)));
+        }
+        Ok(())
+    }
+
+    /// Between two passes, what was dropped or changed counts as still there: that may be the very
+    /// mistake which is to be undone.
+    fn prefer(&mut self, before: SavedCatalog) {
+        let keyspaces = &mut self.catalog.keyspaces;
+        keyspaces.retain(|new| before.keyspaces.iter().all(|old| old.name != new.name));
+        keyspaces.extend(before.keyspaces);
+        self.catalog.users = before.users;
+    }
+
+    /// The revision whose state a keyspace gets.
+    pub(super) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
+        Timestamp(
+            self.passes
+                .get(&keyspace.incarnation)
+                .map_or(0, |passes| passes.as_of),
+        )
+    }
+
+    /// Hands over the pages of some keyspaces in order, by incarnation, without what came later.
+    pub(super) async fn replay(
+        &self,
+        wanted: &[u64],
+        prefix: &[u8],
+        mut take: impl AsyncFnMut(u64, SavedPage) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let last = self
+            .passes
+            .values()
+            .map(|passes| passes.last)
+            .max()
+            .unwrap_or(0);
+        let mut manifests = Box::pin(self.archive.manifests(&self.id, last));
+        while let Some(pass) = manifests.try_next().await? {
+            let chunks = pass
+                .chunks
+                .iter()
+                .filter(|chunk| chunk.incarnations.iter().any(|one| wanted.contains(one)));
+            for named in chunks.map(Some).chain([None]) {
+                let chunk = match named {
+                    Some(named) => self.archive.chunk(&self.id, named).await?,
+                    None => pass.rest.clone().unwrap_or_default(),
+                };
+                for (incarnation, page) in self.pages(chunk, pass.number, prefix) {
+                    take(incarnation, page).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn pages(
+        &self,
+        chunk: Chunk,
+        number: u64,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (u64, SavedPage)> {
+        let at = self.at.0;
+        chunk.items.into_iter().filter_map(move |item| {
+            let (part, mut page) = item.part.zip(item.page)?;
+            let passes = self.passes.get(&part.incarnation)?;
+            let first = passes.copies.get(&part.number).copied().unwrap_or(0);
+            page.rows
+                .retain(|row| row.revision <= at && row.key.starts_with(prefix));
+            // A few rows that wait for more must not keep their chunks in memory.
+            for row in &mut page.rows {
+                for bytes in row
+                    .values
+                    .iter_mut()
+                    .map(|value| &mut value.payload)
+                    .chain([&mut row.key])
+                {
+                    *bytes = Bytes::copy_from_slice(bytes);
+                }
+            }
+            page.leases
+                .retain(|lease| lease.granted <= at && number >= passes.leases_from);
+            for lease in page.leases.iter_mut().filter(|lease| lease.ended > at) {
+                lease.ended = 0;
+            }
+            (first..=passes.last)
+                .contains(&number)
+                .then_some((part.incarnation, page))
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! A lost node's folder, opened as a copy: to open a log or an engine writes to it.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::{self, File, TryLockError};
+use std::path::Path;
+use std::rc::Rc;
+
+use prost::Message;
+use quorate_cluster::catalog::{CATALOG_KEY, CatalogView};
+use quorate_eventual::{EventualError, Remains as EventualRemains};
+use quorate_proto::internal::Catalog;
+use quorate_raft::remains::{Remains, catalog_copy};
+use quorate_storage::disk::RealDisk;
+use quorate_storage::engine::{Engine, EngineOptions};
+use quorate_storage::log::{LogOptions, NodeLog, inspect};
+use quorate_types::{KeyspaceId, NodeId, RangeId, keyspace_interval};
+
+use crate::BackupError;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// What one node had.
+pub(super) struct Folder {
+    pub(super) node: NodeId,
+    pub(super) log: NodeLog,
+    pub(super) engine: Engine,
+    /// The newest that it knows of.
+    pub(super) catalog: Catalog,
+    /// Each is opened once, also where it has the keys of several later ranges.
+    eventual: RefCell<BTreeMap<RangeId, Option<Rc<EventualRemains>>>>,
+}
+
+impl Folder {
+    /// Copies a folder to `copy`, and opens that.
+    pub(super) async fn open(dir: &Path, copy: &Path) -> Result<Folder, BackupError> {
+        let shown = dir.display();
+        if !dir.join("log").is_dir() {
+            return Err(BackupError::refused(
+                format!("{shown} is no folder of a node: it has no log"),
+                "name the folders that `quorate server --dir` had",
+            ));
+        }
+        // Held while it is copied.
+        let lock = File::open(dir.join("LOCK"));
+        if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+            return Err(BackupError::refused(
+                format!("{shown} is in use by a running node"),
+                "stop all nodes that are left first",
+            ));
+        }
+        Self::open_copy(dir, copy)
+            .await
+            .map_err(BackupError::outside(format!("use {shown}")))
+    }
+
+    async fn open_copy(dir: &Path, copy: &Path) -> Result<Folder, Failure> {
+        for part in ["log", "engine"] {
+            fs::create_dir_all(copy.join(part))?;
+            for entry in fs::read_dir(dir.join(part))? {
+                let entry = entry?;
+                std::io::copy(
+                    &mut File::open(entry.path())?,
+                    &mut File::create(copy.join(part).join(entry.file_name()))?,
+                )?;
+            }
+        }
+        let (disk, logs) = (RealDisk::shared(), copy.join("log"));
+        let identity = inspect(&disk, &logs)?
+            .identity
+            .ok_or("its log has no segment that reads well")?;
+        let node = NodeId(identity.node);
+        let log = NodeLog::open(disk.clone(), &logs, identity, LogOptions::default())?;
+        let engine = Engine::open(disk.clone(), &copy.join("engine"), EngineOptions::default())?;
+        let mut catalog = catalog_copy(&*disk, dir)?.unwrap_or_default();
+        let keys = keyspace_interval(KeyspaceId(0));
+        let table = engine.open_range(RangeId::META.0, (keys.start, keys.end))?;
+        if let Some(meta) = Remains::replay(table, &log.group(RangeId::META.0)).await?
+            && let Some(stored) = meta.table().get(CATALOG_KEY)?
+        {
+            catalog =
+                std::cmp::max_by_key(catalog, Catalog::decode(stored.value)?, |one| one.epoch);
+        }
+        Ok(Folder {
+            node,
+            log,
+            engine,
+            catalog,
+            eventual: RefCell::default(),
+        })
+    }
+
+    /// What its eventual store has of a range.
+    pub(super) fn eventual(
+        &self,
+        range: RangeId,
+        has_log: bool,
+    ) -> Result<Option<Rc<EventualRemains>>, EventualError> {
+        if let Some(open) = self.eventual.borrow().get(&range) {
+            return Ok(open.clone());
+        }
+        let opened = EventualRemains::open(range, has_log, &self.log, &self.engine)?.map(Rc::new);
+        self.eventual.borrow_mut().insert(range, opened.clone());
+        Ok(opened)
+    }
+
+    /// Its replicas that have keys, each at the end of its log.
+    pub(super) async fn replicas(&self) -> Result<Vec<Remains>, Failure> {
+        let own = CatalogView::new(self.catalog.clone())?;
+        let mut intervals = BTreeMap::new();
+        // One that was never flushed stands in the log alone.
+        for id in self
+            .log
+            .groups()
+            .into_iter()
+            .filter(|id| self.log.group(*id).first_index() == Some(0))
+        {
+            intervals.extend(own.range(RangeId(id)).map(|(_, range)| {
+                (
+                    id,
+                    (range.interval.start.clone(), range.interval.end.clone()),
+                )
+            }));
+        }
+        let of_users = keyspace_interval(KeyspaceId(1)).start
+            ..keyspace_interval(KeyspaceId(self.catalog.next_keyspace)).start;
+        for (id, meta) in self.engine.ranges()? {
+            if meta.has_ended {
+                intervals.remove(&id);
+            } else if of_users.contains(&meta.interval.0) {
+                intervals.insert(id, meta.interval);
+            }
+        }
+        let mut replicas = Vec::new();
+        for (id, interval) in intervals {
+            replicas.extend(
+                Remains::replay(self.engine.open_range(id, interval)?, &self.log.group(id)).await?,
+            );
+        }
+        Ok(replicas)
+    }
+}

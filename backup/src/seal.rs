@@ -1,0 +1,180 @@
+//! The envelope of each object: its format, encryption where a key is given, and a checksum that tells
+//! damage from a wrong key.
+
+use bytes::Bytes;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
+use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::BackupError;
+
+const MAGIC: &[u8; 8] = b"QUORBAK\n";
+const FORMAT: u8 = 2;
+const SALT_BYTES: usize = 32;
+/// Keys are not stretched, so a short one could be guessed.
+const KEY_MIN_BYTES: usize = 32;
+
+/// What backups are encrypted with.
+pub struct Key(String);
+
+impl Key {
+    /// From a file with one line of random text, in any encoding that editors save.
+    ///
+    /// # Errors
+    /// It is no such line, or has fewer than 32 characters.
+    pub fn from_file(bytes: &[u8]) -> Result<Key, BackupError> {
+        let text = quorate_documents::text_of(bytes).unwrap_or_default();
+        let text = text.trim();
+        if text.len() < KEY_MIN_BYTES
+            || !text
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() || byte == b' ')
+        {
+            let problem =
+                format!("a key is one line of at least {KEY_MIN_BYTES} random ASCII characters");
+            return Err(BackupError::refused(
+                problem,
+                "`head -c 32 /dev/urandom | base64 > backup.key` makes one",
+            ));
+        }
+        Ok(Key(text.to_owned()))
+    }
+
+    /// Each object has a key of its own, so one nonce does for all.
+    fn of_object(&self, salt: &[u8]) -> (LessSafeKey, Nonce) {
+        let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
+        let key = secret
+            .expand(&[MAGIC], &AES_256_GCM)
+            .expect("a key is as long as one hash");
+        (
+            LessSafeKey::new(key.into()),
+            Nonce::assume_unique_for_key([0; 12]),
+        )
+    }
+}
+
+pub(crate) fn random<const COUNT: usize>() -> [u8; COUNT] {
+    let mut bytes = [0; COUNT];
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .expect("the system has random numbers");
+    bytes
+}
+
+pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The checksum that a sealed object ends with.
+pub(crate) fn checksum_of(sealed: &[u8]) -> String {
+    hexadecimal(&sealed[sealed.len().saturating_sub(SHA256_OUTPUT_LEN)..])
+}
+
+/// An encrypted object opens under this name alone.
+pub(crate) fn seal(name: &str, mut content: Vec<u8>, key: Option<&Key>) -> Bytes {
+    let mut sealed = [&MAGIC[..], &[FORMAT, key.is_some().into()]].concat();
+    if let Some(key) = key {
+        let salt = random::<SALT_BYTES>();
+        let (key, nonce) = key.of_object(&salt);
+        key.seal_in_place_append_tag(nonce, Aad::from(name), &mut content)
+            .expect("objects are far below 64 GiB");
+        sealed.extend(salt);
+    }
+    sealed.reserve_exact(content.len() + SHA256_OUTPUT_LEN);
+    sealed.extend_from_slice(&content);
+    sealed.extend_from_slice(digest(&SHA256, &sealed).as_ref());
+    sealed.into()
+}
+
+pub(crate) fn open(name: &str, sealed: &Bytes, key: Option<&Key>) -> Result<Bytes, BackupError> {
+    let checked = sealed
+        .split_last_chunk::<SHA256_OUTPUT_LEN>()
+        .filter(|(body, sum)| digest(&SHA256, body).as_ref() == *sum);
+    let Some([format, encrypted, body @ ..]) =
+        checked.and_then(|(body, _)| body.strip_prefix(MAGIC))
+    else {
+        return Err(BackupError::damaged(name, "its checksum is wrong"));
+    };
+    let refused = |what: &str, hint| BackupError::refused(format!("{name} {what}"), hint);
+    if *format != FORMAT {
+        return Err(refused(
+            &format!("has format {format}, and this program knows {FORMAT}"),
+            "use a newer program",
+        ));
+    }
+    match (*encrypted != 0, key) {
+        (false, None) => Ok(sealed.slice_ref(body)),
+        (false, Some(_)) => Err(refused(
+            "is not encrypted",
+            "leave out --key-file, or keep encrypted backups in a place of their own",
+        )),
+        (true, None) => Err(refused("is encrypted", "name its key with --key-file")),
+        (true, Some(key)) => {
+            let (salt, content) = body.split_at(SALT_BYTES.min(body.len()));
+            let ((key, nonce), mut content) = (key.of_object(salt), content.to_vec());
+            let opened = key
+                .open_in_place(nonce, Aad::from(name), &mut content)
+                .map(|plain| plain.len());
+            content.truncate(opened.map_err(|_| {
+                refused(
+                    "was made with another key, or under another name",
+                    "name its key with --key-file",
+                )
+            })?);
+            Ok(content.into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "0123456789abcdefghijklmnopqrstuv";
+
+    #[test]
+    fn each_changed_or_missing_byte_is_damage() {
+        for key in [None, Key::from_file(TEXT.as_bytes()).ok()] {
+            let sealed = seal("a", b"secret".to_vec(), key.as_ref());
+            assert_eq!(open("a", &sealed, key.as_ref()).unwrap(), "secret");
+            assert_eq!(
+                sealed.windows(6).any(|part| part == b"secret"),
+                key.is_none()
+            );
+            for at in 0..sealed.len() {
+                let mut changed = sealed.to_vec();
+                changed[at] ^= 1;
+                for wrong in [changed.into(), sealed.slice(..at)] {
+                    assert!(matches!(
+                        open("a", &wrong, key.as_ref()),
+                        Err(BackupError::Damaged { .. })
+                    ));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_is_its_text_however_that_is_saved() {
+        let sealed = seal(
+            "a",
+            Vec::new(),
+            Key::from_file(TEXT.as_bytes()).ok().as_ref(),
+        );
+        let opens =
+            |name, file: &[u8]| open(name, &sealed, Some(&Key::from_file(file).unwrap())).is_ok();
+        let saved = format!("\u{feff}{TEXT}\r\n");
+        assert!(opens("a", saved.as_bytes()));
+        assert!(opens(
+            "a",
+            &saved
+                .encode_utf16()
+                .flat_map(u16::to_le_bytes)
+                .collect::<Vec<_>>()
+        ));
+        assert!(!opens("a", TEXT.to_uppercase().as_bytes()));
+        assert!(!opens("b", TEXT.as_bytes()));
+        assert!(Key::from_file(b"password").is_err());
+    }
+}

@@ -1,0 +1,157 @@
+//! A folder or a bucket, as objects that are there whole or not at all.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+
+use crate::BackupError;
+
+/// How often an object is sent whose arrival is in doubt. The library repeats what is safe by itself.
+const CREATE_ATTEMPTS: u32 = 5;
+const CREATE_PAUSE: Duration = Duration::from_millis(200);
+
+/// Where objects are kept.
+pub(crate) struct Store {
+    objects: Box<dyn ObjectStore>,
+    root: Path,
+    /// As the operator has named it.
+    pub(crate) url: String,
+}
+
+impl Store {
+    /// Credentials come from the environment, as each provider's tools take them. `makes`: a folder that
+    /// is missing is made, for its owner alone.
+    pub(crate) fn open(url: &str, makes: bool) -> Result<Store, BackupError> {
+        fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
+            Box::new(store)
+        }
+        quorate_tls::lend_cryptography();
+        let (scheme, rest) = url.split_once("://").unwrap_or(("file", url));
+        let mut root = Path::from(rest.split_once('/').map_or("", |(_, path)| path));
+        let objects = match &*scheme.to_ascii_lowercase() {
+            "s3" => AmazonS3Builder::from_env().with_url(url).build().map(boxed),
+            "gs" => GoogleCloudStorageBuilder::from_env()
+                .with_url(url)
+                .build()
+                .map(boxed),
+            "az" => MicrosoftAzureBuilder::from_env()
+                .with_url(url)
+                .build()
+                .map(boxed),
+            "file" => {
+                if makes {
+                    let made = std::fs::DirBuilder::new()
+                        .recursive(true)
+                        .mode(0o700)
+                        .create(rest);
+                    made.map_err(BackupError::outside(format!("create {rest}")))?;
+                }
+                std::fs::read_dir(rest).map_err(BackupError::outside(format!("read {rest}")))?;
+                root = Path::default();
+                LocalFileSystem::new_with_prefix(rest)
+                    .map(|folder| boxed(folder.with_fsync(true).with_automatic_cleanup(true)))
+            }
+            _ => {
+                return Err(BackupError::refused(
+                    format!("backups are not kept at {scheme}://"),
+                    "name a folder, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
+                ));
+            }
+        };
+        let objects = objects.map_err(BackupError::outside(format!("use {url}")))?;
+        Ok(Store {
+            objects,
+            root,
+            url: url.trim_end_matches('/').to_owned(),
+        })
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.root.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// The library's messages repeat their sources.
+    fn failed(&self, doing: &str, name: &str, error: &Error) -> BackupError {
+        BackupError::outside(format!("{doing} {}/{name}", self.url))(error.to_string())
+    }
+
+    /// None: there is no such object.
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
+        match async { self.objects.get(&self.path(name)).await?.bytes().await }.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", name, &error)),
+        }
+    }
+
+    /// Returns once the object is durable.
+    pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
+        let put = self.objects.put(&self.path(name), bytes.into()).await;
+        put.map(drop)
+            .map_err(|error| self.failed("write", name, &error))
+    }
+
+    /// The same where no other object may have the name: [`BackupError::Raced`].
+    pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
+        let mut attempts = 1;
+        loop {
+            let put = self
+                .objects
+                .put_opts(
+                    &self.path(name),
+                    bytes.clone().into(),
+                    PutMode::Create.into(),
+                )
+                .await;
+            let Err(error) = put else { return Ok(()) };
+            match self.get(name).await? {
+                // Only the answer was lost.
+                Some(there) if there == bytes => return Ok(()),
+                Some(_) => {
+                    return Err(BackupError::Raced {
+                        name: name.to_owned(),
+                    });
+                }
+                None if attempts == CREATE_ATTEMPTS => {
+                    return Err(self.failed("write", name, &error));
+                }
+                None => attempts += 1,
+            }
+            tokio::time::sleep(CREATE_PAUSE).await;
+        }
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        match self.objects.delete(&self.path(name)).await {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed("remove", name, &error)),
+        }
+    }
+
+    /// The names of the objects and folders in a folder, sorted.
+    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+        let listed = self
+            .objects
+            .list_with_delimiter(Some(&self.path(folder)))
+            .await;
+        let listed = listed.map_err(|error| self.failed("list", folder, &error))?;
+        let paths = listed
+            .objects
+            .iter()
+            .map(|object| &object.location)
+            .chain(&listed.common_prefixes);
+        let mut names: Vec<String> = paths
+            .filter_map(Path::filename)
+            .map(str::to_owned)
+            .collect();
+        names.sort();
+        Ok(names)
+    }
+}

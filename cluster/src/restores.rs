@@ -1,0 +1,172 @@
+//! The catalog as a backup has it, and keyspaces that a restore makes: each is a new one, so that tokens
+//! and contexts from before are refused, and is closed to clients until it is whole.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_proto::options::{from_wire, to_wire};
+use quorate_proto::{internal as wire, v1};
+use quorate_types::{
+    KeyspaceOptions, Partitioning, Revision, Splitting, position_of, user_interval,
+};
+
+use crate::access::change::add_author;
+use crate::catalog::{
+    CatalogError, CatalogView, KeyspaceView, advance, remove_keyspace, with_ranges,
+};
+use crate::splits::set_splitting;
+use crate::together::set_together;
+use crate::version::{RESTORES_VERSION, all_know};
+
+/// Setting: the revision at which a keyspace's restore has ended, and its origin. Its id follows.
+const SETTING: &str = "restore/";
+
+/// The restore of a keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restore {
+    /// What the keys come from, in words. Empty: the keyspace is closed only to see whether it has keys.
+    pub origin: String,
+    /// What clients know of earlier revisions may never have been here. Zero: it has not ended.
+    pub ended: Revision,
+}
+
+pub(crate) fn of_keyspace(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
+    let (ended, origin) = catalog
+        .settings
+        .get(&format!("{SETTING}{id}"))?
+        .split_once(' ')?;
+    Some(Restore {
+        origin: origin.to_owned(),
+        ended: ended.parse().ok()?,
+    })
+}
+
+pub(crate) fn set(next: &mut wire::Catalog, id: u32, restore: Option<&Restore>) {
+    let name = format!("{SETTING}{id}");
+    match restore {
+        Some(Restore { origin, ended }) => next.settings.insert(name, format!("{ended} {origin}")),
+        None => next.settings.remove(&name),
+    };
+}
+
+impl KeyspaceView {
+    /// Whether a restore keeps clients out.
+    pub fn is_closed(&self) -> bool {
+        self.restore
+            .as_ref()
+            .is_some_and(|restore| restore.ended.is_none())
+    }
+
+    /// Whether all that it has is a part of what a restore brings.
+    pub fn is_being_filled(&self) -> bool {
+        self.is_closed() && self.restore != Some(Restore::default())
+    }
+
+    /// As a backup has it.
+    pub fn saved(&self) -> v1::SavedKeyspace {
+        let later = self.ranges.iter().skip(1);
+        v1::SavedKeyspace {
+            name: self.name.clone(),
+            incarnation: self.incarnation,
+            options: Some(to_wire(&self.options)),
+            split: self.splitting.to_string(),
+            together: self.together.clone(),
+            cuts: later
+                .map(|range| position_of(&range.interval.start))
+                .collect(),
+            origin: self.restore.clone().unwrap_or_default().origin,
+            is_closed: self.is_being_filled(),
+        }
+    }
+}
+
+impl CatalogView {
+    /// As a backup has it. The key that signs sessions stays here.
+    pub fn saved(&self) -> v1::SavedCatalog {
+        let access = self.wire().access.clone().unwrap_or_default();
+        let users = wire::CatalogAccess {
+            users: access.users,
+            roles: access.roles,
+            ..wire::CatalogAccess::default()
+        };
+        v1::SavedCatalog {
+            cluster: String::from_utf8_lossy(&self.wire().cluster).into_owned(),
+            cluster_id: self.cluster_id(),
+            keyspaces: self.keyspaces().iter().map(KeyspaceView::saved).collect(),
+            authors: access.authors,
+            users: Some(users.encode_to_vec().into()),
+            checks_rights: access.enabled,
+        }
+    }
+}
+
+/// The next catalog, which says this of a keyspace's restore.
+///
+/// # Errors
+/// Not all nodes know of restores, or the keyspace is gone.
+pub fn with_restore(
+    base: &wire::Catalog,
+    keyspace: &KeyspaceView,
+    restore: Option<&Restore>,
+) -> Result<wire::Catalog, CatalogError> {
+    all_know(base, RESTORES_VERSION, "restores")?;
+    if base.keyspaces.iter().all(|known| known.id != keyspace.id.0) {
+        return Err(CatalogError::KeyspaceMissing(keyspace.name.clone()));
+    }
+    let mut next = advance(base);
+    set(&mut next, keyspace.id.0, restore);
+    Ok(next)
+}
+
+/// The next catalog, with a closed keyspace in the place of the closed one of id `replaced`. Its ranges
+/// stay as they are until it opens.
+///
+/// # Errors
+/// As [`crate::catalog::with_keyspace`]; not all nodes know of restores.
+pub fn with_restore_begun(
+    base: &wire::Catalog,
+    saved: &v1::SavedKeyspace,
+    authors: &[String],
+    replaced: Option<u32>,
+) -> Result<wire::Catalog, CatalogError> {
+    all_know(base, RESTORES_VERSION, "restores")?;
+    let options = from_wire(
+        &saved.options.clone().unwrap_or_default(),
+        KeyspaceOptions::default(),
+    )?;
+    let open = Bytes::new();
+    let starts = || [&open].into_iter().chain(&saved.cuts);
+    if saved.origin.is_empty() || !starts().is_sorted_by(|left, right| left < right) {
+        return Err(CatalogError::Refused(
+            "a restore has an origin, and cuts that rise".to_owned(),
+        ));
+    }
+    let mut without = base.clone();
+    let is_closed = |id: &u32| of_keyspace(base, *id).is_some_and(|one| one.ended.is_none());
+    if let Some(id) = replaced.filter(is_closed) {
+        remove_keyspace(&mut without, id);
+    }
+    let mut next = with_ranges(&without, &saved.name, &options, |id| {
+        match options.partitioning {
+            Partitioning::Hash(_) => options.partitioning.intervals(id),
+            Partitioning::Ordered => {
+                let bounds = starts().zip(saved.cuts.iter().chain([&open]));
+                bounds
+                    .map(|(start, end)| user_interval(id, None, start, end))
+                    .collect()
+            }
+        }
+    })?;
+    if !saved.together.is_empty() {
+        set_together(&mut next, &saved.name, &saved.together)?;
+    }
+    set_splitting(&mut next, &saved.name, Splitting::Never)?;
+    let restore = Restore {
+        origin: saved.origin.clone(),
+        ended: Revision::ZERO,
+    };
+    set(&mut next, base.next_keyspace, Some(&restore));
+    for name in authors {
+        add_author(next.access.get_or_insert_default(), name)?;
+    }
+    Ok(next)
+}

@@ -1,0 +1,73 @@
+//! The records and hints of a range in a copy of a folder whose cluster is gone.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_storage::engine::Engine;
+use quorate_storage::log::NodeLog;
+use quorate_types::causal::KeyState;
+use quorate_types::{Actor, RangeId};
+
+use super::{Opening, Replica};
+use crate::error::EventualError;
+use crate::rows::{Rows, plane_id};
+use crate::seam::{CommittedState, NoLogs};
+
+/// What one node had of one range, as a primary or as a stand-in.
+pub struct Remains(Replica);
+
+impl Remains {
+    /// None: the node had nothing. `has_log`: the keyspace is `mixed`.
+    ///
+    /// # Errors
+    /// Here and below: log or table cannot be read.
+    pub fn open(
+        range: RangeId,
+        has_log: bool,
+        log: &NodeLog,
+        engine: &Engine,
+    ) -> Result<Option<Remains>, EventualError> {
+        let id = plane_id(range);
+        if !engine.has_range(id)? && log.group(id).last().is_none() {
+            return Ok(None);
+        }
+        let opening = Opening {
+            range,
+            actor: Actor::RESTORE,
+            is_founder: true,
+            counter: 0,
+            committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
+        };
+        Ok(Some(Remains(Replica::open(opening, log, engine)?)))
+    }
+
+    /// Encoded keys that have a record, from one on, and where to go on. The last page also has those
+    /// with hints alone.
+    pub fn keys(&self, from: &[u8]) -> Result<(Vec<Bytes>, Option<Bytes>), EventualError> {
+        let (start, end) = self.0.rows.records_from(from);
+        let page = self.0.page(start, end)?;
+        let mut keys: Vec<Bytes> = page.rows.iter().map(|(row, _)| Rows::key_of(row)).collect();
+        if page.resume.is_none() {
+            for key in self.0.state.lock().hints.keys() {
+                if !self.0.row(key)?.is_stored {
+                    keys.push(key.clone());
+                }
+            }
+        }
+        Ok((keys, page.resume.as_ref().map(Rows::key_of)))
+    }
+
+    /// Adds what is known here of a key. Says whether the key is among [`Remains::keys`].
+    pub fn join_into(&self, key: &[u8], known: &mut KeyState) -> Result<bool, EventualError> {
+        let (row, state) = (self.0.row(key)?, self.0.state.lock());
+        // Beside a log the clock says nothing of a key without a row.
+        if row.is_stored || !self.0.has_log() {
+            known.join(&row.record.state(&state.clock));
+        }
+        let hinted = self.0.hinted(&state, key)?;
+        if let Some(hinted) = &hinted {
+            known.join(hinted);
+        }
+        Ok(row.is_stored || hinted.is_some())
+    }
+}

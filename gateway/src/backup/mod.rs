@@ -1,0 +1,118 @@
+//! The `Backup` service: pages of all that is stored go out (`save`), and come into new keyspaces
+//! (`restore`), each by a replica of its range (`replica`).
+//!
+//! Not here: where backups are kept, and which pages make up a moment (`quorate-backup`).
+
+mod replica;
+mod restore;
+mod save;
+
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::kept_history::with_history_kept;
+use quorate_proto::v1::{self, backup_server::Backup};
+use tonic::{Request, Response, Status};
+
+use crate::access::Asker;
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::server::admin::deadline_of;
+
+/// The service of one node. Its door has checked the rights.
+pub(crate) struct BackupService(pub(crate) Gateway);
+
+/// The keyspace that is meant, and no other of its name.
+fn meant<'a>(
+    catalog: &'a CatalogView,
+    named: Option<&v1::KeyspaceRef>,
+) -> Result<&'a KeyspaceView, GatewayError> {
+    let v1::KeyspaceRef { name, incarnation } = named.cloned().unwrap_or_default();
+    let found = catalog
+        .keyspace(&name)
+        .filter(|found| found.incarnation == incarnation);
+    found.ok_or(GatewayError::KeyspaceNotFound { name })
+}
+
+#[tonic::async_trait]
+impl Backup for BackupService {
+    async fn survey(
+        &self,
+        request: Request<v1::SurveyRequest>,
+    ) -> Result<Response<v1::SurveyResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let asker = Asker::of_call(request.extensions());
+        Ok(Response::new(self.0.survey(&asker, deadline).await?))
+    }
+
+    async fn keep_history(
+        &self,
+        request: Request<v1::KeepHistoryRequest>,
+    ) -> Result<Response<v1::KeepHistoryResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let (request, node) = (request.into_inner(), self.0.node());
+        let kept = self.0.change_topology(deadline, "holder", |base| {
+            with_history_kept(base, &request, node.now())
+        });
+        kept.await?;
+        Ok(Response::new(v1::KeepHistoryResponse {}))
+    }
+
+    async fn settle(
+        &self,
+        request: Request<v1::SettleRequest>,
+    ) -> Result<Response<v1::SettleResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.settle_range(request.into_inner(), deadline).await?,
+        ))
+    }
+
+    async fn read_rows(
+        &self,
+        request: Request<v1::ReadRowsRequest>,
+    ) -> Result<Response<v1::SavedPage>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.read_rows(request.into_inner(), deadline).await?,
+        ))
+    }
+
+    async fn begin_restore(
+        &self,
+        request: Request<v1::BeginRestoreRequest>,
+    ) -> Result<Response<v1::BeginRestoreResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.begin_restore(request.into_inner(), deadline).await?,
+        ))
+    }
+
+    async fn load_rows(
+        &self,
+        request: Request<v1::LoadRowsRequest>,
+    ) -> Result<Response<v1::LoadRowsResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.load_rows(request.into_inner(), deadline).await?,
+        ))
+    }
+
+    async fn end_restore(
+        &self,
+        request: Request<v1::EndRestoreRequest>,
+    ) -> Result<Response<v1::EndRestoreResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.end_restore(request.into_inner(), deadline).await?,
+        ))
+    }
+
+    async fn restore_users(
+        &self,
+        request: Request<v1::RestoreUsersRequest>,
+    ) -> Result<Response<v1::RestoreUsersResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(
+            self.0.restore_users(request.into_inner(), deadline).await?,
+        ))
+    }
+}

@@ -1,0 +1,247 @@
+//! The steps that one replica takes, and the way to it. Each may be taken twice.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_eventual::VisiblePlace;
+use quorate_proto::internal::{
+    BackupAnswer, BackupCall, backup_answer::Answer, backup_call::Call, command::Operation,
+};
+use quorate_proto::saved::saved_values;
+use quorate_proto::v1;
+use quorate_raft::{Group, PageWanted};
+use quorate_storage::engine::EngineError;
+use quorate_types::causal::{Dots, KeyState};
+use quorate_types::{Actor, Mode, NodeId, RangeId, Revision, position_of, user_interval};
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::errors::range::stored;
+use crate::request::request_ids::unnamed;
+use crate::routing::attempt::{Policy, Prefer};
+use crate::routing::leader::Unserved;
+
+/// How long a replica may take to catch up, before another one is asked.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// Between two looks whether the log has the eventual writes.
+const SETTLE_PAUSE: Duration = Duration::from_millis(20);
+
+/// A key without a log as a row.
+pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> v1::SavedRow {
+    v1::SavedRow {
+        key: key.slice(keyspace.options.partitioning.prefix_bytes()..),
+        values: saved_values(state.live()),
+        ..v1::SavedRow::default()
+    }
+}
+
+impl Gateway {
+    /// Has one node take a step. None: it did not, or has not said so.
+    pub(super) async fn backup_at(
+        &self,
+        node: NodeId,
+        range: RangeId,
+        call: &Call,
+        spares_leader: bool,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, GatewayError> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let call = BackupCall {
+            timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            spares_leader,
+            call: Some(call.clone()),
+        };
+        let answer = if node == self.node_id() {
+            self.backup_here(range, call).await
+        } else {
+            self.ask_peer(node, range, call, left)
+                .await
+                .unwrap_or_default()
+        };
+        match answer.answer {
+            Some(Answer::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
+            answer => Ok(answer),
+        }
+    }
+
+    /// Has whichever replica can take a step, the leader first.
+    pub(super) async fn backup_at_any(
+        &self,
+        range: &RangeView,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<Answer, GatewayError> {
+        let mut search = self.search(range, Policy::until(Prefer::Leader, deadline));
+        while let Some(node) = search.next().await {
+            if let Some(answer) = self
+                .backup_at(node, range.id, call, false, deadline)
+                .await?
+            {
+                return Ok(answer);
+            }
+            if !self.node().catalog().serves(range.id) {
+                return Err(GatewayError::RangeMoved { range: range.id });
+            }
+        }
+        Err(GatewayError::NoLeader {
+            range: range.id,
+            missing: self.missing(range),
+            hint: None,
+        })
+    }
+
+    /// Takes a step at this node's replica.
+    pub(crate) async fn backup_here(&self, range: RangeId, call: BackupCall) -> BackupAnswer {
+        let answer = match self.backup_step(range, call).await {
+            Ok(answer) => Some(answer),
+            Err(Unserved::Refused(error)) => Some(Answer::Error(error.into())),
+            Err(Unserved::Elsewhere { .. } | Unserved::NotNow(_) | Unserved::Unknown) => None,
+        };
+        BackupAnswer { answer }
+    }
+
+    async fn backup_step(&self, range: RangeId, call: BackupCall) -> Result<Answer, Unserved> {
+        let elsewhere = || Unserved::Elsewhere { hint: None };
+        let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.into());
+        let catalog = self.node().catalog();
+        let (keyspace, range) = catalog.range(range).ok_or_else(elsewhere)?;
+        let group = self
+            .node()
+            .group(range.id)
+            .filter(|group| !(call.spares_leader && group.is_leader()));
+        match (call.call, group) {
+            (Some(Call::Read(read)), _) if keyspace.options.mode == Mode::Eventual => self
+                .visible_rows(keyspace, range, read.seen)
+                .map(Answer::Page)
+                .ok_or_else(elsewhere),
+            (Some(Call::Read(read)), Some(group)) => {
+                let patience = Instant::now() + group.time_for(CATCH_UP_MAX);
+                group
+                    .close_at(Revision(read.through), deadline.min(patience))
+                    .await?;
+                page(&group, keyspace, range, &read).await.map(Answer::Page)
+            }
+            (Some(Call::Load(load)), Some(group)) if group.is_leader() => {
+                group
+                    .propose(unnamed(Operation::Load(Box::new(load))), deadline)
+                    .await?;
+                Ok(Answer::Loaded(true))
+            }
+            (Some(Call::Settle(_)), Some(group)) => {
+                let taken_in = match keyspace.options.mode {
+                    Mode::Mixed => self
+                        .eventual()
+                        .taken_in(range.id)
+                        .map_err(|_| elsewhere())?,
+                    Mode::Strong | Mode::Eventual => Dots::new(),
+                };
+                settle(&group, &taken_in, deadline)
+                    .await
+                    .map(Answer::Settled)
+            }
+            (Some(Call::Read(_) | Call::Load(_) | Call::Settle(_)) | None, _) => Err(elsewhere()),
+        }
+    }
+
+    /// What a range without a log has taken in behind a place, or else the place from which on that will
+    /// be known.
+    fn visible_rows(
+        &self,
+        keyspace: &KeyspaceView,
+        range: &RangeView,
+        seen: Option<v1::ReplicaCursor>,
+    ) -> Option<v1::SavedPage> {
+        let mut subscriber = self.eventual().subscribe(range.id).ok()?;
+        let now = subscriber.now();
+        let page = |place: VisiblePlace, rows: Option<Vec<v1::SavedRow>>| v1::SavedPage {
+            seen: Some(v1::ReplicaCursor {
+                node: place.actor.disk,
+                start: place.actor.start,
+                number: place.number,
+            }),
+            begins_copy: rows.is_none(),
+            rows: rows.unwrap_or_default(),
+            ..v1::SavedPage::default()
+        };
+        let v1::ReplicaCursor {
+            node: disk,
+            start,
+            number,
+        } = seen.unwrap_or_default();
+        let mut place = VisiblePlace {
+            actor: Actor { disk, start },
+            number,
+        };
+        if place.actor != now.actor || place.number > now.number {
+            return Some(page(now, None));
+        }
+        let mut rows = Vec::new();
+        while place.number < now.number {
+            let found = subscriber.read(place, &range.interval, (usize::MAX, usize::MAX));
+            if found.missed > 0 {
+                return Some(page(now, None));
+            }
+            rows.extend(
+                found
+                    .writes
+                    .iter()
+                    .map(|write| row_of(keyspace, &write.key, &write.state)),
+            );
+            place = found.place;
+        }
+        Some(page(place, Some(rows)))
+    }
+}
+
+async fn page(
+    group: &Group,
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    request: &v1::ReadRowsRequest,
+) -> Result<v1::SavedPage, Unserved> {
+    let from = request.from.clone().unwrap_or_default();
+    let asked = user_interval(keyspace.id, None, &from.position, &request.end);
+    let keys = &asked.intersect(&range.interval);
+    let wanted = PageWanted {
+        request,
+        keys,
+        partitioning: keyspace.options.partitioning,
+    };
+    let mut page = match group.saved_page(wanted).await {
+        Ok(page) if !group.has_ended() => page,
+        Ok(_)
+        | Err(EngineError::Ended { .. } | EngineError::Dropped { .. } | EngineError::Closed) => {
+            return Err(Unserved::Elsewhere { hint: None });
+        }
+        Err(error) => return Err(Unserved::Refused(stored(error))),
+    };
+    if page.next.is_none() && keys.end != asked.end {
+        page.next = Some(v1::RowCursor {
+            position: position_of(&keys.end),
+            revision: 0,
+            range: range.id.0,
+        });
+    }
+    Ok(page)
+}
+
+async fn settle(
+    group: &Group,
+    taken_in: &Dots,
+    deadline: Instant,
+) -> Result<v1::SettleResponse, Unserved> {
+    let until = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
+    group.read_barrier(until).await?;
+    loop {
+        let is_unsure = !group.uncommitted(None, taken_in).is_empty();
+        if !is_unsure || Instant::now() >= until {
+            return Ok(v1::SettleResponse {
+                revision: group.last_committed().0,
+                is_unsure,
+            });
+        }
+        tokio::time::sleep(SETTLE_PAUSE).await;
+    }
+}

@@ -1,0 +1,270 @@
+//! What a restore writes: a closed keyspace, its pages, the seal that opens it, and users.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use prost::Message;
+use quorate_cluster::access::change::with_users_restored;
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::restores::{Restore, with_restore, with_restore_begun};
+use quorate_cluster::splits::set_splitting;
+use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
+use quorate_proto::v1;
+use quorate_types::{
+    Api, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
+};
+use tokio::time::Instant;
+
+use super::meant;
+use crate::admin::keyspaces::splitting;
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::key::any_keyspace;
+
+impl Gateway {
+    /// Makes the keyspace, unless one of its name has keys: `KEYSPACE_EXISTS`.
+    pub(super) async fn begin_restore(
+        &self,
+        request: v1::BeginRestoreRequest,
+        deadline: Instant,
+    ) -> Result<v1::BeginRestoreResponse, GatewayError> {
+        let saved = request.keyspace.unwrap_or_default();
+        validate_keyspace_name(&saved.name)?;
+        let catalog = self
+            .node()
+            .confirmed_catalog(deadline)
+            .await
+            .ok_or(GatewayError::CatalogUnknown)?;
+        let there = catalog.keyspace(&saved.name);
+        if let Some(there) = there.filter(|there| !there.is_being_filled())
+            && !self.gives_way(there, request.dry_run, deadline).await?
+        {
+            return Err(GatewayError::KeyspaceExists { name: saved.name });
+        }
+        if request.dry_run {
+            return Ok(v1::BeginRestoreResponse::default());
+        }
+        let replaced = there.map(|there| there.id.0);
+        let made = self
+            .change(deadline, &saved.name, |base| {
+                with_restore_begun(base, &saved, &request.authors, replaced)
+            })
+            .await?;
+        self.node()
+            .await_catalog_everywhere(made.epoch(), deadline)
+            .await;
+        let known = made.wire().access.iter().flat_map(|access| &access.authors);
+        let numbers: BTreeMap<&String, u32> = known.zip(1..).collect();
+        Ok(v1::BeginRestoreResponse {
+            incarnation: any_keyspace(&made, &saved.name)?.incarnation,
+            authors: request
+                .authors
+                .iter()
+                .map(|name| numbers.get(name).copied().unwrap_or(0))
+                .collect(),
+        })
+    }
+
+    /// Whether a keyspace has no keys. It is closed then, and was looked at once more after that: a
+    /// write between the look and its end would be lost.
+    async fn gives_way(
+        &self,
+        there: &KeyspaceView,
+        only_look: bool,
+        deadline: Instant,
+    ) -> Result<bool, GatewayError> {
+        let mut is_closed = there.is_closed();
+        let mut has_keys = self.has_keys(there, deadline).await?;
+        if !has_keys && !only_look {
+            let closed = self
+                .change(deadline, &there.name, |base| {
+                    with_restore(base, there, Some(&Restore::default()))
+                })
+                .await?;
+            self.node()
+                .await_catalog_everywhere(closed.epoch(), deadline)
+                .await;
+            (is_closed, has_keys) = (true, self.has_keys(there, deadline).await?);
+        }
+        if has_keys && is_closed {
+            let before = there.restore.as_ref().filter(|_| !there.is_closed());
+            self.change(deadline, &there.name, |base| {
+                with_restore(base, there, before)
+            })
+            .await?;
+        }
+        Ok(!has_keys)
+    }
+
+    /// Gives each range its share of a page.
+    pub(super) async fn load_rows(
+        &self,
+        request: v1::LoadRowsRequest,
+        deadline: Instant,
+    ) -> Result<v1::LoadRowsResponse, GatewayError> {
+        let catalog = self.node().catalog();
+        let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+        if !keyspace.is_being_filled() {
+            return Err(GatewayError::field("keyspace", "no restore fills it"));
+        }
+        let page = request.page.unwrap_or_default();
+        let newest = page.rows.iter().map(|row| row.revision).max();
+        self.not_in_future(Revision(newest.unwrap_or(0)))?;
+        let mut shares = shares(keyspace, page);
+        let mode = keyspace.options.mode;
+        let mut loading = Vec::new();
+        for range in &keyspace.ranges {
+            let Some(share) = shares.remove(&range.id) else {
+                continue;
+            };
+            let load = Load {
+                number: request.number,
+                is_mixed: mode == Mode::Mixed,
+                ..share
+            };
+            loading.push(async move {
+                if mode == Mode::Eventual {
+                    let room = self.node().hold_writer(load.encoded_len(), deadline).await;
+                    room.map_err(|_| GatewayError::TimedOut)?;
+                    return Ok(self.eventual().load(range.id, load.rows, deadline).await?);
+                }
+                self.backup_at_any(range, &Call::Load(load), deadline)
+                    .await
+                    .map(drop)
+            });
+        }
+        try_join_all(loading).await?;
+        Ok(v1::LoadRowsResponse {})
+    }
+
+    /// Brings all ranges past the backup's revisions and past now, then lets clients in.
+    pub(super) async fn end_restore(
+        &self,
+        request: v1::EndRestoreRequest,
+        deadline: Instant,
+    ) -> Result<v1::EndRestoreResponse, GatewayError> {
+        let catalog = self
+            .node()
+            .confirmed_catalog(deadline)
+            .await
+            .ok_or(GatewayError::CatalogUnknown)?;
+        let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+        let Some(mut restore) = keyspace
+            .restore
+            .clone()
+            .filter(|_| keyspace.is_being_filled())
+        else {
+            return Ok(v1::EndRestoreResponse {});
+        };
+        let splitting = splitting(&request.split)?.unwrap_or_default();
+        self.not_in_future(Revision(request.through))?;
+        restore.ended = Revision(self.node().now().0.max(request.through + 1));
+        let is_etcd = keyspace.options.api == Api::Etcd;
+        let seal = Seal {
+            revision: restore.ended.0,
+            // etcd's clients are told that all before is compacted.
+            floor: if is_etcd { u64::MAX } else { request.floor },
+            etcd_revision: if is_etcd {
+                request.etcd_revision.clamp(1, i64::MAX / 2)
+            } else {
+                0
+            },
+            is_alone: keyspace.ranges.len() == 1,
+        };
+        if keyspace.options.mode != Mode::Eventual {
+            let call = &Call::Load(Load {
+                seal: Some(seal),
+                ..Load::default()
+            });
+            try_join_all(
+                keyspace
+                    .ranges
+                    .iter()
+                    .map(|range| self.backup_at_any(range, call, deadline)),
+            )
+            .await?;
+        }
+        let opened = self.change(deadline, &keyspace.name, |base| {
+            let mut next = with_restore(base, keyspace, Some(&restore))?;
+            set_splitting(&mut next, &keyspace.name, splitting)?;
+            Ok(next)
+        });
+        self.node()
+            .await_catalog_everywhere(opened.await?.epoch(), deadline)
+            .await;
+        Ok(v1::EndRestoreResponse {})
+    }
+
+    /// Adds users and roles whose names are free.
+    pub(super) async fn restore_users(
+        &self,
+        request: v1::RestoreUsersRequest,
+        deadline: Instant,
+    ) -> Result<v1::RestoreUsersResponse, GatewayError> {
+        let saved = CatalogAccess::decode(request.users)
+            .map_err(|error| GatewayError::field("users", error.to_string()))?;
+        let saved = CatalogAccess {
+            enabled: request.check_rights,
+            ..saved
+        };
+        let count = |catalog: &CatalogView| {
+            catalog
+                .wire()
+                .access
+                .as_ref()
+                .map_or(0, |access| access.users.len())
+        };
+        let (before, key) = (count(&self.node().catalog()), self.random_bytes::<32>());
+        let changed = self
+            .change_topology(deadline, "users", |base| {
+                with_users_restored(base, &saved, &key)
+            })
+            .await?;
+        self.node()
+            .await_catalog_everywhere(changed.epoch(), deadline)
+            .await;
+        Ok(v1::RestoreUsersResponse {
+            users: u32::try_from(count(&changed).saturating_sub(before)).unwrap_or(u32::MAX),
+        })
+    }
+}
+
+/// What each range gets of a page, with its keys encoded.
+fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Load> {
+    let mut shares: BTreeMap<RangeId, Load> = BTreeMap::new();
+    for row in page.rows {
+        let (range, key) = keyspace.route(&row.key);
+        shares
+            .entry(range.id)
+            .or_default()
+            .rows
+            .push(v1::SavedRow { key, ..row });
+    }
+    for lease in page.leases {
+        let (range, _) = keyspace.route(&LeaseId(lease.id).home_key());
+        shares.entry(range.id).or_default().leases.push(lease);
+    }
+    let Some(sweep) = page.sweep else {
+        return shares;
+    };
+    let swept = user_interval(keyspace.id, None, &sweep.start, &sweep.end);
+    for range in keyspace
+        .ranges
+        .iter()
+        .filter(|range| range.interval.overlaps(&swept))
+    {
+        let keys = swept.intersect(&range.interval);
+        let kept = sweep
+            .kept
+            .iter()
+            .map(|position| key_at(keyspace.id, position));
+        let kept = kept.filter(|key| keys.contains(key)).collect();
+        shares.entry(range.id).or_default().sweep = Some(v1::Sweep {
+            start: keys.start,
+            end: keys.end,
+            kept,
+            revision: sweep.revision,
+        });
+    }
+    shares
+}

@@ -1,0 +1,220 @@
+//! What a backup reads: the catalog, and pages of ranges.
+
+use futures::future::join_all;
+use quorate_cluster::access::Permission;
+use quorate_cluster::access::view::Need;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_eventual::{ScanRequest, Wanted};
+use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
+use quorate_proto::v1;
+use quorate_types::limits::SCAN_ROWS_MAX;
+use quorate_types::{Copies, Mode, Revision, key_at, position_of};
+use tokio::time::Instant;
+
+use super::meant;
+use super::replica::row_of;
+use crate::access::Asker;
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+
+/// The row that crosses it is the last of a page without a log.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+impl Gateway {
+    /// The catalog; its users only for who may manage them.
+    pub(super) async fn survey(
+        &self,
+        asker: &Asker,
+        deadline: Instant,
+    ) -> Result<v1::SurveyResponse, GatewayError> {
+        self.clock_is_near()?;
+        // First: no keyspace that has a key by then may be missing.
+        let now = self.node().now().0;
+        let catalog = self
+            .node()
+            .confirmed_catalog(deadline)
+            .await
+            .ok_or(GatewayError::CatalogUnknown)?;
+        let mut saved = catalog.saved();
+        if self
+            .permit_one(asker, &Need::Everything(Permission::Admin))
+            .is_err()
+        {
+            saved.users = None;
+        }
+        let nodes = catalog
+            .nodes()
+            .iter()
+            .filter(|node| !node.removed && !node.draining);
+        Ok(v1::SurveyResponse {
+            now,
+            catalog: Some(saved),
+            nodes: u32::try_from(nodes.count()).unwrap_or(u32::MAX),
+        })
+    }
+
+    /// Asks all replicas: each may have acknowledged an eventual write alone.
+    pub(super) async fn settle_range(
+        &self,
+        request: v1::SettleRequest,
+        deadline: Instant,
+    ) -> Result<v1::SettleResponse, GatewayError> {
+        let catalog = self.node().catalog();
+        let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+        let range = keyspace.route_encoded(&key_at(keyspace.id, &request.position));
+        let call = &Call::Settle(true);
+        let mut answers = match keyspace.options.mode {
+            Mode::Eventual => Vec::new(),
+            Mode::Strong | Mode::Mixed => {
+                vec![self.backup_at_any(range, call, deadline).await.map(Some)]
+            }
+        };
+        if keyspace.options.mode == Mode::Mixed {
+            let asked = range
+                .replicas
+                .iter()
+                .map(|node| self.backup_at(*node, range.id, call, false, deadline));
+            answers.extend(join_all(asked).await);
+        }
+        let mut all = v1::SettleResponse::default();
+        for answer in answers {
+            if let Some(Answer::Settled(one)) = answer? {
+                all.revision = all.revision.max(one.revision);
+                all.is_unsure |= one.is_unsure;
+            } else {
+                all.is_unsure = true;
+            }
+        }
+        Ok(all)
+    }
+
+    /// The next page of the range that has the request's first position.
+    pub(super) async fn read_rows(
+        &self,
+        request: v1::ReadRowsRequest,
+        deadline: Instant,
+    ) -> Result<v1::SavedPage, GatewayError> {
+        let catalog = self.node().catalog();
+        let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+        self.not_in_future(Revision(request.through))?;
+        let from = request.from.clone().unwrap_or_default();
+        let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
+        if keyspace.options.mode == Mode::Eventual && from.range != 0 {
+            return self
+                .joined_rows(keyspace, range, &from.position, deadline)
+                .await;
+        }
+        let Answer::Page(mut page) = self.read_at_follower(range, request, deadline).await? else {
+            return Err(GatewayError::internal("an answer of another kind"));
+        };
+        if page.begins_copy {
+            page.next = Some(v1::RowCursor {
+                range: range.id.0,
+                ..from
+            });
+        }
+        Ok(page)
+    }
+
+    /// All gateways ask in the same order: who was asked last has the recent changes in memory.
+    async fn read_at_follower(
+        &self,
+        range: &RangeView,
+        request: v1::ReadRowsRequest,
+        deadline: Instant,
+    ) -> Result<Answer, GatewayError> {
+        let mut nodes = range.replicas.clone();
+        nodes.sort_by_key(|node| request.seen.is_some_and(|seen| seen.node == node.0));
+        let call = &Call::Read(request);
+        for node in nodes.into_iter().rev() {
+            if let Some(answer) = self.backup_at(node, range.id, call, true, deadline).await? {
+                return Ok(answer);
+            }
+        }
+        self.backup_at_any(range, call, deadline).await
+    }
+
+    /// A page of a range without a log, as all replicas in reach know it together.
+    async fn joined_rows(
+        &self,
+        keyspace: &KeyspaceView,
+        range: &RangeView,
+        position: &[u8],
+        deadline: Instant,
+    ) -> Result<v1::SavedPage, GatewayError> {
+        let request = ScanRequest {
+            range: range.id,
+            start: key_at(keyspace.id, position),
+            end: range.interval.end.clone(),
+            reverse: false,
+            rows_max: SCAN_ROWS_MAX,
+            bytes_max: PAGE_BYTES_MAX,
+            copies: if self.missing(range).is_empty() {
+                Copies::All
+            } else {
+                Copies::Quorum
+            },
+            wanted: Wanted::default(),
+            deadline,
+        };
+        let found = self.eventual().scan(request).await?;
+        let rows = found
+            .rows
+            .iter()
+            .map(|(key, state)| row_of(keyspace, key, state));
+        Ok(v1::SavedPage {
+            rows: rows.filter(|row| !row.values.is_empty()).collect(),
+            next: found.resume.map(|key| v1::RowCursor {
+                position: position_of(&key),
+                revision: 0,
+                range: range.id.0,
+            }),
+            ..v1::SavedPage::default()
+        })
+    }
+
+    /// Whether a keyspace has a key now.
+    pub(super) async fn has_keys(
+        &self,
+        keyspace: &KeyspaceView,
+        deadline: Instant,
+    ) -> Result<bool, GatewayError> {
+        let named = Some(v1::KeyspaceRef {
+            name: keyspace.name.clone(),
+            incarnation: keyspace.incarnation,
+        });
+        for range in &keyspace.ranges {
+            let position = position_of(&range.interval.start);
+            let settle = v1::SettleRequest {
+                keyspace: named.clone(),
+                position: position.clone(),
+            };
+            let mut read = v1::ReadRowsRequest {
+                keyspace: named.clone(),
+                from: Some(v1::RowCursor {
+                    position,
+                    ..v1::RowCursor::default()
+                }),
+                end: position_of(&range.interval.end),
+                through: self.settle_range(settle, deadline).await?.revision,
+                ..v1::ReadRowsRequest::default()
+            };
+            while read.from.is_some() {
+                let page = self.read_rows(read.clone(), deadline).await?;
+                let mut keys = page.rows.chunk_by(|one, other| one.key == other.key);
+                if page.next.as_ref().is_some_and(|next| next.revision > 0) {
+                    // Its newest version is on the next page.
+                    keys.next_back();
+                }
+                if keys
+                    .filter_map(<[_]>::last)
+                    .any(|newest| !newest.values.is_empty())
+                {
+                    return Ok(true);
+                }
+                read.from = page.next;
+            }
+        }
+        Ok(false)
+    }
+}

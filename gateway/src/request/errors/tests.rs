@@ -1,0 +1,90 @@
+//! Errors as they travel.
+
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use quorate_types::{ClientId, RequestId};
+
+fn handle() -> RequestHandle {
+    RequestHandle {
+        range: RangeId(7),
+        request: RequestId {
+            client: ClientId(0xc0ffee),
+            sequence: 42,
+        },
+    }
+}
+
+#[test]
+fn a_field_error_is_a_bad_request_with_reason_and_effect() {
+    let status = Status::from(GatewayError::field("limit", "11000 is above 10000"));
+    assert_eq!(status.code(), Code::InvalidArgument);
+    let details = status.get_error_details();
+    let info = details.error_info().unwrap();
+    assert_eq!(info.reason, "FIELD_INVALID");
+    assert_eq!(info.domain, ERROR_DOMAIN);
+    assert_eq!(info.metadata["effect"], "none");
+    let violations = &details.bad_request().unwrap().field_violations;
+    assert_eq!(violations[0].field, "limit");
+    assert!(violations[0].description.contains("10000"));
+}
+
+#[test]
+fn an_unknown_outcome_carries_the_handle() {
+    let status = Status::from(GatewayError::OutcomeUnknown { handle: handle() });
+    assert_eq!(status.code(), Code::DeadlineExceeded);
+    let details = status.get_error_details();
+    let info = details.error_info().unwrap();
+    assert_eq!(info.metadata["handle"], "r7-0000000000c0ffee-42");
+    assert_eq!(info.metadata["effect"], "unknown");
+    assert!(details.retry_info().is_none());
+}
+
+#[test]
+fn overload_says_when_to_retry() {
+    let error = GatewayError::Overloaded {
+        what: "requests in flight",
+        limit: "8 requests".into(),
+        effect: Effect::None,
+    };
+    let status = Status::from(error);
+    assert_eq!(status.code(), Code::ResourceExhausted);
+    let delay = status.get_error_details().retry_info().unwrap().retry_delay;
+    assert_eq!(delay, Some(OVERLOAD_RETRY_AFTER));
+}
+
+#[test]
+fn a_remote_error_passes_unchanged() {
+    let first = v1::Error::from(GatewayError::NoMajority {
+        range: RangeId(3),
+        missing: vec![NodeId(1), NodeId(2)],
+    });
+    let remote = GatewayError::Remote(Box::new(first.clone()));
+    assert_eq!(remote.code(), Code::Unavailable);
+    assert_eq!(remote.reason(), Some(Reason::NoMajority));
+    assert_eq!(remote.effect(), Effect::None);
+    assert_eq!(v1::Error::from(remote), first);
+    assert_eq!(first.metadata["missing"], "1, 2");
+}
+
+#[test]
+fn a_failed_precondition_names_what_failed() {
+    let status = Status::from(GatewayError::CompareFailed {
+        expected: Revision(5),
+        current: Revision(9),
+    });
+    let details = status.get_error_details();
+    assert_eq!(details.error_info().unwrap().metadata["revision"], "9");
+    assert_eq!(
+        details.precondition_failure().unwrap().violations[0].r#type,
+        "COMPARE_FAILED"
+    );
+}
+
+#[test]
+fn long_lists_are_cut() {
+    let error = GatewayError::RangesSpanned {
+        ranges: (1..100).map(RangeId).collect(),
+    };
+    assert!(error.to_string().ends_with("16, …"));
+}

@@ -1,0 +1,213 @@
+//! The steps of a restore in a new range: versions keep their revisions, and their values get new names.
+//!
+//! Steps have numbers, so one that comes twice or late does nothing. Until the last one nothing else
+//! changes a key.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_proto::internal::{LeaseRenew, Load, load::Seal};
+use quorate_proto::v1::{SavedRow, Sweep};
+use quorate_storage::engine::EngineError;
+use quorate_types::causal::{Dots, Value, log_dot};
+use quorate_types::{Actor, Author, Dot, LeaseId, Revision};
+
+use super::etcd::Revisions;
+use super::leases::{Lease, LeaseName};
+use super::quota::Usage;
+use super::{ApplyOutcome, Machine, Store};
+
+/// Restored leases count as granted here, so that all ranges call them the same.
+const GRANTED: Revision = Revision(1);
+/// The number of the last step.
+const SEALED: u64 = u64::MAX;
+
+impl Machine {
+    /// Whether a restore has begun here, and not ended.
+    pub(super) fn is_loading(&self) -> bool {
+        (1..SEALED).contains(&self.loaded)
+    }
+
+    pub(super) fn load(
+        &mut self,
+        entry: Revision,
+        load: Load,
+        store: &mut dyn Store,
+    ) -> Result<ApplyOutcome, EngineError> {
+        let number = if load.seal.is_some() {
+            SEALED
+        } else {
+            load.number
+        };
+        if number <= self.loaded {
+            return Ok(ApplyOutcome::Nothing);
+        }
+        self.loaded = number;
+        if let Some(sweep) = load.sweep {
+            self.sweep(&sweep, store)?;
+        }
+        let mut named = self.causal.clock(entry).base_of(Actor::RESTORE);
+        for row in load.rows {
+            // A replica that has not come to this entry takes all earlier names for known, and would
+            // tell eventual reads that such a value is dead.
+            let strong = if load.is_mixed {
+                entry
+            } else {
+                Revision(row.revision)
+            };
+            self.load_row(row, log_dot(strong), &mut named, store)?;
+        }
+        self.causal
+            .merge(entry, &Dots::up_to(Actor::RESTORE, named));
+        for saved in load.leases {
+            let lease = Lease {
+                granted: GRANTED,
+                ttl: saved.ttl,
+                renewed: entry,
+                remaining: saved.ttl,
+            };
+            self.leases.set(LeaseId(saved.id), lease);
+        }
+        if let Some(seal) = load.seal {
+            self.seal(entry, seal, store)?;
+        }
+        Ok(ApplyOutcome::Nothing)
+    }
+
+    fn sweep(&mut self, sweep: &Sweep, store: &mut dyn Store) -> Result<(), EngineError> {
+        let kept: BTreeSet<&Bytes> = sweep.kept.iter().collect();
+        self.leases.past.now = Revision(sweep.revision);
+        for key in store.keys(&sweep.start, &sweep.end, usize::MAX)? {
+            if !kept.contains(&key) {
+                self.leases.detach(&key);
+                store.delete(key, Revision(sweep.revision));
+            }
+        }
+        Ok(())
+    }
+
+    fn load_row(
+        &mut self,
+        row: SavedRow,
+        strong: Dot,
+        named: &mut u64,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        // Indexes that keep the key must not keep its whole entry in memory.
+        let (key, revision) = (Bytes::copy_from_slice(&row.key), Revision(row.revision));
+        store.set_author(Author(row.author));
+        self.leases.past.now = revision;
+        self.leases.detach(&key);
+        if row.values.is_empty() {
+            store.delete(key, revision);
+            return Ok(());
+        }
+        if row.lease != 0 {
+            self.leases.attach(
+                key.clone(),
+                LeaseName {
+                    id: LeaseId(row.lease),
+                    granted: GRANTED,
+                },
+            );
+        }
+        let live = row.values.into_iter().enumerate().map(|(place, value)| {
+            if place == 0 && !value.is_eventual {
+                return (strong, value.into());
+            }
+            *named += 1;
+            (Dot::new(Actor::RESTORE, *named), value.into())
+        });
+        let live: Vec<(Dot, Value)> = live.collect();
+        self.show(revision, key, &live, store)
+    }
+
+    fn seal(
+        &mut self,
+        entry: Revision,
+        seal: Seal,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        self.floor = self.floor.max(Revision(seal.floor).min(entry));
+        store.collect_below(self.floor);
+        if seal.etcd_revision > 0 {
+            self.etcd = Some(Box::new(Revisions::from(seal.etcd_revision, entry)));
+        }
+        self.usage = Usage::default();
+        self.count_from_now(store)?;
+        let ids = self.leases.ids().map(|id| id.0).collect();
+        self.renew(entry, LeaseRenew { ids });
+        if seal.is_alone {
+            // No other range will say that they are over: they end with the timer's next look.
+            for name in self.leases.foreign(None, usize::MAX) {
+                let over = Lease {
+                    granted: name.granted,
+                    ttl: 1,
+                    renewed: entry,
+                    remaining: 1,
+                };
+                self.leases.set(name.id, over);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::internal::{Command, Expire, command::Operation, expire};
+    use quorate_proto::v1::SavedValue;
+
+    use super::*;
+    use crate::machine::plain_store::Plain;
+
+    #[test]
+    fn a_late_step_brings_nothing_back_and_nothing_expires_before_the_seal() {
+        let (mut machine, mut store) = (Machine::default(), Plain::default());
+        let mut keys_after = |operation| {
+            let command = Command {
+                operation: Some(operation),
+                proposed: 100,
+                ..Command::default()
+            };
+            machine.apply(command, &mut store).unwrap();
+            store.0.len()
+        };
+        let step = |number, values| {
+            let value = SavedValue {
+                written_at: number,
+                expires_at: 9,
+                ..SavedValue::default()
+            };
+            let row = SavedRow {
+                key: "k".into(),
+                revision: number,
+                values: vec![value; values],
+                ..SavedRow::default()
+            };
+            Operation::Load(Box::new(Load {
+                number,
+                rows: vec![row],
+                ..Load::default()
+            }))
+        };
+        let expire = Operation::Expire(Expire {
+            items: vec![expire::Item {
+                key: "k".into(),
+                revision: 3,
+                at: 9,
+            }],
+        });
+        assert_eq!(keys_after(step(1, 1)), 1);
+        assert_eq!(keys_after(step(2, 0)), 0);
+        assert_eq!(keys_after(step(1, 1)), 0);
+        assert_eq!(keys_after(step(3, 1)), 1);
+        assert_eq!(keys_after(expire.clone()), 1);
+        keys_after(Operation::Load(Box::new(Load {
+            seal: Some(Seal::default()),
+            ..Load::default()
+        })));
+        assert_eq!(keys_after(expire), 0);
+        assert_eq!(keys_after(step(4, 1)), 0);
+    }
+}

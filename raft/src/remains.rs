@@ -1,0 +1,137 @@
+//! Replicas in a copy of a folder whose cluster is gone, read without consensus. All of a log is applied:
+//! an entry may have been acknowledged though this replica never heard that it was committed.
+
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
+use quorate_proto::internal::{self as wire, Command, Finish, command::Operation};
+use quorate_proto::v1::SavedPage;
+use quorate_storage::disk::Disk;
+use quorate_storage::engine::{EngineError, RangeTable};
+use quorate_storage::log::GroupLog;
+use quorate_types::causal::KeyState;
+use quorate_types::{LeaseId, Revision};
+
+use crate::PageWanted;
+use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
+use crate::consensus::types::{CommandBytes, Entry, entry_of, log_id};
+use crate::machine::transactions::{Attempt, Verdict};
+use crate::node::reconcile::COPY_FILE;
+use crate::node::sealed_file;
+
+/// Entries that are applied at a time.
+const REPLAY_BYTES_MAX: u64 = 4 << 20;
+
+/// The last catalog that a folder's node has acted by; none: there is none, or it is damaged.
+///
+/// # Errors
+/// The disk's.
+pub fn catalog_copy(disk: &dyn Disk, dir: &Path) -> io::Result<Option<wire::Catalog>> {
+    sealed_file::read(disk, &dir.join(COPY_FILE))
+}
+
+/// One replica at the end of its log.
+pub struct Remains {
+    machine: RangeMachine,
+    shared: Shared,
+}
+
+impl Remains {
+    /// Applies what the table lacks of the log. None: the replica was never filled.
+    ///
+    /// # Errors
+    /// Table or log cannot be read.
+    pub async fn replay(table: RangeTable, log: &GroupLog) -> io::Result<Option<Remains>> {
+        let mut next = table.durable().map_or(0, |position| position.index + 1);
+        let end = log.last().map_or(0, |last| last.index + 1);
+        let mut machine = RangeMachine::open(table, None)?;
+        while next < end {
+            let entries = log
+                .read(next..end, REPLAY_BYTES_MAX)
+                .map_err(io::Error::other)?;
+            next = entries.last().map_or(end, |last| last.index + 1);
+            let entries = entries
+                .into_iter()
+                .map(|one| Ok((entry_of(one.term, one.index, one.payload)?, None)));
+            machine.apply_batch(&mut entries.collect::<io::Result<_>>()?)?;
+            machine.make_room().await?;
+        }
+        machine.freeze();
+        let shared = machine.shared();
+        Ok((next > 0).then_some(Remains { machine, shared }))
+    }
+
+    /// Its keys.
+    pub fn table(&self) -> &RangeTable {
+        &self.shared.table
+    }
+
+    /// How far it has come.
+    pub fn applied(&self) -> AppliedAt {
+        *self.shared.applied.borrow()
+    }
+
+    /// Transactions that wait here, each with the key whose range decides it.
+    pub fn reserved(&self) -> Vec<(Attempt, Bytes)> {
+        let machine = self.shared.machine.lock();
+        let reserved = machine.transactions().reserved();
+        reserved
+            .map(|(attempt, home, _)| (attempt, home.clone()))
+            .collect()
+    }
+
+    /// What this range has decided of one.
+    pub fn verdict(&self, attempt: Attempt) -> Verdict {
+        self.shared.machine.lock().verdict(attempt)
+    }
+
+    /// Does this range's part of a transaction, if that was decided.
+    ///
+    /// # Errors
+    /// The table cannot be read.
+    pub fn finish(&mut self, attempt: Attempt, verdict: Verdict) -> io::Result<()> {
+        let Verdict::Decided {
+            revision,
+            succeeded,
+        } = verdict
+        else {
+            return Ok(());
+        };
+        let finish = Finish {
+            attempt: Some(attempt.into()),
+            revision: revision.0,
+            succeeded,
+        };
+        let command = Command {
+            operation: Some(Operation::Finish(finish)),
+            ..Command::default()
+        };
+        let AppliedAt { term, index, .. } = self.applied();
+        let entry = Entry::new(
+            log_id(term, index + 1),
+            EntryPayload::Normal(CommandBytes::encode(&command)),
+        );
+        self.machine.apply_batch(&mut vec![(entry, None)])
+    }
+
+    /// As [`crate::Group::saved_page`].
+    ///
+    /// # Errors
+    /// The table cannot be read.
+    pub async fn page(&self, wanted: PageWanted<'_>) -> Result<SavedPage, EngineError> {
+        self.shared.stored_page(wanted).await
+    }
+
+    /// What the log knows of a key, and the key's lease.
+    ///
+    /// # Errors
+    /// The table cannot be read.
+    pub fn state(&self, key: &Bytes) -> Result<(KeyState, Option<LeaseId>), EngineError> {
+        let machine = self.shared.machine.lock();
+        let state = machine.key_state(key, self.shared.table.get(key)?)?;
+        Ok((state, machine.leases().lease_at(key, Revision::MAX)))
+    }
+}

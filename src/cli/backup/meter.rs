@@ -1,0 +1,55 @@
+//! How far a backup or a restore is, on a terminal.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_backup::Observer;
+
+use crate::cli::table;
+use crate::cli::transfer::DRAW_PAUSE;
+
+/// A bar, until it is dropped.
+pub(super) struct Meter {
+    bar: ProgressBar,
+    bytes: AtomicU64,
+}
+
+impl Meter {
+    /// `total`: the versions of keys that there are to do, where that is known.
+    pub(super) fn show(doing: &'static str, total: Option<u64>) -> Meter {
+        let template = match total {
+            Some(_) => "{prefix} {bar:30} {human_pos}/{human_len} versions, {msg}, {eta} left",
+            None => "{spinner} {prefix} {human_pos} versions, {msg} ({elapsed})",
+        };
+        let style = ProgressStyle::with_template(template).expect("the template is written as one");
+        let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr())
+            .with_style(style)
+            .with_prefix(doing);
+        bar.enable_steady_tick(DRAW_PAUSE);
+        Meter {
+            bar,
+            bytes: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Observer for Meter {
+    fn advanced(&self, rows: u64, bytes: u64) {
+        self.bar.inc(rows);
+        self.bar.set_message(table::bytes(
+            self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,
+        ));
+    }
+
+    fn remark(&self, text: &str) {
+        // Without a standard error there is nobody left to tell.
+        let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}

@@ -1,0 +1,286 @@
+//! The commands, as operators type them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_proto::v1;
+
+use super::{empty, files, run, says};
+use crate::harness::{Cluster, READY_MAX, Ran, wait_until};
+
+/// What stands beside plain keys, each with a command that shows it.
+const BESIDE_KEYS: [(&str, &str); 9] = [
+    (
+        "keyspace create short --mode strong --ttl 1h --quota 100000 --split never",
+        "keyspace show short -o json",
+    ),
+    ("config apply web DIR/80.json", "scan web"),
+    ("config apply web DIR/81.json", "config history web -o json"),
+    ("flag set beta true", "flag get beta"),
+    // The schema would refuse it.
+    ("put app/old whatever", "history app/old"),
+    (
+        "config schema set app DIR/schema.json",
+        "config schema show -o json",
+    ),
+    (
+        "config quota set web --max-keys 50",
+        "config quota show -o json",
+    ),
+    ("role create readers", "role list"),
+    ("user create ada --role readers", "user list"),
+];
+
+async fn shown(cluster: &Cluster) -> Vec<String> {
+    let mut shown = Vec::new();
+    for (_, line) in BESIDE_KEYS {
+        let ran = run(cluster, 0, line).await;
+        shown.push(if line.starts_with("keyspace") {
+            without_ids(&ran)
+        } else {
+            ran.text()
+        });
+    }
+    shown
+}
+
+fn without_ids(keyspace: &Ran) -> String {
+    let mut options = keyspace.json();
+    options
+        .as_object_mut()
+        .unwrap()
+        .retain(|name, _| name != "id" && name != "ranges");
+    options.to_string()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
+    let work = tempfile::tempdir().unwrap();
+    let dir = work.path().to_str().unwrap();
+    for (name, text) in [
+        ("80", r#"{"port": 80}"#),
+        ("81", r#"{"port": 81}"#),
+        ("schema", r#"{"type": "integer"}"#),
+    ] {
+        std::fs::write(format!("{dir}/{name}.json"), text).unwrap();
+    }
+    let cluster = empty(1).await;
+    for (line, _) in BESIDE_KEYS {
+        run(&cluster, 0, &line.replace("DIR", dir)).await;
+    }
+    run(
+        &cluster,
+        0,
+        &format!("put k v --level eventual:one --token {dir}/token"),
+    )
+    .await;
+    run(
+        &cluster,
+        0,
+        &format!("get k --level eventual:one --context {dir}/context"),
+    )
+    .await;
+    run(&cluster, 0, &format!("backup create {dir}")).await;
+    let before = shown(&cluster).await;
+    let ghost = cluster.client().put("ghost", "").await.unwrap().revision;
+    drop(cluster);
+
+    let other = empty(1).await;
+    run(&other, 0, &format!("backup restore {dir} --dry-run")).await;
+    run(&other, 3, "keyspace show short").await;
+    run(&other, 0, &format!("backup restore {dir}")).await;
+    wait_until("the same answers", READY_MAX, async || {
+        shown(&other).await == before
+    })
+    .await;
+    run(&other, 0, "config rollback web -y").await;
+    says(
+        &other,
+        2,
+        &format!("get k --level session --token {dir}/token"),
+        "older than its restore",
+    )
+    .await;
+    says(
+        &other,
+        2,
+        &format!("put k v --level eventual:one --context {dir}/context"),
+        "older than its restore",
+    )
+    .await;
+    says(
+        &other,
+        1,
+        &format!("watch --from {ghost} --limit 1"),
+        "collected",
+    )
+    .await;
+    run(&other, 3, "get ghost").await;
+    let new = other.client().put("new", "").await.unwrap().revision;
+    assert!(new > ghost);
+    run(&other, 0, &format!("watch --from {new} --limit 1")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
+    let cluster = empty(1).await;
+    let dir = cluster.dir().join("backups").display().to_string();
+    for key in ["a/1", "a/2", "b"] {
+        run(&cluster, 0, &format!("put {key} old")).await;
+    }
+    run(&cluster, 0, &format!("backup create {dir}")).await;
+    run(&cluster, 0, "put a/1 new").await;
+    says(
+        &cluster,
+        4,
+        &format!("backup restore {dir}"),
+        "--keyspace default=NEW",
+    )
+    .await;
+    assert_eq!(run(&cluster, 0, "get a/1").await.text(), "new");
+    says(
+        &cluster,
+        3,
+        &format!("backup restore {dir} --at -1h"),
+        "the nearest is --at",
+    )
+    .await;
+
+    let options = Some(v1::KeyspaceOptions {
+        replication: 1,
+        ..Default::default()
+    });
+    let keyspace = Some(v1::SavedKeyspace {
+        name: "copy".into(),
+        origin: "killed".into(),
+        options,
+        ..Default::default()
+    });
+    cluster
+        .client()
+        .admin()
+        .begin_restore(v1::BeginRestoreRequest {
+            keyspace,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    says(
+        &cluster,
+        5,
+        "put k v --keyspace copy --timeout 1s",
+        "is being restored",
+    )
+    .await;
+    says(
+        &cluster,
+        0,
+        &format!("backup create {dir}-2"),
+        "not in it: keyspace copy",
+    )
+    .await;
+    let restore = format!("backup restore {dir} --keyspace default=copy --prefix a/");
+    let preview = run(&cluster, 0, &format!("{restore} --dry-run")).await;
+    assert!(
+        preview.text().contains("broken off: 2 key(s)"),
+        "{preview:?}"
+    );
+    run(&cluster, 0, &restore).await;
+    assert_eq!(
+        run(&cluster, 0, "scan --keyspace copy").await.text(),
+        "a/1\told\na/2\told"
+    );
+    run(&cluster, 4, &restore).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_is_named_and_nothing_of_it_restored() {
+    let cluster = empty(1).await;
+    let dir = cluster.dir().join("backups").display().to_string();
+    for key in ["a", "b"] {
+        cluster.client().put(key, vec![7; 100_000]).await.unwrap();
+        run(&cluster, 0, &format!("backup create {dir}")).await;
+    }
+    let saved = files(Path::new(&dir));
+    assert_eq!(saved.len(), 4);
+    for (path, bytes) in saved {
+        let mut changed = bytes.clone();
+        changed[bytes.len() / 2] ^= 1;
+        std::fs::write(&path, changed).unwrap();
+        let named = format!("{} is damaged", path.file_name().unwrap().display());
+        says(&cluster, 7, &format!("backup verify {dir}"), &named).await;
+        says(
+            &cluster,
+            7,
+            &format!("backup restore {dir} --keyspace default=copy"),
+            &named,
+        )
+        .await;
+        std::fs::write(&path, bytes).unwrap();
+    }
+    run(&cluster, 3, "keyspace show copy").await;
+
+    let newest = run(&cluster, 0, &format!("backup create {dir} --full -o json"))
+        .await
+        .json();
+    for (more, left) in [("1h", 6), ("0s --dry-run", 6), ("0s", 2)] {
+        run(
+            &cluster,
+            0,
+            &format!("backup expire {dir} --older-than {more}"),
+        )
+        .await;
+        assert_eq!(files(Path::new(&dir)).len(), left);
+    }
+    assert_eq!(
+        run(&cluster, 0, &format!("backup verify {dir} -o json"))
+            .await
+            .json()["good"][0],
+        newest["id"]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
+    const KEYS: u8 = 20;
+    let cluster = empty(1).await;
+    run(&cluster, 0, "keyspace alter default --history 0").await;
+    let (dir, client) = (
+        cluster.dir().join("backups").display().to_string(),
+        cluster.client(),
+    );
+    for key in 0..KEYS {
+        client.put(vec![key], vec![key; 1 << 20]).await.unwrap();
+    }
+    let mut slow = cluster
+        .command()
+        .args(["backup", "create", &dir, "--rate", "3"])
+        .spawn()
+        .unwrap();
+    let has_draft = || {
+        walkdir::WalkDir::new(&dir)
+            .into_iter()
+            .flatten()
+            .any(|entry| entry.file_name() == "draft")
+    };
+    wait_until("a draft", Duration::from_secs(60), async || has_draft()).await;
+    slow.kill().await.unwrap();
+    run(&cluster, 3, &format!("backup describe {dir}")).await;
+    client.delete(vec![KEYS - 1]).await.unwrap();
+    says(
+        &cluster,
+        0,
+        &format!("backup create {dir}"),
+        "goes on where",
+    )
+    .await;
+    let stored: usize = files(Path::new(&dir)).values().map(Vec::len).sum();
+    assert_eq!(stored >> 20, usize::from(KEYS), "each value once");
+    let preview = run(
+        &cluster,
+        0,
+        &format!("backup restore {dir} --keyspace default=copy --dry-run -o json"),
+    )
+    .await;
+    assert_eq!(preview.json()["keyspaces"][0]["keys"], KEYS - 1);
+}

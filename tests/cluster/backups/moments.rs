@@ -1,0 +1,229 @@
+//! A cluster under load is followed, destroyed at a random moment, and restored to a random second; the
+//! restored one is the next to be destroyed. `QUORATE_ROUNDS` says how often.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, Entry, Operation, ReadOptions, ScanOptions, Txn, WriteOptions};
+use quorate_cluster::environment::{Clock, SystemClock};
+use quorate_types::dice::Dice;
+use quorate_types::{Revision, Timestamp};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::{sleep, timeout};
+
+use super::{at_level, empty, run};
+use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
+
+const SECOND_MICROSECONDS: u64 = 1_000_000;
+/// It leaves the nodes time for the backup on a small machine.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The keys of both keyspaces that have a log.
+async fn state(client: &Client, at: Option<Revision>) -> Vec<Entry> {
+    let mut all = Vec::new();
+    for name in ["default", "bank"] {
+        let scan = ScanOptions {
+            read: ReadOptions {
+                at,
+                ..ReadOptions::default()
+            },
+            ..ScanOptions::default()
+        };
+        let entries = client
+            .keyspace(name)
+            .unwrap()
+            .scan(scan)
+            .await
+            .unwrap()
+            .entries;
+        all.extend(entries.into_iter().map(|entry| Entry {
+            dot: String::new(),
+            ..entry
+        }));
+    }
+    all
+}
+
+/// `pulses`: when each put to the keyspace without a log was sent, which is its value, and answered.
+async fn load(client: &Client, mut dice: Dice, pulses: &mut Vec<(Timestamp, Timestamp)>) {
+    let [bank, beside] = ["bank", "beside"].map(|name| client.keyspace(name).unwrap());
+    loop {
+        let [one, other] = [0, 5].map(|first| (first + dice.below(5)).to_string());
+        let value = dice.any().to_string();
+        let unseen = WriteOptions {
+            context: dice.percent(30).then(Bytes::new),
+            ..at_level("eventual:one")
+        };
+        // Whatever becomes of them, the cluster's own history says what was there.
+        let _ = client.put_with(one.clone(), value.clone(), unseen).await;
+        let _ = client.put(other.clone(), value.clone()).await;
+        let _ = client.delete(dice.below(10).to_string()).await;
+        let both = Txn::default()
+            .then(Operation::put(one, value.clone()))
+            .then(Operation::put(other, value));
+        let _ = bank.txn(both, WriteOptions::default()).await;
+        let sent = SystemClock.now();
+        if beside
+            .put_with("pulse", sent.to_string(), at_level("eventual:all"))
+            .await
+            .is_ok()
+        {
+            pulses.push((sent, SystemClock.now()));
+        }
+        sleep(WRITE_PAUSE).await;
+    }
+}
+
+async fn last_saved(cluster: &Cluster, dir: &str) -> u64 {
+    run(cluster, 0, &format!("backup describe {dir} -o json"))
+        .await
+        .json()["revision"]
+        .as_u64()
+        .unwrap()
+}
+
+async fn follow(cluster: &Cluster, dir: &str, more: &[&str]) -> tokio::process::Child {
+    let mut follower = cluster
+        .command()
+        .args(["backup", "follow", dir])
+        .args(more)
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut said = BufReader::new(follower.stderr.take().unwrap()).lines();
+    let first = timeout(READY_MAX, said.next_line())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert!(first.starts_with("following"), "{first}");
+    follower
+}
+
+/// What the cluster had at each of the next few whole seconds. Ends a random time after the first is saved.
+async fn seconds(cluster: &Cluster, dir: &str, dice: &mut Dice) -> BTreeMap<u64, Vec<Entry>> {
+    let (client, mut states) = (cluster.client(), BTreeMap::new());
+    let first = SystemClock.now().0.next_multiple_of(SECOND_MICROSECONDS);
+    for count in 0..=dice.below(3) {
+        let second = first + count * SECOND_MICROSECONDS;
+        sleep(Timestamp(second).saturating_duration_since(SystemClock.now())).await;
+        states.insert(second, state(&client, Some(Revision(second))).await);
+    }
+    wait_until("a second in the backup", READY_MAX, async || {
+        last_saved(cluster, dir).await >= first
+    })
+    .await;
+    sleep(Duration::from_millis(dice.below(700))).await;
+    states
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_destroyed_cluster_comes_back_as_of_any_second() {
+    let (mut cluster, mut dice) = (empty(3).await, Dice::new(24));
+    run(&cluster, 0, "keyspace create bank --mode strong").await;
+    run(&cluster, 0, "range split 5 --keyspace bank").await;
+    run(
+        &cluster,
+        0,
+        "keyspace create beside --mode eventual --conflict last_write_wins",
+    )
+    .await;
+    run(&cluster, 0, "put pulse 0 --keyspace beside").await;
+    for round in 0..rounds("QUORATE_ROUNDS", 2) {
+        let work = tempfile::tempdir().unwrap();
+        let (dir, client, mut pulses) =
+            (work.path().to_str().unwrap(), cluster.client(), Vec::new());
+        let mut follower = follow(&cluster, dir, &["--every", "700ms"]).await;
+        let mut states = tokio::select! {
+            () = load(&client, Dice::new(dice.any()), &mut pulses) => unreachable!(),
+            states = seconds(&cluster, dir, &mut dice) => states,
+        };
+        let destroyed = SystemClock.now();
+        drop(cluster);
+        follower.kill().await.unwrap();
+
+        cluster = empty(3).await;
+        let saved = last_saved(&cluster, dir).await;
+        let behind = destroyed.saturating_duration_since(Timestamp(saved));
+        assert!(behind <= Duration::from_secs(10), "{behind:?}");
+        states.retain(|second, _| *second <= saved);
+        let (second, expected) = states
+            .iter()
+            .nth(dice.below(states.len() as u64) as usize)
+            .unwrap();
+        let at = Timestamp(*second).to_rfc3339();
+        let restored = run(
+            &cluster,
+            0,
+            &format!("backup restore {dir} --at {at} -o json"),
+        )
+        .await
+        .json();
+        assert_eq!(
+            state(&cluster.client(), None).await,
+            *expected,
+            "round {round}"
+        );
+
+        // Without a log: all up to the moment that the restore names, and nothing after the second.
+        let beside = restored["keyspaces"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|one| one["name"] == "beside");
+        let as_of = beside.unwrap()["revision"].as_u64().unwrap();
+        let least = pulses
+            .iter()
+            .rfind(|(_, answered)| answered.0 <= as_of)
+            .map_or(0, |(sent, _)| sent.0);
+        let pulse: u64 = run(&cluster, 0, "get pulse --keyspace beside")
+            .await
+            .text()
+            .parse()
+            .unwrap();
+        assert!(
+            (least..=*second).contains(&pulse),
+            "round {round}: {pulse}, not from {least} to {second}"
+        );
+        eprintln!(
+            "round {round}: {} keys as of {at}, {behind:?} behind",
+            expected.len()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_that_came_and_went_between_two_passes_comes_back_with_its_lease() {
+    let cluster = empty(1).await;
+    let dir = &cluster.dir().join("backups").display().to_string();
+    run(&cluster, 0, &format!("backup create {dir}")).await;
+    run(&cluster, 0, "lease grant --ttl 10m --id c7").await;
+    let held = &run(&cluster, 0, "put lock mine --lease c7 -o json")
+        .await
+        .json()["revision"];
+    run(&cluster, 0, "lease revoke c7").await;
+    let mut follower = follow(&cluster, dir, &[]).await;
+    follower.kill().await.unwrap();
+    follower = follow(
+        &cluster,
+        dir,
+        &["--every", "200ms", "--full-every", "500ms"],
+    )
+    .await;
+    wait_until("three backups", READY_MAX, async || {
+        std::fs::read_dir(dir).unwrap().count() >= 3
+    })
+    .await;
+    follower.kill().await.unwrap();
+    run(
+        &cluster,
+        0,
+        &format!("backup restore {dir} --at {held} --keyspace default=then"),
+    )
+    .await;
+    run(&cluster, 0, "get lock --keyspace then").await;
+    run(&cluster, 0, "lease revoke c7 --keyspace then").await;
+    run(&cluster, 3, "get lock --keyspace then").await;
+}

@@ -1,0 +1,211 @@
+//! Random writes to keyspaces of every kind, saved in several steps: the restored cluster answers as the
+//! original does, and goes on as it does. `QUORATE_SEEDS` says how often.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, Entry, ReadOptions, WriteOptions};
+use quorate_types::LeaseId;
+use quorate_types::dice::Dice;
+
+use super::{at_level, empty, run};
+use crate::harness::{Cluster, rounds};
+
+/// The name says the mode and the policy.
+const KINDS: [(&str, &str); 14] = [
+    ("strong-siblings", ""),
+    ("strong-siblings-hashed", "--partitioning hash(3)"),
+    ("strong-siblings-forgets", "--history 0"),
+    ("mixed-siblings", ""),
+    (
+        "mixed-siblings-forgets",
+        "--history 0 --partitioning hash(2)",
+    ),
+    ("mixed-last_write_wins", ""),
+    ("mixed-counter", ""),
+    ("mixed-set", ""),
+    ("mixed-map", ""),
+    ("eventual-siblings", "--partitioning hash(2)"),
+    ("eventual-last_write_wins", ""),
+    ("eventual-counter", ""),
+    ("eventual-set", ""),
+    ("eventual-map", ""),
+];
+const KEYS: [&[u8]; 6] = [b"\0", b"a", b"a\0", b"m", b"z", b"\xff\xff"];
+const LEASES: [LeaseId; 2] = [LeaseId(1), LeaseId(0x7a << 56)];
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn mode_and_policy(name: &str) -> (&str, &str) {
+    let mut words = name.split('-');
+    words.next().zip(words.next()).unwrap()
+}
+
+async fn write(client: &Client, dice: &mut Dice) {
+    let (mode, policy) = mode_and_policy(client.keyspace_name());
+    let key = KEYS[dice.below(KEYS.len() as u64) as usize];
+    let deletes = dice.percent(20);
+    let is_strong = mode == "strong" || mode == "mixed" && (deletes || dice.percent(40));
+    let mut options = at_level(if is_strong {
+        "linearizable"
+    } else {
+        "eventual:all"
+    });
+    let word = dice.below(4).to_string();
+    let done = match policy {
+        _ if deletes => client.delete_with(key, options).await.map(drop),
+        "counter" => client
+            .increment(key, dice.below(99) as i64 - 30, options)
+            .await
+            .map(drop),
+        "set" if dice.percent(30) => client.set_remove(key, [word], options).await.map(drop),
+        "set" => client.set_add(key, [word], options).await.map(drop),
+        "map" => client
+            .map_put(key, word, dice.any().to_string(), options)
+            .await
+            .map(drop),
+        _ => {
+            options.ttl = dice.percent(30).then_some(HOUR);
+            options.context = (!is_strong && dice.percent(70)).then(Bytes::new);
+            options.lease = (is_strong && options.ttl.is_none() && dice.percent(50))
+                .then(|| LEASES[dice.below(2) as usize]);
+            // Large ones make pages end, also among the versions of one key.
+            let bytes = if mode == "strong" && dice.percent(30) {
+                400_000
+            } else {
+                dice.below(9)
+            };
+            client
+                .put_with(key, vec![dice.any() as u8; bytes as usize], options)
+                .await
+                .map(drop)
+        }
+    };
+    done.unwrap();
+}
+
+/// Without the name of its write, which is the cluster's own.
+fn told(entry: &Entry) -> String {
+    let Entry {
+        value,
+        revision,
+        expires_at,
+        siblings,
+        ..
+    } = entry;
+    format!(
+        "{:?} x {} at {revision} until {expires_at:?} of {siblings}",
+        value.first(),
+        value.len()
+    )
+}
+
+/// All that clients are told of a keyspace.
+async fn answers(client: &Client) -> Vec<String> {
+    let (name, mut all) = (client.keyspace_name(), Vec::new());
+    let has_log = !name.starts_with("eventual");
+    for key in KEYS {
+        let got = client.get(key).await.unwrap();
+        let values: Vec<String> = got.entry.iter().chain(&got.siblings).map(told).collect();
+        all.push(format!("{name} {key:?}: {values:?} {:?}", got.typed));
+        if has_log && !name.ends_with("forgets") {
+            let history = client
+                .history_with(key, 100, ReadOptions::default())
+                .await
+                .unwrap()
+                .entries;
+            all.extend(
+                history
+                    .iter()
+                    .map(|one| format!("{name} {key:?} was {} {}", told(&one.entry), one.deleted)),
+            );
+        }
+    }
+    if has_log {
+        all.push(format!("{name} {:?}", client.leases().await.unwrap()));
+    }
+    all
+}
+
+/// A context covers all restored values, and none that came after it was read.
+async fn contexts_hold(client: &Client) {
+    let read = ReadOptions {
+        ladder: at_level("eventual:all").ladder,
+        ..ReadOptions::default()
+    };
+    for key in KEYS {
+        let restored = client.get_with(key, read.clone()).await.unwrap();
+        let count = restored.siblings.len().max(restored.entry.iter().len());
+        for (context, left) in [(Bytes::new(), count + 1), (restored.receipt.context, 2)] {
+            let options = WriteOptions {
+                context: Some(context),
+                ..at_level("eventual:all")
+            };
+            client.put_with(key, "new", options).await.unwrap();
+            assert_eq!(
+                client
+                    .get_with(key, read.clone())
+                    .await
+                    .unwrap()
+                    .siblings
+                    .len()
+                    .max(1),
+                left
+            );
+        }
+    }
+}
+
+fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
+    let client = cluster.client();
+    KINDS.map(|(name, _)| client.keyspace(name).unwrap())
+}
+
+async fn fill(cluster: &Cluster, dir: &str, dice: &mut Dice) {
+    for ((name, more), client) in KINDS.into_iter().zip(clients(cluster)) {
+        let (mode, policy) = mode_and_policy(name);
+        run(
+            cluster,
+            0,
+            &format!("keyspace create {name} --mode {mode} --conflict {policy} {more}"),
+        )
+        .await;
+        for id in LEASES.into_iter().filter(|_| mode != "eventual") {
+            client.grant_lease(HOUR, Some(id)).await.unwrap();
+        }
+    }
+    for cut in ["m", "b", "y"] {
+        for client in clients(cluster) {
+            for _ in 0..12 {
+                write(&client, dice).await;
+            }
+        }
+        for name in [
+            "strong-siblings",
+            "strong-siblings-forgets",
+            "mixed-siblings",
+        ] {
+            run(cluster, 0, &format!("range split {cut} --keyspace {name}")).await;
+        }
+        run(cluster, 0, &format!("backup create {dir}")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_restored_equals_the_original() {
+    for seed in 0..rounds("QUORATE_SEEDS", 1) {
+        let work = tempfile::tempdir().unwrap();
+        let dir = work.path().to_str().unwrap();
+        let original = empty(3).await;
+        fill(&original, dir, &mut Dice::new(seed as u64)).await;
+        let expected = futures::future::join_all(clients(&original).iter().map(answers)).await;
+        drop(original);
+        let restored = empty(3).await;
+        run(&restored, 0, &format!("backup restore {dir}")).await;
+        for (client, expected) in clients(&restored).iter().zip(expected) {
+            assert_eq!(answers(client).await, expected, "seed {seed}");
+            if let ("mixed" | "eventual", "siblings") = mode_and_policy(client.keyspace_name()) {
+                contexts_hold(client).await;
+            }
+        }
+    }
+}

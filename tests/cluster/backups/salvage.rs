@@ -1,0 +1,98 @@
+//! A majority is gone for good: what the others had becomes a cluster, and their folders stay as they are.
+
+use super::{empty, files, run, says};
+use crate::harness::{READY_MAX, wait_until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_any_folder_knows_is_in_the_new_cluster() {
+    let mut cluster = empty(3).await;
+    for line in [
+        "keyspace create visits --mode eventual --conflict counter",
+        "incr n 5 --keyspace visits --level eventual:all",
+        "incr gone 1 --keyspace visits --level eventual:all",
+        "put a old",
+        "put gone old",
+        "lease grant --ttl 10m --id c7",
+        "put lock mine --lease c7",
+    ] {
+        run(&cluster, 0, line).await;
+    }
+    let [one, two, to] =
+        ["node-1", "node-2", "new"].map(|name| cluster.dir().join(name).display().to_string());
+    says(&cluster, 2, &format!("salvage {one} --to {to}"), "in use").await;
+    // Node 1 misses a split and what follows it; then each of two nodes takes writes alone.
+    cluster.node(1).kill();
+    cluster.ready().await;
+    for line in [
+        "range split m",
+        "put a new",
+        "put z new",
+        "delete gone",
+        "delete ready",
+        "delete gone --keyspace visits",
+        "user create ada",
+    ] {
+        run(&cluster, 0, &format!("{line} --timeout 20s")).await;
+    }
+    cluster.node(3).kill();
+    for id in [2, 1] {
+        if id == 1 {
+            cluster.node(1).start();
+        }
+        let alone = format!(
+            "--level eventual:one --endpoints {}",
+            cluster.node(id).listen
+        );
+        let get = format!("get n --keyspace visits {alone}");
+        wait_until("the node", READY_MAX, async || {
+            cluster.run(&get.split(' ').collect::<Vec<_>>()).await.code == 0
+        })
+        .await;
+        run(&cluster, 0, &format!("put alone-{id} here {alone}")).await;
+        run(
+            &cluster,
+            0,
+            &format!("incr n {id}0 --keyspace visits {alone}"),
+        )
+        .await;
+        cluster.node(id).kill();
+    }
+
+    let before = [&one, &two].map(|dir| files(dir.as_ref()));
+    let of_one = run(&cluster, 0, &format!("salvage {one} --to {to}-1 --nodes 1"))
+        .await
+        .text();
+    assert!(
+        of_one.contains("1 of 3") && of_one.contains("writes after"),
+        "{of_one}"
+    );
+    let of_two = run(&cluster, 0, &format!("salvage {one} {two} --to {to}"))
+        .await
+        .text();
+    assert!(
+        of_two.contains("only node 3 had") && !of_two.contains("writes after"),
+        "{of_two}"
+    );
+    assert!(before == [&one, &two].map(|dir| files(dir.as_ref())));
+    run(&cluster, 4, &format!("salvage {one} --to {to}")).await;
+
+    for id in cluster.ids() {
+        let node = cluster.node(id);
+        std::fs::remove_dir_all(&node.dir).unwrap();
+        std::fs::rename(format!("{to}/node-{id}"), &node.dir).unwrap();
+        node.start();
+    }
+    cluster.ready().await;
+    assert_eq!(
+        run(&cluster, 0, "scan").await.text(),
+        "a\tnew\nalone-1\there\nalone-2\there\nlock\tmine\nready\t\nz\tnew"
+    );
+    assert_eq!(
+        run(&cluster, 0, "get n --keyspace visits").await.text(),
+        "35"
+    );
+    run(&cluster, 3, "get gone --keyspace visits").await;
+    assert!(run(&cluster, 0, "user list").await.text().contains("ada"));
+    run(&cluster, 0, "lease revoke c7").await;
+    run(&cluster, 3, "get lock").await;
+}

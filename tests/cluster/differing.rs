@@ -1,0 +1,88 @@
+//! Damage that no checksum sees: one replica has other data than the rest.
+
+use std::time::Duration;
+
+use quorate_storage::disk::RealDisk;
+use quorate_storage::engine::{Change, Engine, EngineOptions, Position};
+use quorate_types::{Author, KeyspaceId, key_at};
+
+use crate::harness::{Cluster, wait_until};
+
+/// A range is compared again within this time.
+const FOUND_MAX: Duration = Duration::from_secs(150);
+
+/// Has a stopped node's engine take its log's next entry for a delete of `ready`.
+async fn mislead(dir: &std::path::Path) {
+    let engine = Engine::open(
+        RealDisk::shared(),
+        &dir.join("engine"),
+        EngineOptions::default(),
+    )
+    .unwrap();
+    let key = key_at(KeyspaceId(1), b"ready");
+    let (id, meta) = engine
+        .ranges()
+        .unwrap()
+        .into_iter()
+        .find(|(_, meta)| key.starts_with(&meta.interval.0))
+        .unwrap();
+    let (table, last) = (
+        engine.open_range(id, meta.interval).unwrap(),
+        meta.position.unwrap(),
+    );
+    let delete = Change::Delete {
+        key,
+        revision: meta.last_revision,
+        author: Author::NONE,
+    };
+    table.apply(
+        Position {
+            index: last.index + 1,
+            ..last
+        },
+        vec![delete],
+    );
+    table.flush_all(Vec::new()).await.unwrap();
+    engine.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_odd_one_out_is_named_and_replaced() {
+    let mut cluster = Cluster::start_alone(3).await;
+    let odd = cluster.leader().await % 3 + 1;
+    cluster.node(odd).terminate().await;
+    cluster.expect(0, &["put", "next", "entry"]).await;
+    mislead(&cluster.node(odd).dir).await;
+    cluster.node(odd).start();
+    let alarm = async |cluster: &Cluster| {
+        let status = cluster.run(&["status"]).await.text();
+        status
+            .lines()
+            .find(|line| line.contains("differ"))
+            .map(str::to_owned)
+    };
+    wait_until("the alarm", FOUND_MAX, async || {
+        alarm(&cluster).await.is_some()
+    })
+    .await;
+    let said = alarm(&cluster).await.unwrap();
+    eprintln!("{said}");
+    assert!(said.contains(&format!("node {odd}")), "{said}");
+
+    cluster.node(odd).kill();
+    cluster.joined(4).await;
+    cluster
+        .expect(0, &["node", "replace", &odd.to_string()])
+        .await;
+    wait_until("the alarm's end", FOUND_MAX, async || {
+        alarm(&cluster).await.is_none()
+    })
+    .await;
+    let new = cluster.node(4).listen.to_string();
+    cluster
+        .expect(
+            0,
+            &["get", "ready", "--level", "stale", "--endpoints", &new],
+        )
+        .await;
+}
