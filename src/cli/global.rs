@@ -262,6 +262,14 @@ impl GlobalArgs {
         Ok(text.map(AccessToken).or_else(|| self.session.clone()))
     }
 
+    /// For commands whose `--keyspace` means something of their own.
+    pub(super) fn without_keyspace(self) -> GlobalArgs {
+        GlobalArgs {
+            keyspace: ClientOptions::default().keyspace,
+            ..self
+        }
+    }
+
     pub(super) fn output(&self) -> Output {
         Output::stdout(self.output, self.receipt)
     }

@@ -345,7 +345,9 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Flag(command) => flag::run(command, global.session()?).await,
         Command::Import(args) => transfer::import(args, global.session()?).await,
         Command::Export(args) => transfer::export(args, global.session()?).await,
-        Command::Backup(command) => backup::run(command, global.session()?).await,
+        Command::Backup(command) => {
+            backup::run(command, global.without_keyspace().session()?).await
+        }
         Command::Salvage(args) => backup::salvage::run(args, global.output()).await,
         Command::Status(_) => status::run(global.session()?).await,
         Command::Advise(_) => advise::run(global.session()?).await,

@@ -1,10 +1,11 @@
 //! Random writes to keyspaces of every kind, saved in several steps: the restored cluster answers as the
 //! original does, and goes on as it does. `QUORATE_SEEDS` says how often.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, Entry, ReadOptions, WriteOptions};
+use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
 use quorate_types::LeaseId;
 use quorate_types::dice::Dice;
 
@@ -134,23 +135,25 @@ async fn contexts_hold(client: &Client) {
     };
     for key in KEYS {
         let restored = client.get_with(key, read.clone()).await.unwrap();
-        let count = restored.siblings.len().max(restored.entry.iter().len());
-        for (context, left) in [(Bytes::new(), count + 1), (restored.receipt.context, 2)] {
+        let count = |got: &Got| {
+            got.entry
+                .iter()
+                .chain(&got.siblings)
+                .map(|entry| entry.dot.clone())
+                .collect::<BTreeSet<_>>()
+                .len()
+        };
+        for (context, left) in [
+            (Bytes::new(), count(&restored) + 1),
+            (restored.receipt.context, 2),
+        ] {
             let options = WriteOptions {
                 context: Some(context),
                 ..at_level("eventual:all")
             };
             client.put_with(key, "new", options).await.unwrap();
-            assert_eq!(
-                client
-                    .get_with(key, read.clone())
-                    .await
-                    .unwrap()
-                    .siblings
-                    .len()
-                    .max(1),
-                left
-            );
+            let got = client.get_with(key, read.clone()).await.unwrap();
+            assert_eq!(count(&got), left, "{got:?}");
         }
     }
 }
