@@ -35,6 +35,9 @@ const EVENT_OVERHEAD_BYTES: usize = 160;
 const COPY_BYTES_MAX: usize = 1024;
 /// How long a window is kept that has no subscriber.
 const LINGER: Duration = Duration::from_secs(30);
+/// A backup comes seldom, and what it misses costs a walk over the whole range. So its window lingers so
+/// many times as long, and is as much larger while the node has room.
+const WIDE_TIMES: u8 = 6;
 /// Events looked at for one reader while apply may be waiting.
 const LOOKED_AT_MAX: usize = 2_048;
 
@@ -152,6 +155,8 @@ impl Wanted<'_> {
 #[derive(Debug, Default)]
 struct Window {
     is_on: bool,
+    /// A backup reads it.
+    is_wide: bool,
     subscribers: usize,
     /// When the last subscriber left.
     left_at: Option<Instant>,
@@ -191,9 +196,15 @@ impl Window {
 
     /// Ends a window that had no subscriber for long.
     fn tend(&mut self, now: Instant) {
-        let lingered = |left: Instant| now.saturating_duration_since(left) >= LINGER;
+        let linger = if self.is_wide {
+            LINGER * WIDE_TIMES.into()
+        } else {
+            LINGER
+        };
+        let lingered = |left: Instant| now.saturating_duration_since(left) >= linger;
         if self.is_on && self.left_at.is_some_and(lingered) {
             self.is_on = false;
+            self.is_wide = false;
             self.events = VecDeque::new();
             self.held = Vec::new();
             self.bytes = 0;
@@ -333,13 +344,23 @@ impl Feed {
             }
         }
         self.counted(|window| {
-            let scarce = self.room.bytes.load(Memory::Relaxed) > WINDOWS_BYTES_MAX;
+            let all = self.room.bytes.load(Memory::Relaxed);
+            let scarce = all > WINDOWS_BYTES_MAX;
+            let has_room = window.is_wide && all < WINDOWS_BYTES_MAX / 2;
+            let times = if has_room { WIDE_TIMES.into() } else { 1 };
             let bytes_max = if scarce {
                 WINDOW_BYTES_SCARCE
             } else {
                 WINDOW_BYTES_MAX
             };
-            window.push(events, end, (self.room.events_max, bytes_max));
+            window.push(
+                events,
+                end,
+                (
+                    self.room.events_max.saturating_mul(times),
+                    bytes_max * times,
+                ),
+            );
         });
     }
 
@@ -394,6 +415,11 @@ impl Subscriber {
     /// The next events behind a place. Holds up apply for a bounded time.
     pub fn read(&self, from: &EventPosition, wanted: Wanted<'_>) -> Found {
         self.feed.window.lock().read(from, wanted)
+    }
+
+    /// Has the window kept for a backup.
+    pub(crate) fn widen(&self) {
+        self.feed.window.lock().is_wide = true;
     }
 
     /// How many subscribe to the range here, this one included.

@@ -2,12 +2,14 @@
 //! events, the history, or else all versions with a list of the keys that are as they were.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::saved::saved_values;
 use quorate_proto::v1::{ReadRowsRequest, RowCursor, SavedPage, SavedRow, Sweep};
 use quorate_storage::engine::{Changes, EngineError, Written};
 use quorate_types::{KeyInterval, Partitioning, Revision, position_of};
+use tokio::time::Instant;
 
 use super::Group;
 use super::recent_events::{Event, EventPosition, Found, Wanted};
@@ -20,8 +22,8 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 const ROW_BYTES: usize = 48;
 /// Keys that are looked at before others may use the thread.
 const STEP_KEYS_MAX: usize = 128;
-/// A page ends after so many steps, however little they have found.
-const STEPS_MAX: usize = 512;
+/// A page ends after so long, however little was found.
+const WALK_MAX: Duration = Duration::from_millis(250);
 
 /// What a page is to have.
 #[derive(Clone, Copy, Debug)]
@@ -82,8 +84,10 @@ impl Gathered {
     async fn walk(changes: &Changes, wanted: PageWanted<'_>) -> Result<Gathered, EngineError> {
         let mut found = Gathered::default();
         let mut start = wanted.keys.start.clone();
-        for _ in 0..STEPS_MAX {
-            let next = changes.walk((&start, &wanted.keys.end), STEP_KEYS_MAX, &mut |written| {
+        let (until, mut step) = (Instant::now() + WALK_MAX, 2);
+        while start == wanted.keys.start || Instant::now() < until {
+            let before = found.bytes;
+            let next = changes.walk((&start, &wanted.keys.end), step, &mut |written| {
                 if wanted.takes(written.key, written.revision) {
                     found.add(written, wanted.request.after);
                 }
@@ -100,6 +104,10 @@ impl Gathered {
             }
             let Some(next) = next else { return Ok(found) };
             start = next;
+            // What is read beyond the page's end is read in vain.
+            let fitting =
+                step * PAGE_BYTES_MAX.saturating_sub(found.bytes) / (found.bytes - before).max(1);
+            step = (fitting + 1).min(4 * step).min(STEP_KEYS_MAX);
             tokio::task::yield_now().await;
         }
         found.next = Some((start, 0));
@@ -215,6 +223,7 @@ impl Group {
     /// All that is wanted, if memory knows it. To ask keeps the window for the next time.
     fn recent(&self, wanted: PageWanted<'_>) -> Option<Vec<Event>> {
         let subscriber = self.subscribe();
+        subscriber.widen();
         let ReadRowsRequest { after, through, .. } = *wanted.request;
         let mut found = Vec::new();
         if after == 0 {
