@@ -136,7 +136,8 @@ impl Inner {
     }
 
     async fn compare_slice(&self, group: &Group, pass: &mut Pass) {
-        let at = group.applied_revision();
+        // Above what is closed, a transaction over ranges may have written on one replica and not yet on another.
+        let at = group.applied_revision().min(group.closed());
         let bounds = (pass.next.clone(), Bytes::new());
         let Ok((own, resume)) = hash(group.table(), bounds, at, SLICE_BYTES_MAX).await else {
             // Without history, and written just now.
@@ -195,7 +196,7 @@ impl Inner {
         };
         let at = Revision(slice.revision);
         let mut applied = group.watch_applied();
-        let caught_up = applied.wait_for(|applied| applied.revision >= at);
+        let caught_up = applied.wait_for(|applied| applied.revision.min(applied.closed) >= at);
         if !matches!(
             tokio::time::timeout(CATCH_UP_MAX, caught_up).await,
             Ok(Ok(_))
