@@ -3,10 +3,13 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use quorate_client::ClientError;
 use quorate_proto::v1;
+use quorate_types::Reason;
 use serde_json::json;
 
 use super::error::CliError;
+use super::exit::Exit;
 use super::global::Session;
 use super::progress::Progress;
 
@@ -82,9 +85,21 @@ pub(super) async fn run(command: NodeCommand, session: Session) -> Result<(), Cl
     }
 }
 
+/// It is the cluster's state that forbids a drain or a removal, not what was typed.
+fn refused(error: ClientError) -> CliError {
+    if error.reason() == Some(Reason::FieldInvalid) {
+        return CliError::refused(Exit::Condition, error.to_string(), "");
+    }
+    error.into()
+}
+
 async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    client.admin().remove_node(args.id, args.force).await?;
+    client
+        .admin()
+        .remove_node(args.id, args.force)
+        .await
+        .map_err(refused)?;
     if output.is_json() {
         output.json(&json!({"node": args.id, "removed": true}))?;
     } else {
@@ -99,7 +114,11 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
 async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let (id, begun) = (args.id, Instant::now());
-    let first = client.admin().drain_node(id, args.cancel).await?;
+    let first = client
+        .admin()
+        .drain_node(id, args.cancel)
+        .await
+        .map_err(refused)?;
     let mut now = first.clone();
     let mut progress = Progress::new(&output, u64::from(first.ranges_left));
     while !now.done && !args.cancel && !args.no_wait {

@@ -22,7 +22,7 @@ async fn a_node_is_drained_under_load_and_taken_out() {
     wait_until("writes", JOIN_MAX, async || load.acknowledged() >= WRITES).await;
     let gone = cluster.leader().await;
     let id = gone.to_string();
-    let early = cluster.expect(2, &["node", "remove", &id]).await;
+    let early = cluster.expect(4, &["node", "remove", &id]).await;
     assert!(early.stderr.contains("node drain"), "{early:?}");
 
     let drained = cluster.expect(0, &["node", "drain", &id]).await;
