@@ -193,3 +193,18 @@ fn with(mut command: tokio::process::Command, arguments: &[&str]) -> tokio::proc
     command.args(arguments);
     command
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_of_a_newer_version_is_refused_by_name() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.node(1).terminate().await;
+    let dir = cluster.node(1).dir.clone();
+    // One more entry of the catalog's settings, field 6: of two with one name the last counts.
+    let copy = [
+        std::fs::read(dir.join("catalog.copy")).unwrap(),
+        b"\x32\x15\x0a\x0fcluster-version\x12\x0299".to_vec(),
+    ];
+    std::fs::write(dir.join("catalog.copy"), copy.concat()).unwrap();
+    let ran = refuses(&arguments(1, &dir, "test")).await;
+    assert!(ran.stderr.contains("cluster version 99"), "{ran:?}");
+}

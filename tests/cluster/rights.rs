@@ -313,3 +313,42 @@ async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
     .await;
     assert_eq!(run(&cluster, by_curve, "get k").await.text(), "v");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_knows_who_wrote_and_who_may() {
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let backups = old.path().join("backups").display().to_string();
+    let dev = Dev::start(old.path(), &["--secure"]).await;
+    for line in [
+        "role add app",
+        "role grant app read,write",
+        "user add ada --role app",
+        "put k 1",
+    ] {
+        dev.done(None, line).await;
+    }
+    let token = dev.done(None, "token create ada").await.text();
+    let ada = Some(&*token);
+    dev.done(ada, "delete k").await;
+    dev.done(ada, "put k 2 --level eventual:one").await;
+    dev.refused(
+        ada,
+        &format!("backup create {backups}"),
+        "grant ROLE --all-keyspaces read",
+    )
+    .await;
+    dev.done(None, "role grant app --all-keyspaces read").await;
+    let partial = dev.done(ada, &format!("backup create {backups}-ada")).await;
+    assert!(partial.stderr.contains("not in it: users"), "{partial:?}");
+    dev.done(None, &format!("backup create {backups}")).await;
+    let history = dev.done(ada, "history k --authors").await.text();
+    assert_eq!(history.matches("ada").count(), 2, "{history}");
+    dev.stop().await;
+
+    let dev = Dev::start(new.path(), &["--secure"]).await;
+    // It takes the number that the other author had.
+    dev.done(None, "user add first").await;
+    dev.done(None, &format!("backup restore {backups}")).await;
+    assert_eq!(dev.done(ada, "history k --authors").await.text(), history);
+    dev.stop().await;
+}

@@ -59,8 +59,9 @@ pub enum Refusal {
     },
     /// No grant allows it.
     #[error(
-        "user `{user}` has no {permission} permission for {what}; `quorate role grant ROLE --keyspace \
-         {keyspace} {permission}` gives it to a role"
+        "user `{user}` has no {permission} permission for {what}; `quorate role grant ROLE {} {permission}` \
+         gives it to a role",
+        if keyspace == EVERY_KEYSPACE { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
     )]
     Missing {
         /// Who asked.
