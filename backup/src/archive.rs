@@ -213,17 +213,19 @@ impl Archive {
         Ok(listed)
     }
 
-    /// The backup of this id, or else the last one begun; of those that can restore `at`.
+    /// The backup of this id, or else the one whose last moment is the latest; of those that can restore
+    /// `at`. One that has the `keyspaces` (none: all) comes before one that has not.
     ///
     /// # Errors
-    /// [`BackupError::NotFound`] names the nearest moment. A newer backup that cannot be read is never
-    /// passed over in silence.
+    /// [`BackupError::NotFound`] names the nearest moment. A backup that cannot be read is passed over
+    /// only for one that was begun later.
     pub async fn choose(
         &self,
         id: Option<&str>,
         at: Option<Timestamp>,
+        keyspaces: &[&String],
     ) -> Result<Backup, BackupError> {
-        let mut moments = Vec::new();
+        let (mut moments, mut fitting) = (Vec::new(), Vec::new());
         for known in self
             .ids()
             .await?
@@ -231,18 +233,34 @@ impl Archive {
             .rev()
             .filter(|known| id.is_none_or(|id| id == *known))
         {
-            let Some(backup) = self.backup(known).await? else {
-                continue;
+            let found = match self.backup(known).await {
+                Err(BackupError::Damaged { .. } | BackupError::Refused { .. })
+                    if !fitting.is_empty() =>
+                {
+                    None
+                }
+                found => found?,
             };
+            let Some(backup) = found else { continue };
             let spans = &backup.last.spans;
+            moments.extend(spans.iter().flat_map(|span| [span.from, span.through]));
             if at.is_none_or(|at| {
                 spans
                     .iter()
                     .any(|span| (span.from..=span.through).contains(&at.0))
             }) {
-                return Ok(backup);
+                fitting.push(backup);
             }
-            moments.extend(spans.iter().flat_map(|span| [span.from, span.through]));
+        }
+        let has_all = |chosen: &[String]| {
+            chosen.is_empty()
+                || !keyspaces.is_empty() && keyspaces.iter().all(|name| chosen.contains(name))
+        };
+        if let Some(best) = fitting
+            .into_iter()
+            .max_by_key(|backup| (has_all(&backup.last.chosen), backup.last.through))
+        {
+            return Ok(best);
         }
         let url = self.url();
         let nearest = at.and_then(|at| {
@@ -298,18 +316,24 @@ impl Archive {
     /// of keyspaces.
     ///
     /// # Errors
-    /// One cannot be read: nobody knows then which is the newest.
+    /// The place cannot be read. Backups that are damaged stay.
     pub async fn expired(&self, before: Timestamp) -> Result<Vec<String>, BackupError> {
-        let (mut kinds, mut expired) = (BTreeSet::new(), Vec::new());
+        let (mut whole, mut expired) = (Vec::new(), Vec::new());
         for (id, found) in self.list().await?.into_iter().rev() {
-            let goes = match found? {
-                Some(Backup { last, catalog, .. }) => {
-                    !kinds.insert((catalog.cluster_id, last.chosen)) && last.through < before.0
-                }
+            match found {
+                Ok(Some(backup)) => whole.push(backup),
                 // Without a later whole one it may still be in the making.
-                None => !kinds.is_empty() && id < id_at(before),
-            };
-            expired.extend(goes.then_some(id));
+                Ok(None) if !whole.is_empty() && id < id_at(before) => expired.push(id),
+                Ok(None) | Err(BackupError::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        whole.sort_by_key(|backup| backup.last.through);
+        let mut kinds = BTreeSet::new();
+        for Backup { id, last, catalog } in whole.into_iter().rev() {
+            if !kinds.insert((catalog.cluster_id, last.chosen)) && last.through < before.0 {
+                expired.push(id);
+            }
         }
         Ok(expired)
     }

@@ -226,14 +226,12 @@ impl Saver<'_> {
     }
 
     async fn try_pass(&self, growing: &mut Growing) -> Result<Backup, BackupError> {
+        let begun = Instant::now();
         let mut draft = Draft {
             manifest: Some(self.begin(growing).await?),
             ..Draft::default()
         };
-        let (begun, now) = (
-            Instant::now(),
-            draft.manifest.as_ref().map_or(0, |pass| pass.through),
-        );
+        let now = draft.manifest.as_ref().map_or(0, |pass| pass.through);
         if let Some(earlier) = growing.draft.take() {
             self.observer.remark(&format!(
                 "backup {} goes on where it was broken off",

@@ -76,6 +76,9 @@ impl BackupError {
     /// What to do about it.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
+            Self::Raced { .. } => {
+                "beside a follower, `quorate backup create --full` makes one of its own".to_owned()
+            }
             Self::NotFound { hint, .. } => hint.clone(),
             Self::Refused { hint, .. } => (*hint).to_owned(),
             Self::Exists { name } => format!(
@@ -87,10 +90,7 @@ impl BackupError {
             Self::Client { source, .. } if source.is_retryable() => {
                 "`quorate status` says what is wrong; then run the same command again".to_owned()
             }
-            Self::Client { .. }
-            | Self::Outside { .. }
-            | Self::Damaged { .. }
-            | Self::Raced { .. } => return None,
+            Self::Client { .. } | Self::Outside { .. } | Self::Damaged { .. } => return None,
         })
     }
 }

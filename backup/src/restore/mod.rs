@@ -116,7 +116,10 @@ impl<'a> Plan<'a> {
         choice: &'a Choice,
         observer: &dyn Observer,
     ) -> Result<Plan<'a>, BackupError> {
-        let backup = archive.choose(choice.id.as_deref(), choice.at).await?;
+        let names: Vec<&String> = choice.keyspaces.iter().map(|(old, _)| old).collect();
+        let backup = archive
+            .choose(choice.id.as_deref(), choice.at, &names)
+            .await?;
         let moment = Moment::find(
             archive,
             &backup,

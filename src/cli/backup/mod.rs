@@ -54,7 +54,7 @@ pub(super) async fn run(command: BackupCommand, session: Session) -> Result<(), 
         }
         BackupCommand::List { place } => shown::list(place.open(false)?.list().await?, output)?,
         BackupCommand::Describe { place, id } => shown::describe(
-            &place.open(false)?.choose(id.as_deref(), None).await?,
+            &place.open(false)?.choose(id.as_deref(), None, &[]).await?,
             output,
         )?,
         BackupCommand::Verify { place, id } => {
@@ -128,7 +128,7 @@ async fn verify(
         }
     }
     if good.is_empty() && problems.is_empty() {
-        archive.choose(only, None).await?;
+        archive.choose(only, None, &[]).await?;
     }
     if output.is_json() {
         output.json(&json!({"good": good, "problems": problems}))?;

@@ -206,6 +206,7 @@ async fn a_lock_that_came_and_went_between_two_passes_comes_back_with_its_lease(
     run(&cluster, 0, "lease revoke c7").await;
     let mut follower = follow(&cluster, dir, &[]).await;
     follower.kill().await.unwrap();
+    // The moment is found though newer backups have begun.
     follower = follow(
         &cluster,
         dir,
@@ -226,4 +227,26 @@ async fn a_lock_that_came_and_went_between_two_passes_comes_back_with_its_lease(
     run(&cluster, 0, "get lock --keyspace then").await;
     run(&cluster, 0, "lease revoke c7 --keyspace then").await;
     run(&cluster, 3, "get lock --keyspace then").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_latest_moment_is_restored_whichever_backup_was_begun_last() {
+    let cluster = empty(1).await;
+    let dir = &cluster.dir().join("backups").display().to_string();
+    let mut follower = follow(&cluster, dir, &["--every", "200ms"]).await;
+    run(&cluster, 0, &format!("backup create {dir} --full")).await;
+    let last = cluster.client().put("last", "").await.unwrap().revision;
+    wait_until("the put in the backup", READY_MAX, async || {
+        last_saved(&cluster, dir).await >= last.0
+    })
+    .await;
+    follower.kill().await.unwrap();
+    run(&cluster, 0, &format!("backup expire {dir} --older-than 0s")).await;
+    run(
+        &cluster,
+        0,
+        &format!("backup restore {dir} --keyspace default=copy"),
+    )
+    .await;
+    run(&cluster, 0, "get last --keyspace copy").await;
 }
