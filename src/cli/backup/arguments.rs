@@ -158,7 +158,7 @@ impl SaveArgs {
   quorate backup restore /backups --at 2026-12-24T12:15:00Z --keyspace orders=orders-before
 
 A keyspace that has keys is never written to: give the copy another name, or drop what is there.
-Clients are refused in it until it is whole, and so are their tokens, contexts and watches from before.")]
+Clients are refused until it is whole. Their tokens, contexts and watches from before stay refused.")]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
     pub(super) place: Place,

@@ -30,7 +30,8 @@ const LOG_NAME: &str = "nodes.log";
 #[command(after_help = "Example:
   quorate salvage /mnt/node-1 /mnt/node-4 --to salvaged
 
-Stop the nodes that are left first. Their folders are only read. It says for each range what may be lost.")]
+Stop the nodes that are left first. Their folders are only read.
+It says for each range what may be lost.")]
 pub(in crate::cli) struct SalvageArgs {
     /// All folders of nodes that are left
     #[arg(required = true, value_name = "DIR")]
