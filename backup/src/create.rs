@@ -107,7 +107,14 @@ impl Saver<'_> {
     }
 
     async fn keep_up(&self, growing: &mut Growing, every: Duration) -> BackupError {
-        let (mut saved_at, mut begun) = (Instant::now(), Instant::now());
+        let mut begun = Instant::now();
+        // The last pass is of the moment at which it began.
+        let took = growing.backup.as_ref().map_or(0, |backup| {
+            backup.last.ended.saturating_sub(backup.last.through)
+        });
+        let mut saved_at = begun
+            .checked_sub(Duration::from_micros(took))
+            .unwrap_or(begun);
         loop {
             sleep_until(begun + every).await;
             begun = Instant::now();

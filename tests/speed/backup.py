@@ -68,6 +68,8 @@ def save(cluster, place, rate):
     follower = start(cluster, "backup", "follow", place)
     try:
         beside(cluster, "follow", follower, rate, 5, calm)
+        # Its first passes read all ranges once more.
+        beside(cluster, "later", follower, rate, 10, calm)
         saved = json.loads(cluster.run(cluster.nodes, ["backup", "describe", place]))
         print(f"{saved['bytes'] / 1e6:.0f} MB saved, {time.time() - saved['revision'] / 1e6:.1f} s behind")
     finally:
