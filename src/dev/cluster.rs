@@ -77,10 +77,16 @@ pub async fn run<F: Future<Output = ()>>(
             node.id
         ));
     }
+    // A cluster is founded by all its nodes together.
+    let needed = if folder.last_ports().is_empty() {
+        topology.nodes.len()
+    } else {
+        topology.majority()
+    };
     folder.keep_ports(topology.ports())?;
     remove_ready_file(&options);
     let mut cluster = Cluster::start(topology, console)?;
-    let result = cluster.serve(&options, told_to_stop()).await;
+    let result = cluster.serve(&options, needed, told_to_stop()).await;
     remove_ready_file(&options);
     cluster.stop(told_to_stop()).await;
     result
@@ -132,10 +138,11 @@ impl<C: Console> Cluster<C> {
         })
     }
 
-    /// Until told to stop, or nothing is left to serve with.
+    /// Until told to stop, or nothing is left to serve with. `needed` nodes must run until it is ready.
     async fn serve(
         &mut self,
         options: &DevOptions,
+        needed: usize,
         told_to_stop: impl Future<Output = ()>,
     ) -> Result<(), DevError> {
         let topology = self.topology.clone();
@@ -154,7 +161,7 @@ impl<C: Console> Cluster<C> {
                     if self.running.is_empty() {
                         return Err(DevError::AllStopped);
                     }
-                    if !is_ready && self.running.len() < self.topology.majority() {
+                    if !is_ready && self.running.len() < needed {
                         return Err(DevError::NotReady { nodes: ended });
                     }
                 }

@@ -84,7 +84,7 @@ pub enum DevError {
         #[source]
         source: io::Error,
     },
-    /// Too few nodes are left for a majority, before the cluster was ready.
+    /// Too few nodes are left to found the cluster, or for a majority, before it was ready.
     #[error("node(s) {} stopped before the cluster was ready", list(nodes))]
     NotReady {
         /// Nodes that stopped.

@@ -6,6 +6,8 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use quorate_lab::ports::free_row;
+
 use super::error::DevError;
 use super::folder::node_dir;
 
@@ -151,9 +153,13 @@ fn hold_for_etcd(nodes: u16, port: u16) -> Vec<Option<(TcpListener, SocketAddr)>
     ports.map(|port| hold(port?).ok()).collect()
 }
 
+/// Port 0 is not left to the system: it would choose one that any outgoing connection may take
+/// before the node listens.
 fn hold(port: u16) -> Result<(TcpListener, SocketAddr), DevError> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    TcpListener::bind(address)
+    let chosen = if port == 0 { free_row(1) } else { Ok(port) };
+    chosen
+        .and_then(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
         .and_then(|listener| {
             let bound = listener.local_addr()?;
             Ok((listener, bound))
@@ -175,6 +181,15 @@ mod tests {
         ports.dedup();
         assert_eq!(ports.len(), 6);
         assert_eq!(topology.nodes[2].dir, Path::new("d/node-3"));
+    }
+
+    #[test]
+    fn free_ports_are_none_that_the_system_gives_to_outgoing_connections() {
+        let topology = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
+        let etcd = topology.nodes.iter().map(|node| node.etcd.unwrap().port());
+        for port in topology.ports().into_iter().chain(etcd) {
+            assert!(port < 32_768, "{port}");
+        }
     }
 
     #[test]

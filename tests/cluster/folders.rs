@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::harness::{
-    BINARY, Cluster, READY_MAX, Ran, alone, finish, free_address, free_row, program, wait_until,
+    BINARY, Cluster, READY_MAX, Ran, alone, finish, free_address, program, wait_until,
 };
 
 /// Starts a server that must refuse, by these arguments.
@@ -157,7 +157,7 @@ async fn a_local_cluster_starts_again_on_the_same_ports() {
     let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let ready = dir.path().join("ready.json");
-    let port = free_row(11);
+    let port = quorate_lab::ports::free_row(11).unwrap();
     let etcd = port + 6;
     for (round, end) in ["INT", "KILL", "TERM"].into_iter().enumerate() {
         let mut dev = program();

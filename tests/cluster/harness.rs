@@ -2,14 +2,14 @@
 //! start again, ask. What a test asserts is in the tests.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, TlsOptions};
+use quorate_lab::ports::free_row;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -24,14 +24,9 @@ const COMMAND_MAX: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
 const LOG_SHOWN_BYTES: usize = 6000;
-/// Ports are taken from here on, below those that the system gives to outgoing connections: a
-/// dead node's port must not be taken by a peer's attempt to reach it.
-const PORT_FIRST: u16 = 12_000;
-const PORT_LAST: u16 = 32_000;
 
 /// Held by each test that has a cluster running; alone by those that judge how long something takes.
 static RUNNING: RwLock<()> = RwLock::new(());
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
 /// A test's right to have a cluster running.
 pub enum Turn {
@@ -102,28 +97,9 @@ impl Ran {
     }
 }
 
-/// A port that is free now.
-pub fn free_port() -> u16 {
-    free_row(1)
-}
-
-/// The first of so many ports in a row that are free now, and that no other test gets.
-pub fn free_row(ports: u16) -> u16 {
-    loop {
-        let step = NEXT_PORT.fetch_add(ports, Ordering::Relaxed);
-        let span = u32::from(PORT_LAST - PORT_FIRST - ports);
-        let offset = (std::process::id().wrapping_mul(37) + u32::from(step)) % span;
-        let first = PORT_FIRST + u16::try_from(offset).unwrap();
-        let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        if (first..first + ports).all(is_free) {
-            return first;
-        }
-    }
-}
-
-/// An address on a free port.
+/// An address on a free port, which no other test gets.
 pub fn free_address() -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()))
+    SocketAddr::from((Ipv4Addr::LOCALHOST, free_row(1).unwrap()))
 }
 
 impl Cluster {

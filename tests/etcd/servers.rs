@@ -1,11 +1,11 @@
 //! The two stores under comparison, each in a temporary folder, stopped when dropped.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_lab::ports::free_addresses;
 use tempfile::TempDir;
 
 /// A store that does not serve after so long never will.
@@ -90,12 +90,8 @@ pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server 
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     make_data(&data);
-    let held: Vec<TcpListener> = (0..2)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap())
-        .collect();
-    let port = |at: usize| held[at].local_addr().unwrap();
-    let (client, peer) = (format!("http://{}", port(0)), format!("http://{}", port(1)));
-    drop(held);
+    let ports = free_addresses(2).unwrap();
+    let [client, peer] = [0, 1].map(|at| format!("http://{}", ports[at]));
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let child = Command::new(program)
         .arg("--data-dir")
@@ -144,12 +140,8 @@ pub fn start_node(options: &[&str]) -> (Server, String) {
 /// Starts nodes of Quorate, each with options of its own, and tells where their metrics are.
 pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
     // gRPC, HTTP and etcd's API of each.
-    let held: Vec<TcpListener> = (0..options.len() * 3)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap())
-        .collect();
-    let ports = held.iter().map(|port| port.local_addr().unwrap());
-    let ports: Vec<String> = ports.map(|port| port.to_string()).collect();
-    drop(held);
+    let ports = free_addresses(options.len() * 3).unwrap();
+    let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
     let started = options.iter().enumerate().map(|(at, options)| {
         let [own, http, etcd] = &ports[at * 3..][..3] else {
             unreachable!("three ports of each node")

@@ -14,25 +14,22 @@ import hashlib
 import json
 import os
 import signal
-import socket
 import statistics
 import subprocess
+import sys
 import time
+from pathlib import Path
 
 from eventual import Cluster
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+from ports import free_ports
 
 KEYSPACE = "grows"
 LEVELS = ["linearizable", "eventual:quorum"]
 VALUE_BYTES = 4000
 ROUND_SECONDS = 10
 PHASE_MAX_SECONDS = 600
-
-
-def free_ports():
-    with socket.socket() as one, socket.socket() as other:
-        one.bind(("127.0.0.1", 0))
-        other.bind(("127.0.0.1", 0))
-        return one.getsockname()[1], other.getsockname()[1]
 
 
 def start(cluster, *arguments):
@@ -102,7 +99,7 @@ def phase(cluster, name, bench, is_over, calm=None):
 
 
 def join(cluster, node):
-    port, http = free_ports()
+    port, http = free_ports(2)
     command = [cluster.binary, "server", "--id", str(node), "--dir", os.path.join(cluster.dir, f"node-{node}")]
     command += ["--listen", f"127.0.0.1:{port}", "--http-listen", f"127.0.0.1:{http}", "--cluster", "dev"]
     command += ["--join", "--peer", f"1={cluster.nodes[0]['endpoint']}"]

@@ -19,6 +19,7 @@ pub mod nemesis;
 mod node;
 mod page;
 mod plan;
+pub mod ports;
 mod random;
 mod record;
 mod recovery;

@@ -3,8 +3,7 @@
 //! What they share stands here; each has a room of its own (`etcd`, `cassandra`, `cluster`).
 
 use std::fs::File;
-use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -64,14 +63,9 @@ pub async fn run_counted<T: Target>(
     quorate::bench::run(&crate::counted::Counted::new(target, counter), options).await
 }
 
-/// Addresses on loopback that nobody listens on. They are held together while they are chosen,
-/// so that all differ.
+/// Addresses on loopback that nobody listens on, and that nobody else gets.
 pub fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, CompareError> {
-    let held: io::Result<Vec<TcpListener>> = (0..count)
-        .map(|_| TcpListener::bind(("127.0.0.1", 0)))
-        .collect();
-    held.and_then(|held| held.iter().map(TcpListener::local_addr).collect())
-        .map_err(CompareError::io("find free ports"))
+    quorate_lab::ports::free_addresses(count).map_err(CompareError::io("find free ports"))
 }
 
 /// Starts a program that writes what it says into `log`, and that dies with its handle.

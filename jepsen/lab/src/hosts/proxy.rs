@@ -9,7 +9,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,16 +22,12 @@ use tokio::time::Instant;
 
 use super::{Cut, Hosts, Meet, Strain, Strains};
 use crate::error::LabError;
+use crate::ports::free_addresses;
 use crate::random::Random;
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// Pieces of a stream that are on their way at one time.
 const PIECES_MAX: usize = 256;
-/// Nodes listen on ports from here on.
-const PORT_FIRST: u16 = 12_000;
-const PORT_LAST: u16 = 32_000;
-/// Ports that this process has asked for so far.
-static PORTS_GIVEN: AtomicU32 = AtomicU32::new(0);
 
 /// Whether what is said in one direction gets through.
 type Gate = watch::Sender<bool>;
@@ -56,7 +52,7 @@ pub(super) struct Proxies {
 impl Proxies {
     /// Finds ports for so many nodes, and starts the relays between them.
     pub(super) async fn open(nodes: usize, meet: Meet) -> Result<Self, LabError> {
-        let addresses = free_addresses(2 * nodes).await.map_err(LabError::Listen)?;
+        let addresses = free_addresses(2 * nodes).map_err(LabError::Listen)?;
         let nodes: Vec<[SocketAddr; 2]> = addresses
             .chunks_exact(2)
             .map(|pair| [pair[0], pair[1]])
@@ -115,30 +111,6 @@ impl Drop for Proxies {
 fn pairs(nodes: usize) -> Vec<(usize, usize)> {
     let all = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| (from, to)));
     all.filter(|(from, to)| from != to).collect()
-}
-
-/// All are held until the last is found: no port is given out twice, and the next call goes on
-/// behind them, since their nodes may not listen yet. They lie below those that the system gives
-/// to outgoing connections, which would take a dead node's port.
-async fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
-    let given = PORTS_GIVEN.fetch_add(u32::try_from(count).unwrap_or(0), Ordering::Relaxed);
-    let spread = std::process::id().wrapping_add(given) % u32::from(PORT_LAST - PORT_FIRST);
-    let first = PORT_FIRST + u16::try_from(spread).expect("it is a remainder");
-    let mut held = Vec::new();
-    let mut failed = None;
-    for port in (first..PORT_LAST).chain(PORT_FIRST..first) {
-        if held.len() == count {
-            break;
-        }
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
-            Ok(listener) => held.push(listener),
-            Err(error) => failed = Some(error),
-        }
-    }
-    match failed {
-        Some(error) if held.len() < count => Err(error),
-        Some(_) | None => held.iter().map(TcpListener::local_addr).collect(),
-    }
 }
 
 #[async_trait]
@@ -353,13 +325,6 @@ mod tests {
         let after = tokio::time::timeout(PATIENCE, met.read_exact(&mut byte)).await;
         after.unwrap().unwrap();
         assert_eq!(byte, *b"b");
-    }
-
-    #[tokio::test]
-    async fn ports_whose_nodes_do_not_listen_yet_are_not_given_again() {
-        let first = free_addresses(4).await.unwrap();
-        let second = free_addresses(4).await.unwrap();
-        assert!(first.iter().all(|port| !second.contains(port)), "{first:?}");
     }
 
     async fn connected(proxies: &Proxies) -> (TcpStream, TcpStream) {

@@ -1,0 +1,23 @@
+"""Free ports for the processes that scripts start, chosen as `jepsen/lab/src/ports.rs` explains."""
+
+import random
+import socket
+
+CLAIMS = []
+
+
+def free_ports(count):
+    ports = []
+    for port in random.sample(range(12_000, 32_000), 20_000):
+        claim = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            claim.bind(("127.0.0.1", port))
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError:
+            claim.close()
+            continue
+        CLAIMS.append(claim)
+        ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise SystemExit("there are no free ports")
