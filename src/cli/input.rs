@@ -40,6 +40,16 @@ pub fn read_file_or_stdin(path: &Path, max_bytes: u64) -> Result<Vec<u8>, CliErr
     read_file(path, max_bytes)
 }
 
+/// Reads a file, or standard input where the path is `-`, as text in whatever way it was saved.
+///
+/// # Errors
+///
+/// As [`read_file`], and where it is no text.
+pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, CliError> {
+    let text = quorate_documents::into_text(read_file_or_stdin(path, max_bytes)?);
+    text.map_err(|error| CliError::usage(format!("{}: {error}", path.display()), ""))
+}
+
 fn read_to_limit(source: impl Read, max_bytes: u64, path: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
     source

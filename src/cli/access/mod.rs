@@ -3,7 +3,7 @@
 
 pub(super) mod auth;
 pub(super) mod login;
-mod password;
+pub(super) mod password;
 pub(super) mod role;
 pub(super) mod token;
 pub(super) mod user;

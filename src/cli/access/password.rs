@@ -2,13 +2,13 @@
 //! those stand in the list of processes, and in the shell's history.
 
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use crate::cli::error::CliError;
-use crate::cli::input::read_file_or_stdin;
+use crate::cli::input::read_text;
 
 /// Longest file with a password.
 const FILE_MAX_BYTES: u64 = 4096;
@@ -28,7 +28,7 @@ impl PasswordArgs {
     /// There is neither a file nor a terminal, or two answers differ.
     pub(super) fn read(&self, user: &str, is_new: bool) -> Result<String, CliError> {
         if let Some(path) = &self.password_file {
-            return first_line(read_file_or_stdin(path, FILE_MAX_BYTES)?);
+            return from_file(path);
         }
         if !io::stdin().is_terminal() {
             return Err(CliError::usage(
@@ -48,9 +48,9 @@ impl PasswordArgs {
     }
 }
 
-fn first_line(text: Vec<u8>) -> Result<String, CliError> {
-    let text = String::from_utf8(text)
-        .map_err(|_| CliError::usage("the password is not text in UTF-8", ""))?;
+/// The first line of a file; of `-`: of standard input.
+pub(in crate::cli) fn from_file(path: &Path) -> Result<String, CliError> {
+    let text = read_text(path, FILE_MAX_BYTES)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
@@ -86,9 +86,20 @@ mod tests {
 
     #[test]
     fn a_file_has_the_password_in_its_first_line() {
-        for (text, expected) in [("a b \n", "a b "), ("a\r\nb", "a"), ("", "")] {
-            assert_eq!(first_line(text.into()).unwrap(), expected);
+        let folder = tempfile::tempdir().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(folder.path().join("password"), bytes).unwrap();
+            from_file(&folder.path().join("password"))
+        };
+        for (text, expected) in [
+            ("a b \n", "a b "),
+            ("a\r\nb", "a"),
+            ("", ""),
+            ("\u{feff}a", "a"),
+        ] {
+            assert_eq!(read(text.as_bytes()).unwrap(), expected);
         }
-        assert!(first_line(vec![0xff]).is_err());
+        assert_eq!(read(b"\xff\xfea\0\r\0\n\0").unwrap(), "a");
+        assert!(read(&[0xff]).is_err());
     }
 }
