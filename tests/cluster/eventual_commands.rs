@@ -337,3 +337,25 @@ async fn one_node_of_three_serves_eventual_levels() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_by_a_ladder_with_an_eventual_rung_goes_past_its_first_page() {
+    let cluster = Cluster::start(1).await;
+    // More than a page has.
+    let value = "v".repeat(1 << 20);
+    for number in 0..6 {
+        cluster
+            .client()
+            .put(format!("large/{number}"), value.clone())
+            .await
+            .unwrap();
+    }
+    let ladder = "linearizable@4s > eventual:one";
+    let scanned = cluster.run(&["scan", "large/", "--level", ladder]).await;
+    assert_eq!(
+        (scanned.code, scanned.text().lines().count()),
+        (0, 6),
+        "{}",
+        scanned.stderr
+    );
+}

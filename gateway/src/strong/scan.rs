@@ -83,7 +83,14 @@ impl Gateway {
         } else {
             Operation::Snapshot
         };
-        let consistency = request.consistency.as_ref();
+        let mut consistency = request.consistency.clone();
+        if let Some(ladder) = consistency.as_mut().filter(|_| !token_at.is_none()) {
+            // A rung of the log has served the first page, and only the log has its snapshot.
+            ladder
+                .rungs
+                .retain(|rung| rung.level() != v1::Level::Eventual);
+        }
+        let consistency = consistency.as_ref();
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
         let session = self.session(keyspace, consistency)?;
