@@ -438,7 +438,10 @@ fn serve_etcd(
 
 /// Listens on the first address that a name stands for and that can be had. What it stands for is
 /// judged, not how it is written.
-async fn listen(address: &HostPort, may_be_exposed: bool) -> Result<TcpListener, ServerError> {
+pub(crate) async fn listen(
+    address: &HostPort,
+    may_be_exposed: bool,
+) -> Result<TcpListener, ServerError> {
     let failed = |source| ServerError::Listen {
         address: address.clone(),
         source,

@@ -18,7 +18,7 @@ const FILE_MAX_LINES: usize = 800;
 const TEXT_MAX_BYTES: u64 = 4 << 20;
 
 /// Which of our crates each one may name, for code that runs. Everything else points back.
-const MAY_DEPEND_ON: [(&str, &[&str]); 15] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 16] = [
     ("quorate-types", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
@@ -78,6 +78,10 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 15] = [
             "quorate-tls",
         ],
     ),
+    (
+        "quorate-sql",
+        &["quorate-types", "quorate-proto", "quorate-client"],
+    ),
     ("quorate-jepsen", &[]),
     (
         "quorate-lab",
@@ -116,6 +120,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 15] = [
             "quorate-tls",
             "quorate-jepsen",
             "quorate-backup",
+            "quorate-sql",
             "quorate-lab",
             "quorate-simulate",
         ],

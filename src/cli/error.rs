@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_backup::BackupError;
 use quorate_client::ClientError;
+use quorate_sql::SqlError;
 use quorate_tls::{CertsError, Problem};
 use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
@@ -153,6 +154,20 @@ impl CliError {
         }
         // Without a standard error there is nobody left to tell.
         let _ = io::stderr().lock().write_all(text.as_bytes());
+    }
+}
+
+impl From<SqlError> for CliError {
+    fn from(error: SqlError) -> Self {
+        let exit = match error {
+            SqlError::Client(error) => return Self::Client(error),
+            SqlError::Invalid(_) | SqlError::NoColumn(_) | SqlError::Unsupported { .. } => {
+                Exit::Usage
+            }
+            SqlError::NoTable(_) => Exit::NotFound,
+            SqlError::Memory | SqlError::Local(_) | SqlError::Cancelled => Exit::Failed,
+        };
+        Self::refused(exit, error.to_string(), error.hint().unwrap_or_default())
     }
 }
 

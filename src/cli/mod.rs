@@ -41,6 +41,7 @@ mod keyspace;
 mod lease;
 mod lock;
 mod metrics;
+mod moment;
 mod node;
 mod outcome;
 pub mod output;
@@ -57,6 +58,7 @@ mod scan;
 pub mod server;
 mod signal;
 mod simulate;
+mod sql;
 mod status;
 mod storage;
 mod table;
@@ -116,6 +118,8 @@ enum Command {
     Delete(delete::DeleteArgs),
     /// List keys and values of a prefix, in order
     Scan(scan::ScanArgs),
+    /// Ask questions in SQL: one query, a shell, or a port for Postgres' clients
+    Sql(sql::SqlArgs),
     /// List the committed versions of a key, newest first
     History(history::HistoryArgs),
     /// Show each put and delete of a prefix as it is committed
@@ -276,6 +280,7 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
         | Command::Export(_)
         | Command::Backup(_)
         | Command::Salvage(_)
+        | Command::Sql(_)
         | Command::Jepsen(_)
         | Command::Simulate(_) => Builder::new_multi_thread(),
         _ => Builder::new_current_thread(),
@@ -305,6 +310,12 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Login(_) => cli.global.in_context(true)?,
         _ => cli.global.in_context(false)?,
     };
+    if global.output().format == output::Format::Csv && !matches!(cli.command, Command::Sql(_)) {
+        return Err(CliError::usage(
+            "only `quorate sql` writes CSV",
+            "--output is text or json here",
+        ));
+    }
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
         Command::Server(mut args) => {
@@ -323,6 +334,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Get(args) => get::run(args, global.session()?).await,
         Command::Delete(args) => delete::run(args, global.session()?).await,
         Command::Scan(args) => scan::run(args, global.session()?).await,
+        Command::Sql(args) => sql::run(args, global.connection()?, global.output()).await,
         Command::History(args) => history::run(args, global.session()?).await,
         Command::Watch(args) => watch::run(args, global.session()?).await,
         Command::Feed(args) => feed::run(args, global.session()?).await,
@@ -473,6 +485,10 @@ mod tests {
             "quorate delete k --revision 7",
             "quorate scan",
             "quorate scan p --limit 5 --keys-only --at 7",
+            "quorate sql",
+            "quorate sql q --level stale --at -10s --output csv",
+            "quorate sql -f q.sql --memory-max-bytes 100000000",
+            "quorate sql --listen 127.0.0.1:5432 --password-file f",
             "quorate history k",
             "quorate watch",
             "quorate watch p --from 7 --previous --no-deletes --progress 1s --limit 5",
@@ -602,6 +618,8 @@ mod tests {
             "quorate put k",
             "quorate put k v -f file",
             "quorate put k --lvel",
+            "quorate sql q --listen 127.0.0.1:5432",
+            "quorate sql q --insecure",
             "quorate cas k v",
             "quorate cas k v --absent --revision 7",
             "quorate delete",

@@ -40,6 +40,8 @@ pub enum Format {
     Text,
     /// For programs: one JSON value a line.
     Json,
+    /// For spreadsheets, of `quorate sql`.
+    Csv,
 }
 
 /// Where a command's results go.

@@ -1,4 +1,4 @@
-//! Every command of `docs/CONFIGURATION.md`, in the page's order and against one cluster, as its
+//! Every command of `docs/CONFIGURATION.md` and `docs/SQL.md`, in the page's order and against one cluster, as its
 //! reader would type them; what the page shows is what must come.
 //!
 //! A command with `&` runs on, prints what the page shows, and must not end with a failure. A program that is not installed is
@@ -15,6 +15,7 @@ use crate::harness::{BINARY, Cluster, READY_MAX, finish, program};
 use crate::page::{Shown, Step, masked, named_commands, steps};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIGURATION.md");
+const SQL_PAGE: &str = include_str!("../../docs/SQL.md");
 /// No command of the page takes longer, on a busy machine.
 const STEP_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
@@ -278,6 +279,19 @@ async fn every_command_of_the_page_does_what_the_page_shows() {
         .await
         .unwrap();
     assert_eq!(reader.skipped, ["etcdctl-of-nobody"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_query_of_the_page_on_sql_gives_what_the_page_shows() {
+    let mut cluster = Cluster::start(1).await;
+    let mut reader = Reader::new(&mut cluster, "reader", STEP_MAX);
+    let read = reader.read(SQL_PAGE).await;
+    read.unwrap_or_else(|wrong| panic!("{wrong}"));
+    assert!(reader.ran > 10, "{} commands were found", reader.ran);
+    for (line, span) in named_commands(SQL_PAGE) {
+        let checked = check_named(&span).await;
+        checked.unwrap_or_else(|wrong| panic!("line {line}: {wrong}"));
+    }
 }
 
 /// The help of the longest command that the words begin with, and how many words it takes.

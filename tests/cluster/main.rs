@@ -49,6 +49,7 @@ mod rights;
 mod schemas;
 mod secure;
 mod splits;
+mod sql;
 mod tentative;
 mod trees;
 mod watches;

@@ -9,17 +9,15 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use quorate_backup::restore::Choice;
 use quorate_backup::{Archive, Key, Observer, Saver};
 use quorate_client::Admin;
-use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_types::{Timestamp, parse_duration};
 
 use crate::cli::error::CliError;
 use crate::cli::global::parse_keyspace;
 use crate::cli::input;
+use crate::cli::moment::parse_moment;
 
 const KEY_FILE_MAX_BYTES: u64 = 4096;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// A number below it counts seconds, as `date +%s` does; revisions are far above.
-const SECONDS_MAX: u64 = 1 << 36;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum BackupCommand {
@@ -220,25 +218,6 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     Ok(interval)
 }
 
-/// A time without a zone is refused: a guess would restore another hour.
-fn parse_moment(text: &str) -> Result<Timestamp, String> {
-    if let Some(Ok(ago)) = text.strip_prefix('-').map(parse_duration) {
-        return Ok(SystemClock.now().saturating_sub(ago));
-    }
-    if let Ok(number) = text.parse::<u64>() {
-        return Ok(Timestamp(if number < SECONDS_MAX {
-            number * 1_000_000
-        } else {
-            number
-        }));
-    }
-    let time = chrono::DateTime::parse_from_rfc3339(text).ok();
-    let micros = time.and_then(|time| u64::try_from(time.timestamp_micros()).ok());
-    micros.map(Timestamp).ok_or_else(|| {
-        "wanted: 2026-12-24T12:15:00Z, 2026-12-24T13:15:00+01:00, a revision, or -10m".to_owned()
-    })
-}
-
 /// `--keyspace` where none means all of them: what stands in the environment, and what is usual, does
 /// not count.
 #[derive(Debug, Default)]
@@ -275,29 +254,5 @@ impl Args for TypedKeyspaces {
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
         Self::augment_args(command)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_moment_has_one_meaning_or_is_refused() {
-        for text in [
-            "2026-12-24T12:15:00Z",
-            "2026-12-24 13:15:00+01:00",
-            "1798114500",
-            "1798114500000000",
-        ] {
-            assert_eq!(
-                parse_moment(text),
-                Ok(Timestamp(1_798_114_500_000_000)),
-                "{text}"
-            );
-        }
-        for text in ["2026-12-24T12:15:00", "10m", "1969-01-01T00:00:00Z"] {
-            assert!(parse_moment(text).is_err(), "{text}");
-        }
     }
 }

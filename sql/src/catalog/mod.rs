@@ -1,0 +1,157 @@
+//! As much of Postgres' catalog as its clients need to list tables and columns. It is built only for
+//! a query that names it.
+
+use std::collections::HashMap;
+
+use quorate_proto::v1;
+use rusqlite::Connection;
+use rusqlite::types::Value;
+
+use crate::error::SqlError;
+use crate::functions::PURE;
+use crate::reader::Reader;
+use crate::settings::SERVER_VERSION;
+use crate::text::Statement;
+use crate::value::Kind;
+
+/// Postgres numbers what users make from here on.
+const OID_FIRST: i64 = 16_384;
+/// Tables of the catalog for things that a keyspace never has.
+const ABSENT: [&str; 8] = [
+    "pg_constraint",
+    "pg_index",
+    "pg_inherits",
+    "pg_policy",
+    "pg_proc",
+    "pg_publication",
+    "pg_statistic_ext",
+    "pg_trigger",
+];
+/// Functions about such things.
+const ALWAYS_NULL: [&str; 7] = [
+    "array_to_string",
+    "col_description",
+    "obj_description",
+    "pg_get_constraintdef",
+    "pg_get_expr",
+    "pg_get_serial_sequence",
+    "shobj_description",
+];
+const ALWAYS_TRUE: [&str; 5] = [
+    "has_schema_privilege",
+    "has_table_privilege",
+    "pg_collation_is_visible",
+    "pg_table_is_visible",
+    "pg_type_is_visible",
+];
+const ALWAYS_TEXT: [(&str, &str); 6] = [
+    ("current_database", "quorate"),
+    ("current_schema", "public"),
+    ("current_user", "quorate"),
+    ("pg_encoding_to_char", "UTF8"),
+    ("pg_get_userbyid", "quorate"),
+    ("session_user", "quorate"),
+];
+
+/// Whether our own API serves the keyspace; those of etcd's are no tables.
+pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
+    keyspace
+        .options
+        .as_ref()
+        .is_none_or(|options| options.api != "etcd")
+}
+
+/// Whether a query is about indexes, constraints or the like. Clients ask for those with arrays and
+/// other forms that SQLite cannot read, and the answer is known: no rows.
+pub(crate) fn asks_for_absent(statement: &Statement) -> bool {
+    statement.names(|name| ABSENT.contains(&name))
+}
+
+/// Adds what the statements name of the catalog.
+pub(crate) fn register(
+    database: &Connection,
+    reader: &Reader,
+    statements: &[&Statement],
+) -> Result<(), SqlError> {
+    let names = |is_it: fn(&str) -> bool| statements.iter().any(|it| it.names(is_it));
+    for (name, text) in ALWAYS_TEXT {
+        database.create_scalar_function(name, -1, PURE, move |_| Ok(text))?;
+    }
+    let version = format!(
+        "PostgreSQL {SERVER_VERSION} (Quorate, SQLite {})",
+        rusqlite::version()
+    );
+    database.create_scalar_function("version", 0, PURE, move |_| Ok(version.clone()))?;
+    let has_standard = names(|name| name == "information_schema");
+    if !has_standard && !names(|name| name.starts_with("pg_")) {
+        return Ok(());
+    }
+    database.execute_batch(include_str!("tables.sql"))?;
+    // Columns take a look at each keyspace's values.
+    let has_columns = names(|name| matches!(name, "pg_attribute" | "columns"));
+    let oids = fill(database, reader, has_columns)?;
+    if has_standard {
+        database.execute_batch(include_str!("information_schema.sql"))?;
+    }
+    Ok(register_functions(database, oids)?)
+}
+
+/// Returns the number of each table.
+fn fill(
+    database: &Connection,
+    reader: &Reader,
+    has_columns: bool,
+) -> Result<HashMap<String, i64>, SqlError> {
+    for kind in Kind::ALL {
+        let insert = "INSERT INTO pg_type (oid, typname, sql_name) VALUES (?, ?, ?)";
+        database.execute(
+            insert,
+            (kind.postgres().oid(), kind.postgres().name(), kind.name()),
+        )?;
+    }
+    let mut oids = HashMap::new();
+    for keyspace in reader.keyspaces().iter().filter(|it| is_table(it)) {
+        let (oid, name) = (OID_FIRST + i64::from(keyspace.id), keyspace.name.as_str());
+        database.execute(
+            "INSERT INTO pg_class (oid, relname) VALUES (?, ?)",
+            (oid, name),
+        )?;
+        oids.insert(name.to_owned(), oid);
+        if !has_columns {
+            continue;
+        }
+        for ((name, kind), number) in reader.schema(name)?.columns().zip(1..) {
+            let insert = "INSERT INTO pg_attribute (attrelid, attnum, attname, atttypid, attnotnull) \
+                          VALUES (?, ?, ?, ?, ?)";
+            let kind = kind.unwrap_or(Kind::Text).postgres().oid();
+            database.execute(insert, (oid, number, name, kind, number == 1))?;
+        }
+    }
+    Ok(oids)
+}
+
+fn register_functions(database: &Connection, oids: HashMap<String, i64>) -> rusqlite::Result<()> {
+    for name in ALWAYS_NULL {
+        database.create_scalar_function(name, -1, PURE, |_| Ok(Value::Null))?;
+    }
+    for name in ALWAYS_TRUE {
+        database.create_scalar_function(name, -1, PURE, |_| Ok(true))?;
+    }
+    database.create_scalar_function("format_type", 2, PURE, |call| {
+        let oid = call.get::<u32>(0).ok();
+        let kind = Kind::ALL
+            .into_iter()
+            .find(|kind| Some(kind.postgres().oid()) == oid);
+        Ok(kind.map(Kind::name))
+    })?;
+    database.create_scalar_function("to_regclass", 1, PURE, move |call| {
+        Ok(match call.get::<Value>(0)? {
+            Value::Text(name) => {
+                let name = name.replace('"', "");
+                let oid = oids.get(name.trim_start_matches("public."));
+                oid.map_or(Value::Null, |oid| Value::Integer(*oid))
+            }
+            other => other,
+        })
+    })
+}

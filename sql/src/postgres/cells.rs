@@ -1,0 +1,132 @@
+//! Rows and parameters in Postgres' formats, text and binary. No I/O.
+
+use bytes::{BufMut, BytesMut};
+use pgwire::api::Type;
+use pgwire::api::portal::Format;
+use pgwire::messages::data::DataRow;
+
+use crate::error::SqlError;
+use crate::value::{Cell, Column, Kind, parse_boolean, parse_bytea};
+
+/// Whether the column or parameter at a place is binary. A client may have named too few formats.
+pub(super) fn is_binary(format: &Format, at: usize) -> bool {
+    match format {
+        Format::UnifiedText => false,
+        Format::UnifiedBinary => true,
+        Format::Individual(codes) => codes.get(at) == Some(&1),
+    }
+}
+
+/// One row, in the types that the client was told.
+///
+/// # Errors
+///
+/// A cell is of another type than its column.
+pub(super) fn encode(
+    row: &[Cell],
+    columns: &[Column],
+    format: &Format,
+) -> Result<DataRow, SqlError> {
+    let mut data = BytesMut::new();
+    for (at, (cell, column)) in row.iter().zip(columns).enumerate() {
+        if !column.kind.holds(cell) {
+            let what = format!(
+                "another type than {} in column `{}`",
+                column.kind.name(),
+                column.name
+            );
+            let hint = "values differ in their types: cast the column, as in ::text or ::float8";
+            return Err(SqlError::unsupported(what, hint));
+        }
+        let mut put = |bytes: &[u8]| {
+            data.put_i32(i32::try_from(bytes.len()).map_err(|_| SqlError::Memory)?);
+            data.put_slice(bytes);
+            Ok::<(), SqlError>(())
+        };
+        match (column.kind, cell, is_binary(format, at)) {
+            (_, Cell::Null, _) => data.put_i32(-1),
+            (Kind::Boolean, Cell::Integer(truth), true) => put(&[u8::from(*truth == 1)])?,
+            (Kind::Boolean, Cell::Integer(truth), false) => {
+                put(if *truth == 1 { b"t" } else { b"f" })?
+            }
+            (Kind::Integer, Cell::Integer(number), true) => put(&number.to_be_bytes())?,
+            (Kind::Real, Cell::Integer(number), true) => put(&(*number as f64).to_be_bytes())?,
+            (Kind::Real, Cell::Real(number), true) => put(&number.to_be_bytes())?,
+            (Kind::Blob, Cell::Bytes(bytes), true) => put(bytes)?,
+            // Clients written in C would cut the text there.
+            (_, Cell::Text(text), _) if text.contains('\0') => {
+                put(Cell::Bytes(text.clone().into_bytes())
+                    .to_string()
+                    .as_bytes())?;
+            }
+            (_, Cell::Text(text), _) => put(text.as_bytes())?,
+            _ => put(cell.to_string().as_bytes())?,
+        }
+    }
+    Ok(DataRow::new(
+        data,
+        i16::try_from(row.len()).expect("SQLite allows 2,000 columns"),
+    ))
+}
+
+/// One parameter; none if it is not of its type, or of a type that is not known in binary form.
+pub(super) fn decode(bytes: &[u8], of: &Type, is_binary: bool) -> Option<Cell> {
+    let text = || str::from_utf8(bytes).ok();
+    let integer = |number: i64| Some(Cell::Integer(number));
+    match (of.name(), is_binary) {
+        ("bool", true) => integer(i64::from(u8::from_be_bytes(bytes.try_into().ok()?) != 0)),
+        ("int2", true) => integer(i16::from_be_bytes(bytes.try_into().ok()?).into()),
+        ("int4", true) => integer(i32::from_be_bytes(bytes.try_into().ok()?).into()),
+        ("oid", true) => integer(u32::from_be_bytes(bytes.try_into().ok()?).into()),
+        ("int8", true) => integer(i64::from_be_bytes(bytes.try_into().ok()?)),
+        ("float4", true) => Some(Cell::Real(
+            f32::from_be_bytes(bytes.try_into().ok()?).into(),
+        )),
+        ("float8", true) => Some(Cell::Real(f64::from_be_bytes(bytes.try_into().ok()?))),
+        ("bytea", true) => Some(Cell::Bytes(bytes.to_vec())),
+        ("bool", false) => integer(parse_boolean(text()?)?.into()),
+        ("int2" | "int4" | "int8" | "oid", false) => integer(text()?.trim().parse().ok()?),
+        ("float4" | "float8" | "numeric", false) => text()?.trim().parse().ok().map(Cell::Real),
+        ("bytea", false) => parse_bytea(text()?).map(Cell::Bytes),
+        ("text" | "varchar" | "bpchar" | "name" | "json" | "unknown", true) | (_, false) => {
+            text().map(Cell::from)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn encoded(kind: Kind, cell: &Cell, format: &Format) -> Result<DataRow, SqlError> {
+        let name = "c".to_owned();
+        encode(std::slice::from_ref(cell), &[Column { name, kind }], format)
+    }
+
+    #[test]
+    fn what_is_sent_is_read_back_in_both_formats() {
+        for (kind, cell) in [
+            (Kind::Boolean, Cell::Integer(1)),
+            (Kind::Integer, Cell::Integer(i64::MIN)),
+            (Kind::Real, Cell::Real(0.1)),
+            (Kind::Real, Cell::Real(f64::INFINITY)),
+            (Kind::Text, "é".into()),
+            (Kind::Blob, Cell::Bytes(vec![0, 255])),
+        ] {
+            for format in [Format::UnifiedText, Format::UnifiedBinary] {
+                let row = encoded(kind, &cell, &format).unwrap();
+                let read = decode(&row.data[4..], &kind.postgres(), is_binary(&format, 0));
+                assert_eq!(read, Some(cell.clone()));
+            }
+        }
+    }
+
+    #[test]
+    fn a_cell_is_never_bent_to_its_column() {
+        assert!(encoded(Kind::Integer, &Cell::Real(1.5), &Format::UnifiedBinary).is_err());
+        assert_eq!(decode(&[0, 1], &Type::INT8, true), None);
+    }
+}

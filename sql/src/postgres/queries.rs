@@ -1,0 +1,475 @@
+//! Statements of a connection, simple and prepared. Rows go to the socket as they come: the library's
+//! own way to execute gathers a whole result first.
+//!
+//! A client decodes rows by the types that it was told last, perhaps for an earlier run of the same
+//! prepared statement. So those are kept with the statement, and later rows are held to them.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt::Debug;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use futures::{Sink, SinkExt};
+use parking_lot::Mutex;
+use pgwire::api::portal::{Format, Portal};
+use pgwire::api::query::{ExtendedQueryHandler, SimpleQueryHandler, send_ready_for_query};
+use pgwire::api::results::{
+    DescribePortalResponse, DescribeStatementResponse, FieldFormat, FieldInfo, Response, Tag,
+};
+use pgwire::api::stmt::{QueryParser, StoredStatement};
+use pgwire::api::store::{Entry, PortalStore};
+use pgwire::api::{ClientInfo, ClientPortalStore, ConnectionHandle, DEFAULT_NAME, Type};
+use pgwire::error::{PgWireError, PgWireResult};
+use pgwire::messages::PgWireBackendMessage as Message;
+use pgwire::messages::data::RowDescription;
+use pgwire::messages::extendedquery::{Execute, PortalSuspended};
+use pgwire::messages::response::{EmptyQueryResponse, TransactionStatus};
+use pgwire::messages::simplequery::Query;
+
+use super::Connection;
+use super::cells::{decode, encode, is_binary};
+use crate::error::SqlError;
+use crate::query::Wanted;
+use crate::rows::Rows;
+use crate::session::Outcome;
+use crate::text::Statement;
+use crate::value::{Cell, Column, Row};
+
+/// Most results of one connection that are begun and not read to their end; each has a thread.
+const RESULTS_MAX: usize = 16;
+/// Longest text of one message, bytes.
+const TEXT_MAX_BYTES: usize = 4 << 20;
+
+/// A prepared statement.
+#[derive(Debug)]
+pub(super) struct Prepared {
+    statement: Statement,
+    /// What the client was told of its columns.
+    told: Mutex<Option<Vec<Column>>>,
+}
+
+/// The results of a connection's portals, by the portal's name.
+#[derive(Default)]
+pub(super) struct Portals(HashMap<String, Begun>);
+
+/// A result that is begun.
+struct Begun {
+    /// Gone once the portal is closed, or another one has its name.
+    portal: Weak<tokio::sync::Mutex<pgwire::api::portal::PortalExecutionState>>,
+    /// None: read to its end.
+    result: Option<Sending>,
+}
+
+/// Rows on their way to the client.
+struct Sending {
+    rows: Rows,
+    columns: Vec<Column>,
+    batch: VecDeque<Row>,
+}
+
+impl Portals {
+    /// Ends the queries of portals that are closed.
+    fn tidy(&mut self) {
+        self.0.retain(|_, begun| begun.portal.strong_count() > 0);
+    }
+
+    fn begin(&mut self, portal: &Portal<Arc<Prepared>>, result: Sending) -> Result<(), SqlError> {
+        if self
+            .0
+            .values()
+            .filter(|begun| begun.result.is_some())
+            .count()
+            >= RESULTS_MAX
+        {
+            return Err(SqlError::Invalid(format!(
+                "{RESULTS_MAX} results are open already"
+            )));
+        }
+        let begun = Begun {
+            portal: Arc::downgrade(&portal.state),
+            result: Some(result),
+        };
+        self.0.insert(portal.name.clone(), begun);
+        Ok(())
+    }
+}
+
+impl Sending {
+    fn new(rows: Rows) -> Self {
+        Self {
+            columns: rows.columns().to_vec(),
+            rows,
+            batch: VecDeque::new(),
+        }
+    }
+}
+
+impl Connection {
+    /// Sends at most `rows_max` rows, and says whether that was all.
+    async fn send<C>(
+        &self,
+        client: &mut C,
+        result: &mut Sending,
+        format: &Format,
+        rows_max: usize,
+    ) -> PgWireResult<bool>
+    where
+        C: Sink<Message> + Unpin,
+        PgWireError: From<C::Error>,
+    {
+        for sent in 0..rows_max {
+            if result.batch.is_empty() {
+                result.batch = result.rows.next().await?.unwrap_or_default().into();
+            }
+            let Some(row) = result.batch.pop_front() else {
+                self.session.lock().await.finish(&result.rows);
+                let tag = Tag::new("SELECT").with_rows(sent);
+                client.feed(Message::CommandComplete(tag.into())).await?;
+                return Ok(true);
+            };
+            client
+                .feed(Message::DataRow(encode(&row, &result.columns, format)?))
+                .await?;
+        }
+        client
+            .feed(Message::PortalSuspended(PortalSuspended::new()))
+            .await?;
+        Ok(false)
+    }
+
+    async fn done<C>(&self, client: &mut C, word: &str) -> PgWireResult<()>
+    where
+        C: ClientInfo + Sink<Message> + Unpin,
+        PgWireError: From<C::Error>,
+    {
+        match word {
+            "BEGIN" | "SAVEPOINT" => client.set_transaction_status(TransactionStatus::Transaction),
+            "COMMIT" | "ROLLBACK" => client.set_transaction_status(TransactionStatus::Idle),
+            _ => {}
+        }
+        Ok(client
+            .feed(Message::CommandComplete(Tag::new(word).into()))
+            .await?)
+    }
+}
+
+fn cancel_handle(client: &impl ClientInfo) -> Option<Arc<ConnectionHandle>> {
+    let kept = client.session_extensions().get::<Arc<ConnectionHandle>>();
+    kept.as_deref().cloned()
+}
+
+/// Ends with an error when the client asks, on another connection, to cancel what runs.
+async fn cancellable<T>(
+    handle: Option<Arc<ConnectionHandle>>,
+    work: impl Future<Output = PgWireResult<T>>,
+) -> PgWireResult<T> {
+    let Some(handle) = handle else {
+        return work.await;
+    };
+    let cancelled = handle.start_query().await;
+    tokio::select! {
+        done = work => done,
+        Ok(()) = cancelled => Err(SqlError::Cancelled.into()),
+    }
+}
+
+fn statements(text: &str) -> Result<Vec<Statement>, SqlError> {
+    if text.len() > TEXT_MAX_BYTES {
+        return Err(SqlError::Invalid(
+            "a message has at most 4 MiB of SQL".to_owned(),
+        ));
+    }
+    Statement::parse(text)
+}
+
+fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
+    let field = |(at, column): (usize, &Column)| {
+        let format = FieldFormat::from(i16::from(is_binary(format, at)));
+        FieldInfo::new(
+            column.name.clone(),
+            None,
+            None,
+            column.kind.postgres(),
+            format,
+        )
+    };
+    columns.iter().enumerate().map(field).collect()
+}
+
+/// As the client has declared them, else as the statement's text suggests.
+fn parameter_types(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Type> {
+    let (declared, written) = (
+        &stored.parameter_types,
+        stored.statement.statement.parameters(),
+    );
+    let of = |at: usize| {
+        let declared = declared
+            .get(at)
+            .cloned()
+            .flatten()
+            .filter(|it| *it != Type::UNKNOWN);
+        declared
+            .or(written.get(at).map(|kind| kind.postgres()))
+            .unwrap_or(Type::TEXT)
+    };
+    (0..declared.len().max(written.len())).map(of).collect()
+}
+
+fn parameters(portal: &Portal<Arc<Prepared>>) -> Result<Vec<Cell>, SqlError> {
+    let given = portal
+        .parameters
+        .iter()
+        .zip(parameter_types(&portal.statement));
+    let cells = given.enumerate().map(|(at, (bytes, of))| {
+        let Some(bytes) = bytes else {
+            return Ok(Cell::Null);
+        };
+        let wrong = || SqlError::Invalid(format!("cannot read parameter ${} as {of}", at + 1));
+        decode(bytes, &of, is_binary(&portal.parameter_format, at)).ok_or_else(wrong)
+    });
+    cells.collect()
+}
+
+#[async_trait]
+impl SimpleQueryHandler for Connection {
+    async fn on_query<C>(&self, client: &mut C, query: Query) -> PgWireResult<()>
+    where
+        C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin + Send + Sync,
+        C::PortalStore: PortalStore,
+        C::Error: Debug,
+        PgWireError: From<C::Error>,
+    {
+        self.portals.lock().await.tidy();
+        let handle = cancel_handle(client);
+        cancellable(
+            handle,
+            SimpleQueryHandler::do_query(self, client, &query.query),
+        )
+        .await?;
+        let status = client.transaction_status();
+        send_ready_for_query(client, status).await
+    }
+
+    /// Sends its answers itself, and returns none.
+    async fn do_query<C>(&self, client: &mut C, text: &str) -> PgWireResult<Vec<Response>>
+    where
+        C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin + Send + Sync,
+        C::PortalStore: PortalStore,
+        C::Error: Debug,
+        PgWireError: From<C::Error>,
+    {
+        let statements = statements(text)?;
+        if statements.is_empty() {
+            client
+                .feed(Message::EmptyQueryResponse(EmptyQueryResponse::new()))
+                .await?;
+        }
+        for statement in &statements {
+            let outcome = self.session.lock().await.execute(statement, &[]).await?;
+            match outcome {
+                Outcome::Done(word) => self.done(client, word).await?,
+                Outcome::Rows(rows) => {
+                    let fields = fields(rows.columns(), &Format::UnifiedText);
+                    let fields = RowDescription::new(fields.iter().map(Into::into).collect());
+                    client.feed(Message::RowDescription(fields)).await?;
+                    let result = &mut Sending::new(rows);
+                    self.send(client, result, &Format::UnifiedText, usize::MAX)
+                        .await?;
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Makes a [`Prepared`] of a text.
+pub(super) struct Preparer;
+
+#[async_trait]
+impl QueryParser for Preparer {
+    type Statement = Arc<Prepared>;
+
+    async fn parse_sql<C>(
+        &self,
+        _: &C,
+        text: &str,
+        _: &[Option<Type>],
+    ) -> PgWireResult<Option<Self::Statement>>
+    where
+        C: ClientInfo + Unpin + Send + Sync,
+    {
+        let mut all = statements(text)?;
+        if all.len() > 1 {
+            return Err(SqlError::Invalid("one statement is prepared at a time".to_owned()).into());
+        }
+        let told = Mutex::default();
+        Ok(all
+            .pop()
+            .map(|statement| Arc::new(Prepared { statement, told })))
+    }
+
+    /// Not asked: it takes the session to describe a statement.
+    fn get_parameter_types(&self, _: &Self::Statement) -> PgWireResult<Vec<Type>> {
+        Ok(Vec::new())
+    }
+
+    /// Not asked either.
+    fn get_result_schema(
+        &self,
+        _: &Self::Statement,
+        _: Option<&Format>,
+    ) -> PgWireResult<Vec<FieldInfo>> {
+        Ok(Vec::new())
+    }
+}
+
+#[async_trait]
+impl ExtendedQueryHandler for Connection {
+    type Statement = Arc<Prepared>;
+    type QueryParser = Preparer;
+
+    fn query_parser(&self) -> Arc<Preparer> {
+        Arc::new(Preparer)
+    }
+
+    async fn do_describe_statement<C>(
+        &self,
+        _: &mut C,
+        stored: &StoredStatement<Self::Statement>,
+    ) -> PgWireResult<DescribeStatementResponse>
+    where
+        C: ClientInfo + Unpin + Send + Sync,
+    {
+        let (statement, types) = (&stored.statement.statement, parameter_types(stored));
+        let (command, unknown) = (statement.command()?, vec![Cell::Null; types.len()]);
+        let session = self.session.lock().await;
+        let rows = session
+            .rows(statement, &command, &unknown, Wanted::Columns)
+            .await?;
+        let columns = rows.map(|rows| rows.columns().to_vec()).unwrap_or_default();
+        let fields = fields(&columns, &Format::UnifiedText);
+        *stored.statement.told.lock() = Some(columns);
+        Ok(DescribeStatementResponse::new(types, fields))
+    }
+
+    /// Begins the query: its first rows tell the types.
+    async fn do_describe_portal<C>(
+        &self,
+        client: &mut C,
+        portal: &Portal<Self::Statement>,
+    ) -> PgWireResult<DescribePortalResponse>
+    where
+        C: ClientInfo + Unpin + Send + Sync,
+    {
+        let prepared = &portal.statement.statement;
+        let mut portals = self.portals.lock().await;
+        portals.tidy();
+        if !portals.0.contains_key(&portal.name) {
+            let (statement, parameters) = (&prepared.statement, parameters(portal)?);
+            let (command, session) = (statement.command()?, self.session.lock().await);
+            let rows = async {
+                Ok(session
+                    .rows(statement, &command, &parameters, Wanted::Rows)
+                    .await?)
+            };
+            if let Some(rows) = cancellable(cancel_handle(client), rows).await? {
+                *prepared.told.lock() = Some(rows.columns().to_vec());
+                portals.begin(portal, Sending::new(rows))?;
+            }
+        }
+        let columns = prepared.told.lock().clone().unwrap_or_default();
+        Ok(DescribePortalResponse::new(fields(
+            &columns,
+            &portal.result_column_format,
+        )))
+    }
+
+    async fn on_execute<C>(&self, client: &mut C, message: Execute) -> PgWireResult<()>
+    where
+        C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin + Send + Sync,
+        C::PortalStore: PortalStore<Statement = Self::Statement>,
+        C::Error: Debug,
+        PgWireError: From<C::Error>,
+    {
+        let name = message.name.as_deref().unwrap_or(DEFAULT_NAME);
+        let portal = match client.portal_store().get_portal(name) {
+            Some(Entry::Value(portal)) => portal,
+            Some(Entry::Empty) => {
+                return Ok(client
+                    .feed(Message::EmptyQueryResponse(EmptyQueryResponse::new()))
+                    .await?);
+            }
+            None => return Err(PgWireError::PortalNotFound(name.to_owned())),
+        };
+        let rows_max = usize::try_from(message.max_rows)
+            .ok()
+            .filter(|rows| *rows > 0);
+        let handle = cancel_handle(client);
+        let work =
+            ExtendedQueryHandler::do_query(self, client, &portal, rows_max.unwrap_or(usize::MAX));
+        let done = cancellable(handle, work).await;
+        if done.is_err() {
+            // What is left of a result must not be taken for its end, nor run again.
+            client.portal_store().rm_portal(name);
+        }
+        done.map(drop)
+    }
+
+    /// Sends its answers itself; what it returns means nothing.
+    async fn do_query<C>(
+        &self,
+        client: &mut C,
+        portal: &Portal<Self::Statement>,
+        rows_max: usize,
+    ) -> PgWireResult<Response>
+    where
+        C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin + Send + Sync,
+        C::PortalStore: PortalStore<Statement = Self::Statement>,
+        C::Error: Debug,
+        PgWireError: From<C::Error>,
+    {
+        let mut portals = self.portals.lock().await;
+        portals.tidy();
+        if !portals.0.contains_key(&portal.name) {
+            let (prepared, parameters) = (&portal.statement.statement, parameters(portal)?);
+            let outcome = self
+                .session
+                .lock()
+                .await
+                .execute(&prepared.statement, &parameters)
+                .await?;
+            match outcome {
+                Outcome::Done(word) => self.done(client, word).await?,
+                Outcome::Rows(rows) => portals.begin(portal, as_told(rows, prepared)?)?,
+            }
+        }
+        if let Some(begun) = portals.0.get_mut(&portal.name) {
+            let over = Sending::new(Rows::known(&[], Vec::new()));
+            let mut result = begun.result.take().unwrap_or(over);
+            if !self
+                .send(client, &mut result, &portal.result_column_format, rows_max)
+                .await?
+            {
+                begun.result = Some(result);
+            }
+        }
+        Ok(Response::EmptyQuery)
+    }
+}
+
+/// A result with the types that the client knows.
+fn as_told(rows: Rows, prepared: &Prepared) -> Result<Sending, SqlError> {
+    let mut result = Sending::new(rows);
+    if let Some(told) = prepared.told.lock().clone() {
+        // A name with a parameter in it differs from run to run; that of a field does not.
+        let is_same = |(was, is): (&Column, &Column)| {
+            was.name == is.name || !prepared.statement.parameters().is_empty()
+        };
+        if told.len() != result.columns.len() || !told.iter().zip(&result.columns).all(is_same) {
+            let what = "running a prepared statement whose table has other columns now";
+            return Err(SqlError::unsupported(what, "prepare it again"));
+        }
+        result.columns = told;
+    }
+    Ok(result)
+}

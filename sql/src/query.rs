@@ -1,0 +1,223 @@
+//! One query, on a thread and in a SQLite database of its own, which has no file and no tables but
+//! ours. So a result that nobody reads holds up no other query of its session.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use tokio::sync::mpsc;
+
+use crate::error::SqlError;
+use crate::reader::Reader;
+use crate::rows::{Part, Rows, Running};
+use crate::table::{self, Plan};
+use crate::text::{Statement, writes};
+use crate::value::{Cell, Column, Kind, Row};
+use crate::{catalog, functions};
+
+const BATCH_MAX_ROWS: usize = 1000;
+const BATCH_MAX_BYTES: usize = 1 << 20;
+/// SQLite looks whether the query was cancelled after so many of its steps.
+const CANCEL_STEPS: i32 = 10_000;
+/// Deep expressions are planned by recursion.
+const STACK_BYTES: usize = 16 << 20;
+/// Sorts and temporary tables go to disk beyond 16 MiB each. `LIKE` tells letters' cases apart, so
+/// that its prefix is a span of keys.
+const PRAGMAS: &str =
+    "PRAGMA temp_store = FILE; PRAGMA cache_size = -16384; PRAGMA case_sensitive_like = ON";
+/// Stands before the number of our plan in a line of SQLite's.
+const PLAN_MARK: &str = " VIRTUAL TABLE INDEX ";
+
+/// What is wanted of a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    Rows,
+    /// Its columns, without running it.
+    Columns,
+    Plan,
+}
+
+/// A query, and what it needs of its session.
+#[derive(Clone)]
+pub(crate) struct Query {
+    pub(crate) statement: Statement,
+    pub(crate) parameters: Vec<Cell>,
+    /// Each from its name on.
+    pub(crate) views: Vec<Statement>,
+    pub(crate) wanted: Wanted,
+}
+
+/// Bounds what SQLite takes for all queries of this process together, in bytes. A query that needs
+/// more ends with [`SqlError::Memory`]. The bound can be lowered later, not raised.
+///
+/// # Errors
+///
+/// There is no memory even for this.
+pub fn limit_memory(bytes: u64) -> Result<(), SqlError> {
+    let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+    Ok(Connection::open_in_memory()?.pragma_update(None, "hard_heap_limit", bytes)?)
+}
+
+impl Query {
+    /// Starts it, and waits for its first rows.
+    pub(crate) async fn start(self, reader: Reader) -> Result<Rows, SqlError> {
+        let (sender, parts) = mpsc::channel(1);
+        let reader = Arc::new(reader);
+        let running = Running {
+            parts,
+            reader: Arc::clone(&reader),
+            has_ended: false,
+        };
+        let work = move || {
+            let send = |part| {
+                sender
+                    .blocking_send(Ok(part))
+                    .map_err(|_| SqlError::Cancelled)
+            };
+            let end = self.run(&reader, &send).map(|()| Part::End);
+            // Nobody may be left to take it.
+            let _ = sender.blocking_send(end.map_err(|error| reader.failure().unwrap_or(error)));
+        };
+        let thread = std::thread::Builder::new().name("query".to_owned());
+        let started = thread.stack_size(STACK_BYTES).spawn(work);
+        started.map_err(|error| SqlError::Local(format!("cannot start a thread: {error}")))?;
+        Rows::of(running).await
+    }
+
+    fn run(
+        &self,
+        reader: &Arc<Reader>,
+        send: &dyn Fn(Part) -> Result<(), SqlError>,
+    ) -> Result<(), SqlError> {
+        let database = self.open(reader)?;
+        let prepared = self.statement.sql(&self.parameters);
+        let prepared = prepared.and_then(|sql| Ok((database.prepare(&sql)?, sql)));
+        let (mut prepared, sql) = match prepared {
+            Err(_) if catalog::asks_for_absent(&self.statement) => {
+                let items = self.statement.items().into_iter();
+                return send(Part::Columns(
+                    items.map(|it| text_column(&it.name)).collect(),
+                ));
+            }
+            other => other?,
+        };
+        if !prepared.readonly() {
+            return Err(writes("a query that writes"));
+        }
+        if prepared.parameter_count() > 0 {
+            return Err(SqlError::Invalid(
+                "parameters are written $1, $2, …".to_owned(),
+            ));
+        }
+        let expected = self.expected(&prepared);
+        if self.wanted == Wanted::Columns {
+            return send(Part::Columns(columns(&expected, &[])));
+        }
+        let (lines, plans) = explain(&database, &sql, reader)?;
+        if self.wanted == Wanted::Plan {
+            send(Part::Columns(vec![text_column("plan")]))?;
+            return send(Part::Batch(lines));
+        }
+        reader.choose_snapshot(&plans)?;
+        let mut rows = prepared.raw_query();
+        let mut batch = next_batch(&mut rows, expected.len())?;
+        send(Part::Columns(columns(&expected, &batch)))?;
+        while !batch.is_empty() {
+            send(Part::Batch(batch))?;
+            batch = next_batch(&mut rows, expected.len())?;
+        }
+        Ok(())
+    }
+
+    fn open(&self, reader: &Arc<Reader>) -> Result<Connection, SqlError> {
+        let mut database = Connection::open_in_memory()?;
+        // Else a column that is not there, in double quotes, is taken for text.
+        database.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+        database.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, false)?;
+        database.execute_batch(PRAGMAS)?;
+        let watched = Arc::clone(reader);
+        database.progress_handler(CANCEL_STEPS, Some(move || watched.is_cancelled()))?;
+        functions::register(&database)?;
+        table::register(&database, reader)?;
+        let statements: Vec<&Statement> = self.views.iter().chain([&self.statement]).collect();
+        catalog::register(&database, reader, &statements)?;
+        for view in &self.views {
+            database.execute(&format!("CREATE TEMP VIEW {}", view.sql(&[])?), [])?;
+        }
+        Ok(database)
+    }
+
+    /// The name of each column, and its type where the table or the text says it.
+    fn expected(&self, prepared: &rusqlite::Statement<'_>) -> Vec<(String, Option<Kind>)> {
+        let mut items = self.statement.items();
+        if items.len() != prepared.column_count() {
+            items.clear();
+        }
+        let column = |(at, column): (usize, rusqlite::Column<'_>)| {
+            let declared = column.decl_type().and_then(Kind::declared);
+            let written = items.get(at).and_then(|item| item.kind);
+            (column.name().trim().to_owned(), declared.or(written))
+        };
+        prepared.columns().enumerate().map(column).collect()
+    }
+}
+
+fn text_column(name: &str) -> Column {
+    Column {
+        name: name.to_owned(),
+        kind: Kind::Text,
+    }
+}
+
+fn columns(expected: &[(String, Option<Kind>)], first: &[Row]) -> Vec<Column> {
+    let column = |(at, (name, kind)): (usize, &(String, Option<Kind>))| Column {
+        name: name.clone(),
+        kind: Kind::of(*kind, first.iter().map(|row| &row[at])),
+    };
+    expected.iter().enumerate().map(column).collect()
+}
+
+fn next_batch(rows: &mut rusqlite::Rows<'_>, width: usize) -> Result<Vec<Row>, SqlError> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < BATCH_MAX_ROWS
+        && bytes < BATCH_MAX_BYTES
+        && let Some(row) = rows.next()?
+    {
+        let cells = (0..width).map(|at| row.get_ref(at).map(Cell::from));
+        let cells = cells.collect::<Result<Row, _>>()?;
+        bytes += cells.iter().map(Cell::size).sum::<usize>();
+        batch.push(cells);
+    }
+    Ok(batch)
+}
+
+/// SQLite's plan as lines for people, and the plans of ours that it has taken.
+fn explain(
+    database: &Connection,
+    sql: &str,
+    reader: &Reader,
+) -> Result<(Vec<Row>, Vec<Arc<Plan>>), SqlError> {
+    let mut explained = database.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
+    let mut steps = explained.raw_query();
+    let (mut lines, mut plans) = (Vec::new(), Vec::new());
+    let mut depths: HashMap<i64, usize> = HashMap::new();
+    while let Some(step) = steps.next()? {
+        let depth = depths.get(&step.get(1)?).map_or(0, |parent| parent + 1);
+        depths.insert(step.get(0)?, depth);
+        let mut text: String = step.get(3)?;
+        if let Some((table, index)) = text.rsplit_once(PLAN_MARK)
+            && let Some((number, rest)) = index.split_once(table::PLAN_NAME)
+            && let Some(plan) = number
+                .trim_end_matches(':')
+                .parse()
+                .ok()
+                .and_then(|it| reader.plan(it))
+        {
+            text = format!("{table}: {plan}{rest}");
+            plans.push(plan);
+        }
+        lines.push(vec![Cell::Text(format!("{}{text}", "  ".repeat(depth)))]);
+    }
+    Ok((lines, plans))
+}

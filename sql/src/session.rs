@@ -1,0 +1,261 @@
+//! A session: its settings and views, the columns that it has found, and which part serves a statement.
+
+use std::sync::Arc;
+
+use quorate_client::Client;
+
+use crate::error::SqlError;
+use crate::query::{Query, Wanted};
+use crate::reader::Reader;
+use crate::receipt::{KeyspaceRead, QueryReceipt};
+use crate::rows::Rows;
+use crate::settings::{MomentParser, Settings};
+use crate::table::Schemas;
+use crate::text::{Command, Statement, quote_name};
+use crate::value::{Cell, Column, Kind, Row};
+
+/// Most views of one session.
+const VIEWS_MAX: usize = 256;
+const RECEIPT_COLUMNS: [(&str, Kind); 7] = [
+    ("keyspace", Kind::Text),
+    ("level", Kind::Text),
+    ("revision", Kind::Integer),
+    ("one_snapshot", Kind::Boolean),
+    ("rows", Kind::Integer),
+    ("rows_with_siblings", Kind::Integer),
+    ("requests", Kind::Integer),
+];
+
+/// Runs statements, one after the other. Each query has a snapshot of its own.
+#[derive(Clone)]
+pub struct Session {
+    client: Client,
+    settings: Settings,
+    /// By name, each from its name on.
+    views: Vec<(String, Statement)>,
+    schemas: Arc<Schemas>,
+    /// Of the last query that has ended.
+    receipt: QueryReceipt,
+}
+
+/// What a statement has come to.
+pub enum Outcome {
+    /// It has a result.
+    Rows(Rows),
+    /// It is done; the word that Postgres answers with.
+    Done(&'static str),
+}
+
+impl Session {
+    /// A session that reads through `client`, each keyspace at its default level.
+    pub fn new(client: Client, parse_moment: MomentParser) -> Self {
+        Self {
+            client,
+            settings: Settings::new(parse_moment),
+            views: Vec::new(),
+            schemas: Arc::default(),
+            receipt: QueryReceipt::default(),
+        }
+    }
+
+    /// Sets `level` or `at` as `SET` does, and makes that what `RESET` goes back to.
+    ///
+    /// # Errors
+    ///
+    /// There is no such setting, or it cannot have that value.
+    pub fn set_default(&mut self, name: &str, value: &str) -> Result<(), SqlError> {
+        self.settings.set(name, Some(value))?;
+        self.settings.keep();
+        Ok(())
+    }
+
+    /// Another session with the same settings, which finds the columns of tables anew.
+    pub(crate) fn fork(&self) -> Self {
+        Self {
+            schemas: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Keeps what a result was delivered for `SHOW receipt`, once its rows are read.
+    pub fn finish(&mut self, rows: &Rows) {
+        if let Some(receipt) = rows.receipt().filter(|receipt| !receipt.reads.is_empty()) {
+            self.receipt = receipt;
+        }
+    }
+
+    /// Runs a statement, until it has its first rows. `parameters` are `$1`, `$2` and so on. Dropping
+    /// the future ends a query.
+    ///
+    /// # Errors
+    ///
+    /// See [`SqlError`].
+    pub async fn execute(
+        &mut self,
+        statement: &Statement,
+        parameters: &[Cell],
+    ) -> Result<Outcome, SqlError> {
+        let command = statement.command()?;
+        if let Some(rows) = self
+            .rows(statement, &command, parameters, Wanted::Rows)
+            .await?
+        {
+            return Ok(Outcome::Rows(rows));
+        }
+        Ok(Outcome::Done(match command {
+            Command::Set(name, value) => {
+                self.settings.set(&name, value.as_deref())?;
+                "SET"
+            }
+            Command::Discard => {
+                self.settings.reset();
+                self.views.clear();
+                "RESET"
+            }
+            Command::CreateView(name, view) => {
+                self.create_view(name, view).await?;
+                "CREATE VIEW"
+            }
+            Command::DropView {
+                name,
+                may_be_missing,
+            } => {
+                if !may_be_missing && !self.views.iter().any(|view| view.0 == name) {
+                    return Err(SqlError::NoTable(name));
+                }
+                self.views.retain(|view| view.0 != name);
+                "DROP VIEW"
+            }
+            Command::Nothing(word) => word,
+            Command::Query | Command::Explain(_) | Command::Show(_) | Command::Describe(_) => {
+                unreachable!("they have rows")
+            }
+        }))
+    }
+
+    /// The result of a statement; none, and nothing is done, if it is one without a result.
+    pub(crate) async fn rows(
+        &self,
+        statement: &Statement,
+        command: &Command,
+        parameters: &[Cell],
+        wanted: Wanted,
+    ) -> Result<Option<Rows>, SqlError> {
+        Ok(Some(match command {
+            Command::Query => self.query(statement, parameters, wanted).await?,
+            Command::Explain(query) if matches!(query.command()?, Command::Query) => {
+                self.query(query, parameters, Wanted::Plan).await?
+            }
+            Command::Explain(_) => {
+                return Err(SqlError::Invalid("EXPLAIN takes a query".to_owned()));
+            }
+            Command::Show(name) => self.show(name).await?,
+            Command::Describe(table) => {
+                self.schemas.forget();
+                let all = self.columns_of(table).await?;
+                let row = |it: &Column| vec![Cell::from(&*it.name), it.kind.name().into()];
+                let rows = all.columns().iter().map(row).collect();
+                Rows::known(&[("column", Kind::Text), ("type", Kind::Text)], rows)
+            }
+            Command::Set(..)
+            | Command::Discard
+            | Command::CreateView(..)
+            | Command::DropView { .. }
+            | Command::Nothing(_) => return Ok(None),
+        }))
+    }
+
+    async fn query(
+        &self,
+        statement: &Statement,
+        parameters: &[Cell],
+        wanted: Wanted,
+    ) -> Result<Rows, SqlError> {
+        let mut settings = self.settings.clone();
+        for (name, value) in statement.hints()? {
+            settings.set(name, Some(value))?;
+        }
+        let query = Query {
+            statement: statement.clone(),
+            parameters: parameters.to_vec(),
+            views: self.views.iter().map(|view| view.1.clone()).collect(),
+            wanted,
+        };
+        let start = async |query: Query| {
+            let (client, schemas) = (self.client.clone(), Arc::clone(&self.schemas));
+            query
+                .start(Reader::open(client, settings.read.clone(), schemas).await?)
+                .await
+        };
+        let had_schemas = !self.schemas.is_empty();
+        match start(query.clone()).await {
+            // The field may be newer than what this session knows of the table.
+            Err(SqlError::NoColumn(_)) if had_schemas => {
+                self.schemas.forget();
+                start(query).await
+            }
+            other => other,
+        }
+    }
+
+    async fn columns_of(&self, table: &str) -> Result<Rows, SqlError> {
+        let all = Statement::own(&format!("SELECT * FROM {}", quote_name(table)));
+        self.query(&all, &[], Wanted::Columns).await
+    }
+
+    /// A view replaces one of the same name, if it can be read.
+    async fn create_view(&mut self, name: String, view: Statement) -> Result<(), SqlError> {
+        let mut with = self.clone();
+        with.views.retain(|other| other.0 != name);
+        if with.views.len() == VIEWS_MAX {
+            return Err(SqlError::Invalid(format!(
+                "a session has at most {VIEWS_MAX} views"
+            )));
+        }
+        with.views.push((name.clone(), view));
+        with.columns_of(&name).await?;
+        self.views = with.views;
+        Ok(())
+    }
+
+    async fn show(&self, name: &str) -> Result<Rows, SqlError> {
+        Ok(match name {
+            "tables" => {
+                let keyspaces = self.client.admin().list_keyspaces().await?;
+                let tables = keyspaces.iter().filter(|it| crate::catalog::is_table(it));
+                let tables = tables.map(|keyspace| &keyspace.name);
+                let names = tables.chain(self.views.iter().map(|view| &view.0));
+                let rows = names.map(|name| vec![Cell::Text(name.clone())]);
+                Rows::known(&[("table", Kind::Text)], rows.collect())
+            }
+            "receipt" | "quorate.receipt" => {
+                let is_one = self.receipt.revision().is_some();
+                let rows = self
+                    .receipt
+                    .reads
+                    .iter()
+                    .map(|read| receipt_row(read, is_one));
+                Rows::known(&RECEIPT_COLUMNS, rows.collect())
+            }
+            _ => {
+                let value = Cell::Text(self.settings.show(name)?);
+                Rows::known(&[(name, Kind::Text)], vec![vec![value]])
+            }
+        })
+    }
+}
+
+fn receipt_row(read: &KeyspaceRead, is_one_snapshot: bool) -> Row {
+    let number = |number: u64| i64::try_from(number).map_or(Cell::Null, Cell::Integer);
+    vec![
+        Cell::Text(read.keyspace.clone()),
+        read.level
+            .map_or(Cell::Null, |level| Cell::Text(level.to_string())),
+        read.revision
+            .map_or(Cell::Null, |revision| number(revision.0)),
+        number(u64::from(is_one_snapshot)),
+        number(read.rows),
+        number(read.rows_with_siblings),
+        number(read.requests),
+    ]
+}

@@ -1,0 +1,150 @@
+//! What `SET` changes and `SHOW` shows: a session's level and moment, and the settings that
+//! Postgres' clients send and ask for.
+
+use std::collections::BTreeMap;
+
+use quorate_client::ReadOptions;
+use quorate_types::{Ladder, Level, Revision};
+
+use crate::error::SqlError;
+use crate::text::one_snapshot;
+
+/// Makes a revision of a time as people write it. It is the caller's, who has the clock.
+pub type MomentParser = fn(&str) -> Result<Revision, String>;
+
+/// The release of Postgres whose catalog we imitate. Clients choose their queries by it.
+pub(crate) const SERVER_VERSION: &str = "15.0";
+/// Settings that change nothing here, with their defaults.
+const WITHOUT_EFFECT: [(&str, &str); 9] = [
+    ("application_name", ""),
+    ("bytea_output", "hex"),
+    ("client_min_messages", "notice"),
+    ("datestyle", "ISO, MDY"),
+    ("default_transaction_read_only", "on"),
+    ("extra_float_digits", "1"),
+    ("intervalstyle", "postgres"),
+    ("search_path", "public"),
+    ("timezone", "UTC"),
+];
+/// Settings that can have no other value.
+const FIXED: [(&str, &str); 12] = [
+    ("client_encoding", "UTF8"),
+    ("default_transaction_isolation", "read committed"),
+    ("idle_in_transaction_session_timeout", "0"),
+    ("integer_datetimes", "on"),
+    ("lock_timeout", "0"),
+    ("max_identifier_length", "128"),
+    ("server_encoding", "UTF8"),
+    ("server_version", SERVER_VERSION),
+    ("server_version_num", "150000"),
+    ("standard_conforming_strings", "on"),
+    ("statement_timeout", "0"),
+    ("transaction_isolation", "read committed"),
+];
+
+/// The settings of one session.
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub(crate) read: ReadOptions,
+    /// What the session began with, and `RESET` goes back to.
+    first: ReadOptions,
+    parse_moment: MomentParser,
+    others: BTreeMap<String, String>,
+}
+
+impl Settings {
+    pub(crate) fn new(parse_moment: MomentParser) -> Self {
+        Self {
+            read: ReadOptions::default(),
+            first: ReadOptions::default(),
+            parse_moment,
+            others: BTreeMap::new(),
+        }
+    }
+
+    /// Makes the present level and moment those that `RESET` goes back to.
+    pub(crate) fn keep(&mut self) {
+        self.first = self.read.clone();
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.read = self.first.clone();
+        self.others.clear();
+    }
+
+    /// No value: the default.
+    pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SqlError> {
+        let name = plain(name);
+        match (name.as_str(), value) {
+            ("level", None) => self.read.ladder.clone_from(&self.first.ladder),
+            ("level", Some(text)) => self.read.ladder = Some(ladder(text)?),
+            ("at", None) => self.read.at = self.first.at,
+            ("at", Some(text)) => {
+                let wrong = |problem| SqlError::Invalid(format!("at `{text}`: {problem}"));
+                // Revision 0 would ask for the newest.
+                let at = (self.parse_moment)(text).map_err(wrong)?;
+                self.read.at = Some(at.max(Revision(1)));
+            }
+            (_, None) if find(&WITHOUT_EFFECT, &name).is_some() => drop(self.others.remove(&name)),
+            (_, Some(text)) if find(&WITHOUT_EFFECT, &name).is_some() => {
+                self.others.insert(name, text.to_owned());
+            }
+            _ => {
+                let fixed = find(&FIXED, &name).ok_or_else(|| unknown(&name))?;
+                if value.is_some_and(|text| !text.replace('-', "").eq_ignore_ascii_case(fixed)) {
+                    return Err(if name.ends_with("isolation") {
+                        one_snapshot()
+                    } else {
+                        SqlError::Invalid(format!("{name} is always {fixed}"))
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn show(&self, name: &str) -> Result<String, SqlError> {
+        let name = plain(name);
+        Ok(match name.as_str() {
+            "level" => (self.read.ladder.as_ref()).map_or("default".to_owned(), Ladder::to_string),
+            "at" => (self.read.at).map_or("default".to_owned(), |at| at.0.to_string()),
+            _ => {
+                let own = self.others.get(&name).map(String::as_str);
+                let found = own.or(find(&WITHOUT_EFFECT, &name)).or(find(&FIXED, &name));
+                found.ok_or_else(|| unknown(&name))?.to_owned()
+            }
+        })
+    }
+}
+
+/// Postgres' tools pass on only those settings of others that have a dot in their name.
+fn plain(name: &str) -> String {
+    match name.to_ascii_lowercase().trim_start_matches("quorate.") {
+        "transaction isolation level" => "transaction_isolation".to_owned(),
+        "time zone" => "timezone".to_owned(),
+        other => other.to_owned(),
+    }
+}
+
+fn find(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
+    table.iter().find(|row| row.0 == name).map(|row| row.1)
+}
+
+fn unknown(name: &str) -> SqlError {
+    SqlError::Invalid(format!(
+        "there is no setting `{name}`; Quorate's own are level and at"
+    ))
+}
+
+fn ladder(text: &str) -> Result<Ladder, SqlError> {
+    let wrong = |error: &dyn ToString| SqlError::Invalid(error.to_string());
+    let ladder: Ladder = text.parse().map_err(|error| wrong(&error))?;
+    for rung in ladder.rungs() {
+        rung.level.read().map_err(|error| wrong(&error))?;
+        if rung.level == Level::Session {
+            let hint = "SQL writes nothing that a session could wait for: take linearizable";
+            return Err(SqlError::unsupported("level session", hint));
+        }
+    }
+    Ok(ladder)
+}

@@ -1,0 +1,252 @@
+//! The fields of JSON values as columns: which there are, by a keyspace's schemas and some of its
+//! values, and what one value has in them. No I/O.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::Range;
+
+use serde::de::{Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::value::{Cell, Kind, is_exact_as_real};
+
+/// Most fields that become columns of one table.
+const FIELDS_MAX: usize = 200;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// One field at the top of a JSON object.
+#[derive(Debug)]
+pub(crate) struct Field {
+    /// Its name, with `_` behind it where another column has that.
+    pub(crate) column: String,
+    /// The types that it was seen with.
+    kinds: Vec<Kind>,
+}
+
+/// The fields of one keyspace, in the order in which they were first seen.
+#[derive(Debug, Default)]
+pub(crate) struct Fields {
+    pub(crate) list: Vec<Field>,
+    places: HashMap<String, usize>,
+}
+
+/// Where each field's text is in one value.
+pub(crate) type Found = Vec<Option<Range<usize>>>;
+
+impl Field {
+    /// Its one type; none if it has several, or was only seen as `null`.
+    pub(crate) fn kind(&self) -> Option<Kind> {
+        match self.kinds[..] {
+            [kind] => Some(kind),
+            [Kind::Integer, Kind::Real] | [Kind::Real, Kind::Integer] => Some(Kind::Real),
+            _ => None,
+        }
+    }
+
+    /// What a row has in this column, from the field's JSON.
+    pub(crate) fn cell(&self, json: &[u8]) -> Cell {
+        let text = String::from_utf8_lossy(json);
+        match (self.kind(), kind_of(&text)) {
+            (_, None) => Cell::Null,
+            (Some(Kind::Json), _) | (_, Some(Kind::Json | Kind::Blob)) => Cell::Text(text.into()),
+            // Half of a surrogate pair is no text: it stays as it was written.
+            (_, Some(Kind::Text)) => {
+                Cell::Text(serde_json::from_str(&text).unwrap_or_else(|_| text.to_string()))
+            }
+            (_, Some(Kind::Boolean)) => Cell::Integer(i64::from(text == "true")),
+            (column, Some(Kind::Integer | Kind::Real)) => match text.parse() {
+                Ok(whole) if column != Some(Kind::Real) || !is_exact_as_real(whole) => {
+                    Cell::Integer(whole)
+                }
+                _ => text.parse().map_or(Cell::Null, Cell::Real),
+            },
+        }
+    }
+}
+
+impl Fields {
+    /// Takes the `properties` of a JSON Schema. `taken` are the names of the table's other columns.
+    pub(crate) fn declare(&mut self, schema: &str, taken: &[&str]) {
+        members(schema.as_bytes(), |keyword, properties| {
+            if keyword != "properties" {
+                return;
+            }
+            members(properties.as_bytes(), |name, property| {
+                let property: serde_json::Value =
+                    serde_json::from_str(property).unwrap_or_default();
+                let named = &property["type"];
+                let types = named
+                    .as_array()
+                    .map_or(std::slice::from_ref(named), Vec::as_slice);
+                for named in types {
+                    self.add(name, named.as_str().and_then(declared_kind), taken);
+                }
+            });
+        });
+    }
+
+    /// Takes the fields of one value.
+    pub(crate) fn learn(&mut self, value: &[u8], taken: &[&str]) {
+        let mut seen = Vec::new();
+        if members(value, |name, json| {
+            seen.push((name.to_owned(), kind_of(json)))
+        }) {
+            for (name, kind) in seen {
+                self.add(&name, kind, taken);
+            }
+        }
+    }
+
+    fn add(&mut self, name: &str, kind: Option<Kind>, taken: &[&str]) {
+        if !self.places.contains_key(name) {
+            if self.list.len() == FIELDS_MAX || name.is_empty() || name.contains('\0') {
+                return;
+            }
+            let columns = self.list.iter().map(|field| field.column.as_str());
+            let columns = columns.chain(taken.iter().copied());
+            let mut column = name.to_owned();
+            while columns
+                .clone()
+                .any(|other| other.eq_ignore_ascii_case(&column))
+            {
+                column.push('_');
+            }
+            self.places.insert(name.to_owned(), self.list.len());
+            let kinds = Vec::new();
+            self.list.push(Field { column, kinds });
+        }
+        let kinds = &mut self.list[self.places[name]].kinds;
+        kinds.extend(kind.filter(|kind| !kinds.contains(kind)));
+    }
+
+    /// Finds all fields in a value. One that is no JSON object has none; of two with one name the
+    /// first counts, as for SQLite's `->>`.
+    pub(crate) fn find(&self, value: &[u8], found: &mut Found) {
+        found.clear();
+        found.resize(self.list.len(), None);
+        let is_object = members(value, |name, json| {
+            if let Some(place) = self.places.get(name) {
+                let start = json.as_ptr().addr() - value.as_ptr().addr();
+                found[*place].get_or_insert(start..start + json.len());
+            }
+        });
+        if !is_object {
+            found.fill(None);
+        }
+    }
+}
+
+fn declared_kind(name: &str) -> Option<Kind> {
+    match name {
+        "boolean" => Some(Kind::Boolean),
+        "integer" => Some(Kind::Integer),
+        "number" => Some(Kind::Real),
+        "string" => Some(Kind::Text),
+        "object" | "array" => Some(Kind::Json),
+        _ => None,
+    }
+}
+
+/// The type of valid JSON; none for `null`.
+fn kind_of(json: &str) -> Option<Kind> {
+    Some(match json.as_bytes().first()? {
+        b'n' => return None,
+        b't' | b'f' => Kind::Boolean,
+        b'"' => Kind::Text,
+        b'{' | b'[' => Kind::Json,
+        _ if json.parse::<i64>().is_ok() => Kind::Integer,
+        _ => Kind::Real,
+    })
+}
+
+/// Calls `each` with the name and the JSON of each member, and says whether all of it was one object.
+fn members<'a>(value: &'a [u8], each: impl FnMut(&str, &'a str)) -> bool {
+    struct Members<F>(F);
+
+    #[derive(serde::Deserialize)]
+    struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+    impl<'a, F: FnMut(&str, &'a str)> Visitor<'a> for Members<F> {
+        type Value = ();
+
+        fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+            out.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<(), A::Error> {
+            while let Some((name, json)) = map.next_entry::<Name<'a>, &'a RawValue>()? {
+                self.0(&name.0, json.get());
+            }
+            Ok(())
+        }
+    }
+
+    let value = value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value);
+    let mut reader = serde_json::Deserializer::from_slice(value);
+    value.trim_ascii_start().starts_with(b"{")
+        && reader.deserialize_map(Members(each)).is_ok()
+        && reader.end().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn columns(fields: &Fields) -> String {
+        let column = |field: &Field| {
+            let kind = field.kind().map_or("any", Kind::declaration);
+            format!("{} {kind}", field.column)
+        };
+        fields
+            .list
+            .iter()
+            .map(column)
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    fn row(fields: &Fields, value: &str) -> Vec<Cell> {
+        let mut found = Found::new();
+        fields.find(value.as_bytes(), &mut found);
+        let cell = |(field, at): (&Field, Option<Range<usize>>)| {
+            at.map_or(Cell::Null, |at| field.cell(&value.as_bytes()[at]))
+        };
+        fields.list.iter().zip(found).map(cell).collect()
+    }
+
+    #[test]
+    fn columns_come_from_schemas_and_values_and_have_names_of_their_own() {
+        let mut fields = Fields::default();
+        let schema = r#"{"properties": {"port": {"type": ["integer", "null"]}, "free": {}}}"#;
+        fields.declare(schema, &["key"]);
+        for value in [
+            r#"{"Key": "a", "n": 1, "N": true, "tags": [], "mixed": 1}"#,
+            r#"{"n": 1.5, "mixed": "x"}"#,
+            r#"{"broken": 1"#,
+            "plain",
+        ] {
+            fields.learn(value.as_bytes(), &["key"]);
+        }
+        let expected =
+            "port INTEGER, free any, Key_ TEXT, n REAL, N_ BOOLEAN, tags JSON TEXT, mixed any";
+        assert_eq!(columns(&fields), expected);
+    }
+
+    #[test]
+    fn a_field_is_read_as_what_it_is_whatever_its_column_says() {
+        let mut fields = Fields::default();
+        fields.learn(br#"{"a": 1, "b": 0.5}"#, &[]);
+        let marked = "\u{feff}\r\n{\"b\": 2, \"\\u0061\": \"x\\n\", \"b\": 3}";
+        assert_eq!(row(&fields, marked), ["x\n".into(), Cell::Real(2.0)]);
+        let large = r#"{"a": 1.5, "b": 9007199254740993}"#;
+        assert_eq!(
+            row(&fields, large),
+            [Cell::Real(1.5), Cell::Integer(9_007_199_254_740_993)]
+        );
+        assert_eq!(
+            row(&fields, r#"{"a": 1} trailing"#),
+            [Cell::Null, Cell::Null]
+        );
+    }
+}

@@ -1,0 +1,68 @@
+//! Rows that a query reads again and again, as the inner table of a join, kept in memory and found by
+//! key or by the hash of a column. SQLite makes no index of its own for a virtual table.
+
+use std::collections::HashMap;
+
+use quorate_client::Entry;
+use quorate_types::stable_hash;
+use rusqlite::types::ValueRef;
+
+use super::fields::Found;
+use super::schema::Schema;
+use super::span::Span;
+
+/// All rows of a plan's span, in the order of their keys.
+#[derive(Debug)]
+pub(super) struct Kept {
+    pub(super) rows: Vec<Entry>,
+    /// The places of the rows, by the hash of what they have in one column.
+    places: HashMap<u64, Vec<usize>>,
+}
+
+impl Kept {
+    /// Memory that a row takes here, bytes.
+    pub(super) fn size(entry: &Entry) -> usize {
+        2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
+    }
+
+    pub(super) fn new(rows: Vec<Entry>, schema: &Schema, column: Option<usize>) -> Kept {
+        let mut places: HashMap<u64, Vec<usize>> = HashMap::new();
+        if let Some(column) = column {
+            for (place, row) in rows.iter().enumerate() {
+                if let Some(hash) = schema.cell(row, column, &mut Found::new(), hash) {
+                    places.entry(hash).or_default().push(place);
+                }
+            }
+        }
+        Kept { rows, places }
+    }
+
+    /// The places of the rows in a span.
+    pub(super) fn within(&self, span: &Span) -> Vec<usize> {
+        let first = |key: &[u8]| self.rows.partition_point(|row| row.key[..] < *key);
+        (first(&span.start)..span.end.as_deref().map_or(self.rows.len(), first)).collect()
+    }
+
+    /// The places of the rows whose column may equal the value.
+    pub(super) fn equal(&self, value: ValueRef<'_>) -> Vec<usize> {
+        let places = hash(value).and_then(|hash| self.places.get(&hash));
+        places.cloned().unwrap_or_default()
+    }
+}
+
+/// The same for all values that SQLite can find equal: 5, 5.0 and, by a column's type, `'05'`.
+fn hash(value: ValueRef<'_>) -> Option<u64> {
+    // Adding zero makes one of 0.0 and -0.0.
+    let of_number = |number: f64| (number + 0.0).to_bits();
+    Some(match value {
+        ValueRef::Null => return None,
+        ValueRef::Integer(number) => of_number(number as f64),
+        ValueRef::Real(number) => of_number(number),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
+            let number = str::from_utf8(bytes)
+                .ok()
+                .and_then(|it| it.trim().parse().ok());
+            number.map_or_else(|| stable_hash(bytes), of_number)
+        }
+    })
+}

@@ -1,0 +1,142 @@
+//! What of a query is pushed down to a keyspace: conditions on `key`, its order, and whether values
+//! are needed. SQLite offers conditions, takes the cheapest plan, and checks each row again.
+
+use std::fmt::{self, Display};
+
+use rusqlite::vtab::{IndexConstraintOp as Op, IndexInfo};
+
+use super::schema::{KEY, REVISION};
+use super::span::{Comparison, Span};
+
+/// Rows that a keyspace is taken to have. Costs count rows that are read in bulk.
+const ROWS_ASSUMED: f64 = 1e6;
+const REQUEST_COST: f64 = 100.0;
+/// Above a request: rows may not fit into memory, and a key is always found at once.
+const LOOKUP_COST: f64 = 1000.0;
+/// By how much one condition is taken to narrow a span.
+const NARROWING: f64 = 10.0;
+
+/// One way to read one table.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    pub(crate) keyspace: String,
+    /// What the conditions with constants leave.
+    pub(crate) span: Span,
+    /// Conditions on `key` whose values come when the query runs, from another table for instance.
+    pub(super) comparisons: Vec<Comparison>,
+    /// A column that must equal such a value, which comes after those of `comparisons`.
+    pub(super) lookup: Option<usize>,
+    pub(super) reverse: bool,
+    pub(super) keys_only: bool,
+    is_ordered: bool,
+}
+
+impl Plan {
+    /// Takes what it can use of what SQLite offers, and tells it the cost.
+    pub(super) fn choose(keyspace: &str, info: &mut IndexInfo) -> rusqlite::Result<Plan> {
+        let order = info.order_bys().next().filter(|order| order.column() == 0);
+        let order = order.map(|order| order.is_order_by_desc());
+        let mut plan = Plan {
+            keyspace: keyspace.to_owned(),
+            span: Span::default(),
+            comparisons: Vec::new(),
+            lookup: None,
+            reverse: order == Some(true),
+            keys_only: info.col_used() & !(1 << KEY | 1 << REVISION) == 0,
+            is_ordered: order.is_some(),
+        };
+        let (mut arguments, mut lookup, mut rows) = (Vec::new(), None, ROWS_ASSUMED);
+        for (at, offered) in info.constraints().enumerate() {
+            let column = usize::try_from(offered.column());
+            let (Ok(column), Some(comparison)) = (column, comparison(&offered.operator())) else {
+                continue;
+            };
+            if !offered.is_usable() || info.collation(at)? != "BINARY" {
+                continue;
+            }
+            let is_equal = comparison == Comparison::Equal;
+            rows = if is_equal && column == KEY {
+                1.0
+            } else {
+                rows / NARROWING
+            };
+            match info.rhs_value(at)? {
+                Some(value) if column == KEY => plan.span.narrow(comparison, value),
+                None if column == KEY => {
+                    plan.comparisons.push(comparison);
+                    arguments.push(at);
+                }
+                None if is_equal && !info.is_in_constraint(at)? => lookup = Some((at, column)),
+                Some(_) | None => {}
+            }
+        }
+        if let Some((at, column)) = lookup.filter(|_| plan.comparisons.is_empty()) {
+            plan.lookup = Some(column);
+            arguments.push(at);
+            rows = rows.min(NARROWING);
+        }
+        for (at, number) in arguments.into_iter().zip(1..) {
+            info.constraint_usage(at).set_argv_index(number);
+        }
+        // No two rows have the same key, so what else they are sorted by does not matter.
+        info.set_order_by_consumed(plan.is_ordered);
+        info.set_estimated_rows(rows.max(1.0) as i64);
+        info.set_estimated_cost(plan.cost());
+        Ok(plan)
+    }
+
+    fn cost(&self) -> f64 {
+        if self.comparisons.contains(&Comparison::Equal) || self.span.is_one_key() {
+            return REQUEST_COST;
+        }
+        if self.lookup.is_some() {
+            return LOOKUP_COST;
+        }
+        let bounds =
+            usize::from(!self.span.start.is_empty()) + usize::from(self.span.end.is_some());
+        let narrowed =
+            (0..bounds + self.comparisons.len()).fold(ROWS_ASSUMED, |rows, _| rows / NARROWING);
+        LOOKUP_COST + narrowed
+    }
+
+    /// Whether it reads the same keys each time.
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.comparisons.is_empty()
+    }
+}
+
+fn comparison(operator: &Op) -> Option<Comparison> {
+    Some(match operator {
+        Op::SQLITE_INDEX_CONSTRAINT_EQ => Comparison::Equal,
+        Op::SQLITE_INDEX_CONSTRAINT_GT => Comparison::Above,
+        Op::SQLITE_INDEX_CONSTRAINT_GE => Comparison::AtLeast,
+        Op::SQLITE_INDEX_CONSTRAINT_LT => Comparison::Below,
+        Op::SQLITE_INDEX_CONSTRAINT_LE => Comparison::AtMost,
+        Op::SQLITE_INDEX_CONSTRAINT_LIKE => Comparison::Like,
+        Op::SQLITE_INDEX_CONSTRAINT_GLOB => Comparison::Glob,
+        _ => return None,
+    })
+}
+
+/// As `EXPLAIN` shows it.
+impl Display for Plan {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.comparisons.contains(&Comparison::Equal) {
+            write!(out, "one key at a time, of ")?;
+        } else if !self.is_fixed() {
+            write!(out, "one span at a time, of ")?;
+        }
+        write!(out, "{}", self.span)?;
+        for (applies, text) in [
+            (self.lookup.is_some(), "looked up in memory"),
+            (self.keys_only, "without values"),
+            (self.is_ordered && !self.reverse, "in order"),
+            (self.reverse, "in reverse order"),
+        ] {
+            if applies {
+                write!(out, ", {text}")?;
+            }
+        }
+        Ok(())
+    }
+}

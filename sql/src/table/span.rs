@@ -1,0 +1,182 @@
+//! The keys that a condition on `key` can hold for. A span may be wider than that, never narrower:
+//! SQLite checks each row again.
+
+use std::fmt::{self, Display};
+
+use bytes::Bytes;
+use quorate_types::prefix_end;
+use rusqlite::types::ValueRef;
+
+/// How `key` is compared with a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    Equal,
+    Above,
+    AtLeast,
+    Below,
+    AtMost,
+    Like,
+    Glob,
+}
+
+/// The keys from `start` on, and below `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) start: Bytes,
+    /// None: to the last key.
+    pub(crate) end: Option<Bytes>,
+}
+
+impl Span {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    pub(crate) fn is_one_key(&self) -> bool {
+        self.end == Some(after(&self.start))
+    }
+
+    /// Leaves out keys for which the comparison cannot hold. A number leaves out none: `05` equals it too.
+    pub(crate) fn narrow(&mut self, comparison: Comparison, value: ValueRef<'_>) {
+        let text = match value {
+            ValueRef::Text(text) => text,
+            ValueRef::Null => return self.below(Bytes::new()),
+            ValueRef::Integer(_) | ValueRef::Real(_) | ValueRef::Blob(_) => return,
+        };
+        let at = || Bytes::copy_from_slice(text);
+        match comparison {
+            Comparison::Equal => {
+                self.from(at());
+                self.below(after(text));
+            }
+            Comparison::Above => self.from(after(text)),
+            Comparison::AtLeast => self.from(at()),
+            Comparison::Below => self.below(at()),
+            Comparison::AtMost => self.below(after(text)),
+            Comparison::Like => self.with_prefix(text, b"%_\0"),
+            Comparison::Glob => self.with_prefix(text, b"*?[\0"),
+        }
+    }
+
+    fn with_prefix(&mut self, pattern: &[u8], wildcards: &[u8]) {
+        let mut parts = pattern.split(|byte| wildcards.contains(byte));
+        let prefix = parts.next().unwrap_or_default();
+        self.from(Bytes::copy_from_slice(prefix));
+        let end = prefix_end(prefix);
+        if !end.is_empty() {
+            self.below(end);
+        }
+    }
+
+    fn from(&mut self, start: Bytes) {
+        self.start = start.max(self.start.clone());
+    }
+
+    fn below(&mut self, end: Bytes) {
+        self.end = self.end.take().into_iter().chain([end]).min();
+    }
+
+    /// What is left once a read has come to `key`.
+    pub(crate) fn pass(&mut self, key: &Bytes, reverse: bool) {
+        if reverse {
+            self.below(key.clone());
+        } else {
+            self.from(after(key));
+        }
+    }
+
+    /// The smallest span with the keys of both.
+    pub(crate) fn hull(self, other: Span) -> Span {
+        Span {
+            start: self.start.min(other.start),
+            end: self.end.zip(other.end).map(|(one, other)| one.max(other)),
+        }
+    }
+
+    /// The same keys, with bounds of at most so many bytes, which no key exceeds: a cluster refuses
+    /// longer bounds.
+    pub(crate) fn shortened(&self, key_max_bytes: usize) -> Span {
+        // The first key at or above a longer bound is the first above all that begin as it does.
+        let short = |bound: &Bytes| match bound.get(..key_max_bytes) {
+            Some(head) if head.len() < bound.len() => {
+                Some(prefix_end(head)).filter(|it| !it.is_empty())
+            }
+            _ => Some(bound.clone()),
+        };
+        match short(&self.start) {
+            Some(start) => Span {
+                start,
+                end: self.end.as_ref().and_then(short),
+            },
+            None => Span {
+                start: Bytes::new(),
+                end: Some(Bytes::new()),
+            },
+        }
+    }
+}
+
+/// The first key above this one.
+fn after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+impl Display for Span {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = |key: &[u8]| format!("'{}'", String::from_utf8_lossy(key).escape_debug());
+        let start = shown(&self.start);
+        match &self.end {
+            _ if self.is_empty() => write!(out, "no key"),
+            None if self.start.is_empty() => write!(out, "all keys"),
+            None => write!(out, "keys from {start}"),
+            Some(_) if self.is_one_key() => write!(out, "key {start}"),
+            Some(end) if *end == prefix_end(&self.start) => write!(out, "prefix {start}"),
+            Some(end) if self.start.is_empty() => write!(out, "keys below {}", shown(end)),
+            Some(end) => write!(out, "keys from {start} below {}", shown(end)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Comparison::{Above, AtLeast, AtMost, Below, Equal, Glob, Like};
+    use super::*;
+
+    fn span(conditions: &[(Comparison, &str)]) -> Span {
+        let mut span = Span::default();
+        for (comparison, text) in conditions {
+            span.narrow(*comparison, ValueRef::Text(text.as_bytes()));
+        }
+        span
+    }
+
+    #[test]
+    fn conditions_narrow_a_span() {
+        for (conditions, expected) in [
+            (&[(Like, "%a")][..], "all keys"),
+            (&[(Like, "a/_b%")], "prefix 'a/'"),
+            (&[(Glob, "a%[bc]*")], "prefix 'a%'"),
+            (&[(Equal, "a"), (Like, "a%")], "key 'a'"),
+            (
+                &[(Above, "a"), (AtMost, "c")],
+                r"keys from 'a\0' below 'c\0'",
+            ),
+            (&[(AtLeast, "c"), (Below, "a")], "no key"),
+            (&[(Below, "")], "no key"),
+        ] {
+            assert_eq!(span(conditions).to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn a_bound_longer_than_any_key_is_shortened_to_the_same_keys() {
+        assert_eq!(
+            span(&[(Equal, "ab")]).shortened(2).to_string(),
+            "prefix 'ab'"
+        );
+        assert_eq!(span(&[(Equal, "abc")]).shortened(2).to_string(), "no key");
+        let mut last = Span::default();
+        last.pass(&Bytes::from_static(&[255, 255]), false);
+        assert!(last.shortened(2).is_empty());
+    }
+}

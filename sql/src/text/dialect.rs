@@ -1,0 +1,296 @@
+//! Rewrites what Postgres' clients write into what SQLite reads: casts with `::`, parameters,
+//! `ILIKE`, regular expressions, `= ANY (ARRAY[…])`, names with their schema. It also lets the
+//! keyspace `default` be named without quotes. All else passes as it is.
+
+use super::tokens::{Class, Token, join};
+use crate::error::SqlError;
+use crate::value::{Cell, Kind};
+
+/// Longest operand of `::`, in tokens. Each cast moves its operand once.
+const OPERAND_MAX_TOKENS: usize = 10_000;
+/// Words before a parenthesis, or before an operand, that are not part of it.
+const KEYWORDS: [&str; 21] = [
+    "select", "distinct", "all", "where", "and", "or", "not", "on", "when", "then", "else", "case",
+    "by", "having", "limit", "offset", "between", "like", "is", "from", "match",
+];
+/// Functions of Postgres that SQLite has by another name.
+const FUNCTIONS: [(&str, &str); 5] = [
+    ("array_agg", "json_group_array"),
+    ("json_agg", "json_group_array"),
+    ("json_build_object", "json_object"),
+    ("bool_and", "min"),
+    ("bool_or", "max"),
+];
+
+/// The statement for SQLite, with the parameters in their places: there the planner sees them.
+///
+/// # Errors
+///
+/// A parameter is missing, or a cast is to a type that is not known.
+pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, SqlError> {
+    let mut rewriter = Rewriter {
+        rest: tokens,
+        out: Vec::with_capacity(tokens.len()),
+        arrays: Vec::new(),
+    };
+    while let Some((token, rest)) = rewriter.rest.split_first() {
+        rewriter.rest = rest;
+        match token.class {
+            Class::Parameter => rewriter.put(Class::Literal, parameter(token, parameters)?),
+            Class::Literal if token.text.starts_with(['e', 'E']) => {
+                rewriter.put(Class::Literal, Cell::Text(unescaped(token)?).literal());
+            }
+            Class::Word => rewriter.word(token),
+            Class::Symbol => rewriter.symbol(token)?,
+            Class::Name if token.name() == "public" && rewriter.take(&["."]) => {}
+            Class::Space | Class::Name | Class::Literal => rewriter.out.push(token.clone()),
+        }
+    }
+    Ok(join(&rewriter.out))
+}
+
+/// The type of a column that holds a type of Postgres, by the first word of its name.
+pub(crate) fn kind_of_type(name: &str) -> Option<Kind> {
+    Some(match name {
+        "bool" | "boolean" => Kind::Boolean,
+        "int" | "int2" | "int4" | "int8" | "integer" | "smallint" | "bigint" | "oid" => {
+            Kind::Integer
+        }
+        "real" | "float" | "float4" | "float8" | "double" | "numeric" | "decimal" => Kind::Real,
+        "text" | "varchar" | "char" | "character" | "bpchar" | "name" | "uuid" => Kind::Text,
+        "bytea" | "blob" => Kind::Blob,
+        "json" | "jsonb" => Kind::Json,
+        _ => return None,
+    })
+}
+
+struct Rewriter<'a> {
+    rest: &'a [Token],
+    out: Vec<Token>,
+    /// For each open `[`: whether it was that of an `ARRAY` after `ANY`, which is left out.
+    arrays: Vec<bool>,
+}
+
+impl<'a> Rewriter<'a> {
+    fn put(&mut self, class: Class, text: impl Into<String>) {
+        self.out.push(Token::new(class, text));
+    }
+
+    /// The next token that is no space.
+    fn next(&mut self) -> Option<&'a Token> {
+        let at = self.rest.iter().position(|token| !token.is_space())?;
+        let token = &self.rest[at];
+        self.rest = &self.rest[at + 1..];
+        Some(token)
+    }
+
+    /// Passes over these words or symbols, if all of them come next.
+    fn take(&mut self, texts: &[&str]) -> bool {
+        let before = self.rest;
+        let all = texts
+            .iter()
+            .all(|text| self.next().is_some_and(|token| token.is(text)));
+        if !all {
+            self.rest = before;
+        }
+        all
+    }
+
+    fn peek_is(&self, text: &str) -> bool {
+        let mut ahead = self.rest.iter().filter(|token| !token.is_space());
+        ahead.next().is_some_and(|token| token.is(text))
+    }
+
+    fn word(&mut self, token: &Token) {
+        let word = token.name();
+        let renamed = FUNCTIONS.iter().find(|(name, _)| *name == word);
+        match (word.as_str(), renamed) {
+            ("public" | "pg_catalog", _) if self.take(&["."]) => {}
+            ("collate", _) if self.take(&["pg_catalog", ".", "default"]) => {}
+            ("operator", _) if self.take(&["(", "pg_catalog", ".", "~", ")"]) => {
+                self.put(Class::Symbol, "REGEXP");
+            }
+            ("default", _) => self.put(Class::Name, "\"default\""),
+            // SQLite calls the function `match` for it.
+            ("ilike", _) => self.put(Class::Word, "MATCH"),
+            ("current_user" | "session_user" | "current_schema", _) if !self.peek_is("(") => {
+                self.put(Class::Literal, format!("{word}()"));
+            }
+            (_, Some((_, name))) if self.peek_is("(") => self.put(Class::Word, *name),
+            _ => self.out.push(token.clone()),
+        }
+    }
+
+    fn symbol(&mut self, token: &Token) -> Result<(), SqlError> {
+        match token.text.as_str() {
+            "::" => return self.cast(),
+            // Without an operand before it, it is SQLite's complement of bits.
+            "~" if self.operand_start().is_some() => self.put(Class::Symbol, " REGEXP "),
+            "!~" => self.put(Class::Symbol, " NOT REGEXP "),
+            "~*" => self.put(Class::Symbol, " REGEXP '(?i)' || "),
+            "!~*" => self.put(Class::Symbol, " NOT REGEXP '(?i)' || "),
+            "=" if self.take(&["any", "(", "array", "["]) => self.list(" IN "),
+            "<>" | "!=" if self.take(&["all", "(", "array", "["]) => self.list(" NOT IN "),
+            "]" if self.arrays.pop() == Some(true) => {}
+            text => {
+                if text == "[" {
+                    self.arrays.push(false);
+                }
+                self.out.push(token.clone());
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, operator: &str) {
+        self.put(Class::Symbol, operator);
+        self.put(Class::Symbol, "(");
+        self.arrays.push(true);
+    }
+
+    fn cast(&mut self) -> Result<(), SqlError> {
+        let start = self.operand_start();
+        self.take(&["pg_catalog", "."]);
+        let (Some(start), Some(name)) = (start, self.next().map(Token::name)) else {
+            return Err(SqlError::Invalid("near \"::\": syntax error".to_owned()));
+        };
+        let _ = self.take(&["precision"]) || self.take(&["varying"]);
+        let (function, end) = match kind_of_type(&name) {
+            Some(Kind::Boolean) => ("to_boolean", String::new()),
+            Some(Kind::Blob) => ("to_bytea", String::new()),
+            Some(Kind::Json) => ("json", String::new()),
+            Some(kind) => ("CAST", format!(" AS {}", kind.declaration())),
+            None if name == "regclass" => ("to_regclass", String::new()),
+            None if name.starts_with("reg") => return Ok(()),
+            None => {
+                let hint = "there are text, bigint, double precision, boolean, bytea and json; \
+                            times are text or numbers, for date() and strftime()";
+                return Err(SqlError::unsupported(format!("the type {name}"), hint));
+            }
+        };
+        let begin = [
+            Token::new(Class::Word, format!(" {function}")),
+            Token::new(Class::Symbol, "("),
+        ];
+        self.out.splice(start..start, begin);
+        self.put(Class::Space, end);
+        self.put(Class::Symbol, ")");
+        Ok(())
+    }
+
+    /// Where the operand begins that was written last; none if an operand is still to come.
+    fn operand_start(&self) -> Option<usize> {
+        let mut back = (self.out.iter().enumerate().rev())
+            .take(OPERAND_MAX_TOKENS)
+            .filter(|(_, token)| !token.is_space())
+            .peekable();
+        let is_name = |token: &Token| token.is_name() && !token.is_any(&KEYWORDS);
+        let (mut start, last) = back.next()?;
+        if last.is_any(&[")", "end"]) {
+            let (open, close) = if last.is(")") {
+                ("(", ")")
+            } else {
+                ("case", "end")
+            };
+            let mut depth = 1;
+            while depth > 0 {
+                let (at, token) = back.next()?;
+                depth += i32::from(token.is(close)) - i32::from(token.is(open));
+                start = at;
+            }
+            let function = back.next_if(|(_, token)| last.is(")") && is_name(token));
+            return Some(function.map_or(start, |(at, _)| at));
+        }
+        if last.class != Class::Literal && !is_name(last) {
+            return None;
+        }
+        while back.next_if(|(_, token)| token.is(".")).is_some() {
+            start = back.next()?.0;
+        }
+        Some(start)
+    }
+}
+
+fn parameter(token: &Token, parameters: &[Cell]) -> Result<String, SqlError> {
+    let number = token.text[1..].parse::<usize>().ok();
+    let cell = number.and_then(|number| parameters.get(number.checked_sub(1)?));
+    let missing = || SqlError::Invalid(format!("there is no parameter {}", token.text));
+    // Spaces keep it from becoming part of its neighbours.
+    Ok(format!(" {} ", cell.ok_or_else(missing)?.literal()))
+}
+
+/// What a string of the form `E'a\n'` says.
+fn unescaped(token: &Token) -> Result<String, SqlError> {
+    let mut chars = token.text[2..token.text.len() - 1].chars();
+    let mut text = String::new();
+    while let Some(c) = chars.next() {
+        let second = matches!(c, '\\' | '\'').then(|| chars.next()).flatten();
+        text.push(match second {
+            None => c,
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('t') => '\t',
+            Some(other) if other.is_ascii_alphanumeric() => {
+                let what = format!("the escape \\{other}");
+                return Err(SqlError::unsupported(what, "write the character itself"));
+            }
+            Some(other) => other,
+        });
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::super::tokens::tokens;
+    use super::*;
+
+    fn check(text: &str, expected: &str) {
+        let parameters = [Cell::Integer(-1), "it's".into()];
+        let rewritten = match rewrite(&tokens(text).unwrap(), &parameters) {
+            Ok(text) => text.split_whitespace().collect::<Vec<_>>().join(" "),
+            Err(error) => error.to_string(),
+        };
+        assert_eq!(rewritten, expected);
+    }
+
+    #[test]
+    fn a_cast_takes_the_operand_before_it() {
+        check("1 + t.a::int", "1 + CAST(t.a AS INTEGER)");
+        check("f(a, (b))::pg_catalog.text", "CAST(f(a, (b)) AS TEXT)");
+        check("select (a)::double precision", "select CAST((a) AS REAL)");
+        check("1.5e-3::text::bool", "to_boolean( CAST(1.5e-3 AS TEXT))");
+        check(
+            "1+case a when 1 then 2 end::text",
+            "1+ CAST(case a when 1 then 2 end AS TEXT)",
+        );
+        check("a::interval", "the type interval is not supported");
+        check("::int", "near \"::\": syntax error");
+    }
+
+    #[test]
+    fn parameters_become_literals() {
+        check("2 -$1, $2", "2 - (-1) , 'it''s'");
+        check("$3", "there is no parameter $3");
+        check("$0", "there is no parameter $0");
+    }
+
+    #[test]
+    fn operators_and_names_of_postgres_are_translated() {
+        check(
+            "a ~ 'x' and ~b and c !~ 'y'",
+            "a REGEXP 'x' and ~b and c NOT REGEXP 'y'",
+        );
+        check("a = ANY (ARRAY['r', 'p'])", "a IN ('r', 'p')");
+        check("from public.default", "from \"default\"");
+        check(r"E'a\\b\'''c'", r"'a\b''''c'");
+    }
+
+    #[test]
+    fn strings_names_and_comments_stay() {
+        let text = "'a::b $1' \"default\" /* ~ */ x'00' [b] -- ilike";
+        check(text, text);
+    }
+}

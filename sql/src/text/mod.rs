@@ -1,0 +1,326 @@
+//! The text of statements: where one ends, what kind it is, and what SQLite gets of it. No I/O.
+
+mod dialect;
+mod outline;
+mod tokens;
+
+pub(crate) use outline::Item;
+use tokens::{Class, Token, tokens};
+
+use crate::error::SqlError;
+use crate::value::{Cell, Kind};
+
+/// Longest statement, bytes.
+const STATEMENT_MAX_BYTES: usize = 1 << 20;
+const WRITES_HINT: &str = "SQL only reads; `quorate put`, `delete`, `txn` and `import` write";
+
+/// One statement, not yet checked.
+#[derive(Clone, Debug)]
+pub struct Statement {
+    tokens: Vec<Token>,
+}
+
+/// What a statement asks for.
+#[derive(Debug)]
+pub(crate) enum Command {
+    Query,
+    /// The plan of this query.
+    Explain(Statement),
+    /// A setting, and its value; none: its default.
+    Set(String, Option<String>),
+    /// All settings as they were at first, and no views.
+    Discard,
+    Show(String),
+    Describe(String),
+    /// A view's name, and the statement from that name on.
+    CreateView(String, Statement),
+    DropView {
+        name: String,
+        may_be_missing: bool,
+    },
+    /// Means nothing where nothing is written; the word that Postgres answers with.
+    Nothing(&'static str),
+}
+
+/// Whether the text ends with the `;` of a statement, or has nothing but comments.
+pub fn is_complete(text: &str) -> bool {
+    tokens(text).is_ok_and(|tokens| {
+        let last = tokens.iter().rfind(|token| !token.is_space());
+        last.is_none_or(|token| token.is(";"))
+    })
+}
+
+/// A name in double quotes.
+pub fn quote_name(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+impl Statement {
+    /// The statements of a text, in which `;` stands between them.
+    ///
+    /// # Errors
+    ///
+    /// A string or comment does not end, or a statement has more than 1 MiB.
+    pub fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
+        let tokens = tokens(text)?;
+        let parts = tokens.split(|token| token.is(";"));
+        let parts = parts.filter(|part| !part.iter().all(Token::is_space));
+        let statement = |part: &[Token]| {
+            if part.iter().map(|token| token.text.len()).sum::<usize>() > STATEMENT_MAX_BYTES {
+                return Err(SqlError::Invalid(
+                    "a statement has at most 1 MiB".to_owned(),
+                ));
+            }
+            let tokens = part.to_vec();
+            Ok(Statement { tokens })
+        };
+        parts.map(statement).collect()
+    }
+
+    /// One statement of our own making.
+    pub(crate) fn own(text: &str) -> Statement {
+        let tokens = tokens(text).expect("our own statements close their quotes");
+        Statement { tokens }
+    }
+
+    pub(crate) fn command(&self) -> Result<Command, SqlError> {
+        let words: Vec<&Token> = self.words().collect();
+        let names: Vec<String> = words.iter().map(|token| token.name()).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let rest = |from: usize| {
+            names[from..]
+                .join(" ")
+                .replace(" . ", ".")
+                .replace(" - ", "-")
+        };
+        Ok(match names[..] {
+            ["select" | "with" | "values", ..] => Command::Query,
+            ["explain", "query", "plan", _, ..] => Command::Explain(self.from(3)),
+            ["explain", _, ..] => Command::Explain(self.from(1)),
+            ["begin" | "start", ..] => isolation(&names, "BEGIN")?,
+            ["set", "transaction", ..] | ["set", "session", "characteristics", ..] => {
+                isolation(&names, "SET")?
+            }
+            ["set", "time", "zone", ..] => Command::Set("timezone".to_owned(), Some(rest(3))),
+            ["set", "session", ..] => setting(&words[2..])?,
+            ["set", ..] => setting(&words[1..])?,
+            ["reset" | "discard", "all"] => Command::Discard,
+            ["reset", _, ..] => Command::Set(rest(1), None),
+            ["show", _, ..] => Command::Show(rest(1)),
+            ["describe", "table", _, ..] => Command::Describe(rest(2)),
+            ["describe", _, ..] => Command::Describe(rest(1)),
+            ["create", ..] => self.view(&names)?,
+            ["drop", "view", name] | ["drop", "view", "if", "exists", name] => Command::DropView {
+                name: name.to_owned(),
+                may_be_missing: names.len() > 3,
+            },
+            ["commit" | "end", ..] => Command::Nothing("COMMIT"),
+            ["rollback", "to", ..] | ["savepoint", ..] => Command::Nothing("SAVEPOINT"),
+            ["rollback" | "abort", ..] => Command::Nothing("ROLLBACK"),
+            ["release", ..] => Command::Nothing("RELEASE"),
+            ["deallocate", ..] => Command::Nothing("DEALLOCATE"),
+            [
+                "insert" | "update" | "delete" | "replace" | "drop" | "alter" | "truncate",
+                ..,
+            ] => {
+                return Err(writes(&names[0].to_uppercase()));
+            }
+            _ => {
+                let what = format!("a statement that begins with `{}`", words[0].text);
+                let hint = "there are SELECT, WITH, EXPLAIN, SHOW, DESCRIBE, SET and CREATE VIEW";
+                return Err(SqlError::unsupported(what, hint));
+            }
+        })
+    }
+
+    fn view(&self, names: &[&str]) -> Result<Command, SqlError> {
+        let is_option = |name: &&&str| matches!(**name, "or" | "replace" | "temp" | "temporary");
+        let at = 1 + names[1..].iter().take_while(is_option).count();
+        match names[at..] {
+            ["view", name, _, ..] => Ok(Command::CreateView(name.to_owned(), self.from(at + 1))),
+            _ => Err(writes("CREATE of anything but a view")),
+        }
+    }
+
+    fn words(&self) -> impl Iterator<Item = &Token> {
+        self.tokens.iter().filter(|token| !token.is_space())
+    }
+
+    /// The same without its first words. Comments stay, since they may be hints.
+    fn from(&self, words: usize) -> Statement {
+        let mut tokens = self.tokens.clone();
+        let mut seen = 0;
+        tokens.retain(|token| {
+            seen += usize::from(!token.is_space());
+            token.is_space() || seen > words
+        });
+        Statement { tokens }
+    }
+
+    /// Settings for this statement alone: `/*+ level(stale) at(-10s) */`.
+    pub(crate) fn hints(&self) -> Result<Vec<(&str, &str)>, SqlError> {
+        let comments = self.tokens.iter().filter(|token| token.is_space());
+        let hints = comments.filter_map(|it| it.text.strip_prefix("/*+")?.strip_suffix("*/"));
+        let hints = hints.flat_map(|hints| hints.trim().split_inclusive(')'));
+        hints
+            .map(|hint| {
+                let parts = hint.strip_suffix(')').and_then(|hint| hint.split_once('('));
+                let wrong = format!("hint `{hint}`: wanted is level(stale), or at(-10s)");
+                let (name, value) = parts.ok_or(SqlError::Invalid(wrong))?;
+                Ok((name.trim(), value.trim().trim_matches('\'')))
+            })
+            .collect()
+    }
+
+    /// Whether some name in it is one for which `is_it` holds, in small letters.
+    pub(crate) fn names(&self, is_it: impl Fn(&str) -> bool) -> bool {
+        let mut names = self.tokens.iter().filter(|token| token.is_name());
+        names.any(|token| is_it(&token.name()))
+    }
+
+    /// The text for SQLite.
+    pub(crate) fn sql(&self, parameters: &[Cell]) -> Result<String, SqlError> {
+        dialect::rewrite(&self.tokens, parameters)
+    }
+
+    pub(crate) fn items(&self) -> Vec<Item> {
+        outline::items(&self.tokens)
+    }
+
+    pub(crate) fn parameters(&self) -> Vec<Kind> {
+        outline::parameters(&self.tokens)
+    }
+}
+
+/// The error for a statement that would write.
+pub(crate) fn writes(what: &str) -> SqlError {
+    SqlError::unsupported(what, WRITES_HINT)
+}
+
+/// A transaction is refused rather than given less than it asks for.
+fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
+    if names.contains(&"serializable") || names.contains(&"repeatable") {
+        return Err(one_snapshot());
+    }
+    Ok(Command::Nothing(word))
+}
+
+/// The error for whoever asks for an isolation level above `READ COMMITTED`.
+pub(crate) fn one_snapshot() -> SqlError {
+    let hint =
+        "each statement has a snapshot of its own; after SET at = REVISION all have the same";
+    SqlError::unsupported("one snapshot for a whole transaction", hint)
+}
+
+fn setting(words: &[&Token]) -> Result<Command, SqlError> {
+    let at = words.iter().position(|token| token.is_any(&["=", "to"]));
+    let Some((name, [_, value @ ..])) = at.map(|at| words.split_at(at)) else {
+        return Err(SqlError::Invalid("wanted is SET name = 'value'".to_owned()));
+    };
+    if name.first().is_some_and(|token| token.is("local")) {
+        let hint =
+            "SET lasts for the session, and a hint such as /*+ level(stale) */ for one query";
+        return Err(SqlError::unsupported("SET LOCAL", hint));
+    }
+    let name = name.iter().map(|token| token.name()).collect();
+    Ok(match value {
+        [word] if word.class == Class::Word && word.is("default") => Command::Set(name, None),
+        _ => Command::Set(name, Some(value.iter().map(|it| it.unquoted()).collect())),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn check(text: &str, expected: &str) {
+        let shown = match Statement::own(text).command() {
+            Ok(Command::Explain(query)) => format!("Explain({})", query.sql(&[]).unwrap().trim()),
+            Ok(Command::CreateView(name, rest)) => {
+                format!("CreateView({name}, {})", rest.sql(&[]).unwrap().trim())
+            }
+            Ok(other) => format!("{other:?}"),
+            Err(error) => error.to_string(),
+        };
+        assert_eq!(shown, expected);
+    }
+
+    #[test]
+    fn statements_are_told_apart() {
+        check("/* c */ With a as (select 1) select 2", "Query");
+        check("EXPLAIN SELECT 1", "Explain(SELECT 1)");
+        check(
+            "SET level TO bounded:5s",
+            r#"Set("level", Some("bounded:5s"))"#,
+        );
+        check(
+            "set session quorate.at = '-10m'",
+            r#"Set("quorate.at", Some("-10m"))"#,
+        );
+        check("SET at = DEFAULT", r#"Set("at", None)"#);
+        check("describe my-keys", r#"Describe("my-keys")"#);
+        check(
+            "CREATE TEMP VIEW V AS SELECT 1",
+            "CreateView(v, V AS SELECT 1)",
+        );
+        check("BEGIN READ ONLY", r#"Nothing("BEGIN")"#);
+    }
+
+    #[test]
+    fn what_would_get_less_than_it_asks_for_is_refused() {
+        let refused = "one snapshot for a whole transaction is not supported";
+        check("BEGIN ISOLATION LEVEL REPEATABLE READ", refused);
+        check("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", refused);
+        check("SET LOCAL level = stale", "SET LOCAL is not supported");
+        check("delete from t", "DELETE is not supported");
+        check(
+            "ATTACH 'f' AS f",
+            "a statement that begins with `ATTACH` is not supported",
+        );
+    }
+
+    #[test]
+    fn a_semicolon_ends_a_statement_outside_of_strings_and_comments() {
+        let text = "select ';' -- ;\n; ; /* ; */ select \"a;\";\r\n-- end";
+        assert_eq!(Statement::parse(text).unwrap().len(), 2);
+        assert!(is_complete(text));
+        assert!(!is_complete("select ';"));
+        assert!(!is_complete("select 1 -- ;"));
+    }
+
+    #[test]
+    fn hints_are_read_or_refused() {
+        let statement = Statement::own("select /*+ level('a@1s > b') at( -1s ) */ 1 /* at(2) */");
+        assert_eq!(
+            statement.hints().unwrap(),
+            [("level", "a@1s > b"), ("at", "-1s")]
+        );
+        assert!(Statement::own("select /*+ stale */ 1").hints().is_err());
+    }
+
+    #[test]
+    fn no_text_makes_it_panic() {
+        let pieces = [
+            "select", "set", "create", "view", "explain", "show", " ", "(", ")", "[", "]", "::",
+            "'", "e'", "\\", "\"", "$1", ".", "1e", "-", "~", "=", "é", "/*+", "*/", ";", "as",
+        ];
+        for seed in 0..20_000_u64 {
+            let piece = |at: u64| {
+                let drawn = quorate_types::stable_hash(&(seed * 16 + at).to_le_bytes());
+                pieces[usize::try_from(drawn % 27).unwrap()]
+            };
+            let text: String = (0..seed % 12).map(piece).collect();
+            for statement in Statement::parse(&text).unwrap_or_default() {
+                let _ = (
+                    statement.command(),
+                    statement.hints(),
+                    statement.sql(&[Cell::Null]),
+                );
+                assert!(!statement.items().is_empty());
+                assert!(statement.parameters().len() <= 65_535);
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Cuts SQL into tokens, so that what is in strings and comments is left alone. Not a parser:
+//! SQLite reads the statement again, and judges it.
+
+use crate::error::SqlError;
+
+/// Longer symbols before those that they begin with.
+const SYMBOLS: [&str; 13] = [
+    "->>", "!~*", "::", "->", "!~", "~*", "<=", ">=", "<>", "!=", "||", "<<", ">>",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// Blanks, or a comment.
+    Space,
+    /// A keyword or a name.
+    Word,
+    /// A name in double quotes or backticks.
+    Name,
+    /// A string, a blob or a number.
+    Literal,
+    /// `$1`, `$2`, …
+    Parameter,
+    Symbol,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Token {
+    pub(crate) class: Class,
+    /// As it was written, with its quotes.
+    pub(crate) text: String,
+}
+
+impl Token {
+    pub(crate) fn new(class: Class, text: impl Into<String>) -> Self {
+        let text = text.into();
+        Self { class, text }
+    }
+
+    /// Whether it is this keyword, in any case, or this symbol.
+    pub(crate) fn is(&self, text: &str) -> bool {
+        matches!(self.class, Class::Word | Class::Symbol) && self.text.eq_ignore_ascii_case(text)
+    }
+
+    pub(crate) fn is_any(&self, texts: &[&str]) -> bool {
+        texts.iter().any(|text| self.is(text))
+    }
+
+    pub(crate) fn is_space(&self) -> bool {
+        self.class == Class::Space
+    }
+
+    /// Whether it can be the name of something.
+    pub(crate) fn is_name(&self) -> bool {
+        matches!(self.class, Class::Word | Class::Name)
+    }
+
+    /// What it says without its quotes.
+    pub(crate) fn unquoted(&self) -> String {
+        match self.text.get(..1) {
+            Some(quote @ ("'" | "\"" | "`")) => {
+                self.text[1..self.text.len() - 1].replace(&quote.repeat(2), quote)
+            }
+            _ => self.text.clone(),
+        }
+    }
+
+    /// The same in small letters, as names are compared.
+    pub(crate) fn name(&self) -> String {
+        self.unquoted().to_ascii_lowercase()
+    }
+
+    /// By how much it changes the depth of brackets.
+    pub(crate) fn nesting(&self) -> isize {
+        isize::from(self.is_any(&["(", "["])) - isize::from(self.is_any(&[")", "]"]))
+    }
+}
+
+/// The tokens of a text, which are that text again when joined.
+///
+/// # Errors
+///
+/// A string, a name or a comment does not end.
+pub(crate) fn tokens(mut text: &str) -> Result<Vec<Token>, SqlError> {
+    let mut tokens = Vec::new();
+    while let Some(first) = text.chars().next() {
+        let Some((class, length)) = next(first, text) else {
+            let begin: String = text.chars().take(20).collect();
+            return Err(SqlError::Invalid(format!("{begin}… is not closed")));
+        };
+        tokens.push(Token::new(class, &text[..length]));
+        text = &text[length..];
+    }
+    Ok(tokens)
+}
+
+pub(crate) fn join(tokens: &[Token]) -> String {
+    tokens.iter().map(|token| token.text.as_str()).collect()
+}
+
+fn next(first: char, text: &str) -> Option<(Class, usize)> {
+    let rest = &text[first.len_utf8()..];
+    let run = |belongs: fn(char) -> bool| text.len() - rest.trim_start_matches(belongs).len();
+    Some(match first {
+        _ if first.is_ascii_whitespace() => (Class::Space, run(|c| c.is_ascii_whitespace())),
+        '-' if rest.starts_with('-') => (Class::Space, run(|c| c != '\n')),
+        '/' if rest.starts_with('*') => (Class::Space, text[2..].find("*/")? + 4),
+        '\'' => (Class::Literal, quoted(text, false)?),
+        '"' | '`' => (Class::Name, quoted(text, false)?),
+        'x' | 'X' if rest.starts_with('\'') => (Class::Literal, 1 + quoted(rest, false)?),
+        'e' | 'E' if rest.starts_with('\'') => (Class::Literal, 1 + quoted(rest, true)?),
+        '$' if rest.starts_with(|c: char| c.is_ascii_digit()) => {
+            (Class::Parameter, run(|c| c.is_ascii_digit()))
+        }
+        '0'..='9' => (Class::Literal, number(text)),
+        '.' if rest.starts_with(|c: char| c.is_ascii_digit()) => (Class::Literal, number(text)),
+        _ if is_of_word(first) => (Class::Word, run(is_of_word)),
+        _ => {
+            let long = SYMBOLS.iter().find(|symbol| text.starts_with(**symbol));
+            (Class::Symbol, long.map_or(1, |symbol| symbol.len()))
+        }
+    })
+}
+
+fn is_of_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
+}
+
+fn number(text: &str) -> usize {
+    let bytes = text.as_bytes();
+    let is_hex = text.starts_with("0x") || text.starts_with("0X");
+    let ends = |at: &usize| match bytes[*at] {
+        b'+' | b'-' => is_hex || !bytes[at - 1].eq_ignore_ascii_case(&b'e'),
+        byte => !(byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'_'),
+    };
+    (1..bytes.len()).find(ends).unwrap_or(bytes.len())
+}
+
+/// The length of what stands in the quotes that the text begins with, these included.
+fn quoted(text: &str, has_escapes: bool) -> Option<usize> {
+    let bytes = text.as_bytes();
+    let mut at = 1;
+    loop {
+        let byte = *bytes.get(at)?;
+        if byte == bytes[0] && bytes.get(at + 1) != Some(&byte) {
+            return Some(at + 1);
+        }
+        at += 1 + usize::from(byte == bytes[0] || (has_escapes && byte == b'\\'));
+    }
+}

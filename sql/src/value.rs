@@ -1,0 +1,288 @@
+//! Cells, rows and columns of a result, and how a cell is written as text.
+
+use std::fmt::{self, Display, Write};
+
+use pgwire::api::Type;
+use rusqlite::types::ValueRef;
+
+/// One row of a result.
+pub type Row = Vec<Cell>;
+
+/// One value of a result, or a parameter.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Cell {
+    /// SQL's NULL.
+    Null,
+    /// A whole number; in a column of [`Kind::Boolean`], 0 or 1.
+    Integer(i64),
+    /// A number with a fraction.
+    Real(f64),
+    /// Text.
+    Text(String),
+    /// A blob, or text that is not UTF-8.
+    Bytes(Vec<u8>),
+}
+
+/// The type of a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// `true` and `false` of JSON, which are 1 and 0 in a query.
+    Boolean,
+    /// Whole numbers of 64 bits.
+    Integer,
+    /// Numbers of 64 bits with a fraction.
+    Real,
+    /// Text; also a column of several types.
+    Text,
+    /// Bytes.
+    Blob,
+    /// Objects and arrays of JSON, as text.
+    Json,
+}
+
+/// One column of a result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// Its name, or its expression.
+    pub name: String,
+    /// Its type, as declared or as the first rows show it. A later cell may be of another one.
+    pub kind: Kind,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Kind; 6] = [
+        Self::Boolean,
+        Self::Integer,
+        Self::Real,
+        Self::Text,
+        Self::Blob,
+        Self::Json,
+    ];
+
+    /// The type in a table's declaration. SQLite compares by it.
+    pub(crate) const fn declaration(self) -> &'static str {
+        match self {
+            Self::Boolean => "BOOLEAN",
+            Self::Integer => "INTEGER",
+            Self::Real => "REAL",
+            Self::Text => "TEXT",
+            Self::Blob => "BLOB",
+            Self::Json => "JSON TEXT",
+        }
+    }
+
+    /// Its name in Postgres.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Boolean => "boolean",
+            Self::Integer => "bigint",
+            Self::Real => "double precision",
+            Self::Text => "text",
+            Self::Blob => "bytea",
+            Self::Json => "json",
+        }
+    }
+
+    /// Its type in Postgres' protocol and catalog.
+    pub(crate) fn postgres(self) -> Type {
+        match self {
+            Self::Boolean => Type::BOOL,
+            Self::Integer => Type::INT8,
+            Self::Real => Type::FLOAT8,
+            Self::Text => Type::TEXT,
+            Self::Blob => Type::BYTEA,
+            Self::Json => Type::JSON,
+        }
+    }
+
+    pub(crate) fn declared(declaration: &str) -> Option<Self> {
+        let is_it = |kind: &Self| kind.declaration().eq_ignore_ascii_case(declaration);
+        Self::ALL.into_iter().find(is_it)
+    }
+
+    /// Whether a column of this type can show the cell without changing it.
+    pub fn holds(self, cell: &Cell) -> bool {
+        match (self, cell) {
+            (_, Cell::Null) | (Self::Text, _) => true,
+            (Self::Boolean, Cell::Integer(number)) => matches!(number, 0 | 1),
+            (Self::Real, Cell::Integer(number)) => is_exact_as_real(*number),
+            (Self::Integer, Cell::Integer(_))
+            | (Self::Real, Cell::Real(_))
+            | (Self::Blob, Cell::Bytes(_)) => true,
+            (Self::Json, Cell::Text(text)) => {
+                serde_json::from_str::<&serde_json::value::RawValue>(text).is_ok()
+            }
+            _ => false,
+        }
+    }
+
+    /// The expected type if it holds all cells, else the narrowest that does.
+    pub(crate) fn of<'a>(
+        expected: Option<Self>,
+        cells: impl Iterator<Item = &'a Cell> + Clone,
+    ) -> Self {
+        if cells.clone().all(|cell| *cell == Cell::Null) {
+            return expected.unwrap_or(Self::Text);
+        }
+        let others = [Self::Integer, Self::Real, Self::Blob];
+        let mut candidates = expected.into_iter().chain(others);
+        let found = candidates.find(|kind| cells.clone().all(|cell| kind.holds(cell)));
+        found.unwrap_or(Self::Text)
+    }
+}
+
+/// Whether the number stays the same as an `f64`.
+pub(crate) fn is_exact_as_real(number: i64) -> bool {
+    number.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS
+}
+
+impl Cell {
+    pub(crate) fn as_sql(&self) -> ValueRef<'_> {
+        match self {
+            Self::Null => ValueRef::Null,
+            Self::Integer(number) => ValueRef::Integer(*number),
+            Self::Real(number) => ValueRef::Real(*number),
+            Self::Text(text) => ValueRef::Text(text.as_bytes()),
+            Self::Bytes(bytes) => ValueRef::Blob(bytes),
+        }
+    }
+
+    /// Bytes that it takes in memory.
+    pub(crate) fn size(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Text(text) => text.len(),
+                Self::Bytes(bytes) => bytes.len(),
+                Self::Null | Self::Integer(_) | Self::Real(_) => 0,
+            }
+    }
+
+    /// The cell as it is written in a statement.
+    pub(crate) fn literal(&self) -> String {
+        match self {
+            Self::Null => "NULL".to_owned(),
+            Self::Real(number) if number.is_nan() => "NULL".to_owned(),
+            Self::Real(number) if number.is_infinite() => format!("({}e999)", number.signum()),
+            // In parentheses, since a minus before a minus begins a comment.
+            Self::Integer(number) => format!("({number})"),
+            Self::Real(number) => format!("({number:?})"),
+            Self::Text(text) if text.contains('\0') => {
+                format!("CAST(x'{}' AS TEXT)", Hex(text.as_bytes()))
+            }
+            Self::Text(text) => format!("'{}'", text.replace('\'', "''")),
+            Self::Bytes(bytes) => format!("x'{}'", Hex(bytes)),
+        }
+    }
+}
+
+impl From<ValueRef<'_>> for Cell {
+    fn from(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(number) => Self::Integer(number),
+            ValueRef::Real(number) => Self::Real(number),
+            ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec())
+                .map_or_else(|error| Self::Bytes(error.into_bytes()), Self::Text),
+            ValueRef::Blob(bytes) => Self::Bytes(bytes.to_vec()),
+        }
+    }
+}
+
+impl From<&str> for Cell {
+    fn from(text: &str) -> Self {
+        Self::Text(text.to_owned())
+    }
+}
+
+/// NULL is empty, and bytes are `\x` and two hexadecimal digits each.
+impl Display for Cell {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => Ok(()),
+            Self::Integer(number) => write!(out, "{number}"),
+            Self::Real(number) if number.is_infinite() => out.write_str(if *number < 0.0 {
+                "-Infinity"
+            } else {
+                "Infinity"
+            }),
+            Self::Real(number) => write!(out, "{number:?}"),
+            Self::Text(text) => out.write_str(text),
+            Self::Bytes(bytes) => write!(out, "\\x{}", Hex(bytes)),
+        }
+    }
+}
+
+struct Hex<'a>(&'a [u8]);
+
+impl Display for Hex<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        digits
+            .filter_map(|digit| char::from_digit(u32::from(digit), 16))
+            .try_for_each(|digit| out.write_char(digit))
+    }
+}
+
+/// The bytes that Postgres writes as `\x00ff`; none if the text is not of that form.
+pub(crate) fn parse_bytea(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let pairs = text.strip_prefix("\\x")?.as_bytes().chunks(2);
+    let bytes = pairs.map(|pair| u8::try_from(digit(&pair[0])? * 16 + digit(pair.get(1)?)?).ok());
+    bytes.collect()
+}
+
+/// The ways in which Postgres' clients write a truth value.
+pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "t" | "true" | "y" | "yes" | "on" | "1" => Some(true),
+        "f" | "false" | "n" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_literal_is_read_back_as_the_cell_it_was() {
+        let database = rusqlite::Connection::open_in_memory().unwrap();
+        for cell in [
+            Cell::Null,
+            Cell::Integer(i64::MIN),
+            Cell::Real(-0.1),
+            Cell::Real(f64::NEG_INFINITY),
+            Cell::from("it's'; --"),
+            Cell::from("a\0b"),
+            Cell::Bytes(vec![0, 255]),
+        ] {
+            let query = format!("SELECT {}", cell.literal());
+            let read = database.query_row(&query, [], |row| Ok(Cell::from(row.get_ref(0)?)));
+            assert_eq!(read.unwrap(), cell);
+        }
+    }
+
+    #[test]
+    fn a_column_gets_a_type_that_changes_no_cell() {
+        let of = |expected, cells: &[Cell]| Kind::of(expected, cells.iter());
+        assert_eq!(of(None, &[Cell::Null]), Kind::Text);
+        assert_eq!(of(None, &[Cell::Null, Cell::Integer(1)]), Kind::Integer);
+        assert_eq!(of(Some(Kind::Boolean), &[Cell::Integer(2)]), Kind::Integer);
+        let mixed = [Cell::Integer(1), Cell::Real(0.5)];
+        assert_eq!(of(Some(Kind::Integer), &mixed), Kind::Real);
+        assert_eq!(
+            of(None, &[Cell::Integer(i64::MAX), Cell::Real(0.5)]),
+            Kind::Text
+        );
+        assert_eq!(of(Some(Kind::Json), &["{".into()]), Kind::Text);
+    }
+
+    #[test]
+    fn bytes_are_written_and_read_as_postgres_does() {
+        assert_eq!(Cell::Bytes(vec![0, 171]).to_string(), "\\x00ab");
+        assert_eq!(parse_bytea("\\x00AB"), Some(vec![0, 171]));
+        assert_eq!(parse_bytea("\\x0"), None);
+    }
+}

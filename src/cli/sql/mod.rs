@@ -1,0 +1,147 @@
+//! `quorate sql`: statements from the command line or a file, a shell, or a port for Postgres' clients.
+
+mod print;
+mod shell;
+
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use quorate_sql::{Outcome, Session, Statement};
+use quorate_types::Revision;
+
+use super::access::password;
+use super::error::CliError;
+use super::exit::Exit;
+use super::input;
+use super::moment::parse_moment;
+use super::output::Output;
+use super::signal::StopSignals;
+use crate::address::HostPort;
+use crate::connection::Connection;
+use crate::server::{ServerError, listen};
+
+/// Longest file of statements.
+const SCRIPT_MAX_BYTES: u64 = 16 << 20;
+/// With less, a sort fails before it goes to disk.
+const MEMORY_MIN_BYTES: u64 = 64 << 20;
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate sql \"SELECT key, value FROM default WHERE key LIKE 'fruit/%'\"
+  quorate sql 'SELECT city, count(*) FROM users GROUP BY city' --level stale --output csv
+  quorate sql                              # a shell
+  quorate sql --listen 127.0.0.1:5432      # for psql, drivers and BI tools
+
+Each keyspace is a table, with the columns key, value, revision, and the fields of its JSON values.")]
+pub(super) struct SqlArgs {
+    /// Statements, with ; between them; none: a shell, or those on standard input
+    #[arg(conflicts_with_all = ["file", "listen", "password_file", "insecure"])]
+    query: Option<String>,
+    /// Read the statements from a file
+    #[arg(short, long, value_name = "FILE", conflicts_with = "listen")]
+    file: Option<PathBuf>,
+    /// Consistency: linearizable, bounded:5s, stale, eventual:one|quorum|all|2, or several with
+    /// budgets, 'linearizable@200ms > stale' [default: each keyspace's]
+    #[arg(long, value_name = "LEVEL")]
+    level: Option<String>,
+    /// As of a revision, a time with its zone, or so long ago (-10s)
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    at: Option<String>,
+    /// Memory for all queries together; one that needs more is ended
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 512 << 20,
+        value_parser = clap::value_parser!(u64).range(MEMORY_MIN_BYTES..)
+    )]
+    memory_max_bytes: u64,
+    /// Serve Postgres' protocol here, until stopped
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<HostPort>,
+    /// Postgres' clients must send the password in the first line of this file
+    #[arg(long, value_name = "FILE", requires = "listen")]
+    password_file: Option<PathBuf>,
+    /// Listen outside loopback, though this port has no TLS
+    #[arg(long, requires = "listen")]
+    insecure: bool,
+}
+
+pub(super) async fn run(
+    args: SqlArgs,
+    connection: Connection,
+    mut output: Output,
+) -> Result<(), CliError> {
+    quorate_sql::limit_memory(args.memory_max_bytes)?;
+    let has_credentials = connection.tls.is_some() || connection.access_token.is_some();
+    let revision = |text: &str| parse_moment(text).map(|moment| Revision(moment.0));
+    let mut session = Session::new(connection.client()?, revision);
+    for (name, value) in [("level", &args.level), ("at", &args.at)] {
+        if let Some(value) = value {
+            session.set_default(name, value)?;
+        }
+    }
+    if let Some(address) = &args.listen {
+        if has_credentials && args.password_file.is_none() {
+            return Err(CliError::usage(
+                "whoever reaches the port would read with your credentials",
+                "--password-file FILE names a password for it",
+            ));
+        }
+        return serve(address, &args, session, &output).await;
+    }
+    let text = match (args.query, args.file) {
+        (Some(query), _) => query,
+        (None, Some(path)) => input::read_text(&path, SCRIPT_MAX_BYTES)?,
+        (None, None) if std::io::stdin().is_terminal() => return shell::run(session, output).await,
+        (None, None) => input::read_text(Path::new("-"), SCRIPT_MAX_BYTES)?,
+    };
+    execute(&text, &mut session, &mut output).await
+}
+
+/// Runs statements until one fails.
+async fn execute(text: &str, session: &mut Session, output: &mut Output) -> Result<(), CliError> {
+    for statement in Statement::parse(text)? {
+        if let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? {
+            print::rows(&mut rows, output).await?;
+            session.finish(&rows);
+        }
+    }
+    Ok(())
+}
+
+async fn serve(
+    address: &HostPort,
+    args: &SqlArgs,
+    session: Session,
+    output: &Output,
+) -> Result<(), CliError> {
+    let password = args
+        .password_file
+        .as_deref()
+        .map(password::from_file)
+        .transpose()?;
+    if password.as_deref() == Some("") {
+        return Err(CliError::usage(
+            "the password is empty",
+            "it stands in the file's first line",
+        ));
+    }
+    let mut stop = StopSignals::listen()?;
+    let listener = listen(address, args.insecure).await.map_err(|error| match error {
+        ServerError::Exposed { .. } => CliError::usage(
+            format!("{address} is outside loopback, and this port has no TLS"),
+            "run `quorate sql --listen` on the machine of its clients; if the network is trusted, say \
+             so with --insecure",
+        ),
+        other => other.into(),
+    })?;
+    let bound = listener.local_addr();
+    let bound = bound.map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
+    output.remark(&format!("ready: psql postgresql://{bound}/quorate"));
+    tokio::select! {
+        () = quorate_sql::postgres::serve(listener, session, password) => {}
+        () = stop.next() => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! `quorate sql` at a terminal: statements over several lines, the lines typed before, and Tab for
+//! keywords, tables and columns. Ctrl-C ends a query, not the shell.
+
+use quorate_sql::{Outcome, Session, Statement, is_complete, quote_name};
+use rustyline::completion::Completer;
+use rustyline::error::ReadlineError;
+use rustyline::history::DefaultHistory;
+use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::{CompletionType, Config, Editor};
+use tokio::runtime::Handle;
+
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::output::Output;
+
+const HELP: &str = "\
+SELECT …;             a query; each keyspace is a table
+SHOW TABLES;          or \\d
+DESCRIBE TABLE;       or \\d TABLE: its columns
+EXPLAIN SELECT …;     which keys a query reads
+SET level = 'stale';  SET at = '-10s';  RESET ALL;
+SHOW receipt;         what the last query was delivered
+\\q                    or Ctrl-D";
+const KEYWORDS: &str = "SELECT DISTINCT FROM JOIN LEFT WHERE BETWEEN LIKE GROUP HAVING ORDER LIMIT \
+                        OFFSET UNION WITH EXPLAIN DESCRIBE SHOW TABLES SET RESET CREATE VIEW";
+
+/// What a line asks for.
+#[derive(Debug, PartialEq, Eq)]
+enum Typed {
+    Quit,
+    Help,
+    Sql(String),
+}
+
+impl Typed {
+    /// None: it goes on in the next line.
+    fn of(line: &str) -> Option<Typed> {
+        let words: Vec<&str> = line.trim_end_matches(';').split_whitespace().collect();
+        Some(match words[..] {
+            ["\\q" | ".quit" | ".exit" | "quit" | "exit"] => Self::Quit,
+            ["\\d" | "\\dt" | ".tables"] => Self::Sql("SHOW TABLES".to_owned()),
+            ["\\d" | ".schema", table] => Self::Sql(format!("DESCRIBE {table}")),
+            [first, ..] if first == "help" || first.starts_with(['\\', '.']) => Self::Help,
+            _ => Self::Sql(is_complete(line).then(|| line.to_owned())?),
+        })
+    }
+}
+
+pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), CliError> {
+    let failed = |error: ReadlineError| {
+        CliError::refused(
+            Exit::Failed,
+            format!("cannot read the terminal: {error}"),
+            "",
+        )
+    };
+    let config = Config::builder()
+        .auto_add_history(true)
+        .completion_type(CompletionType::List);
+    let mut editor =
+        Editor::<Names, DefaultHistory>::with_config(config.build()).map_err(failed)?;
+    output.remark("Statements end with a semicolon. Tab completes names; `help` has the rest.");
+    loop {
+        editor.set_helper(Some(Names(session.clone())));
+        let line = match tokio::task::block_in_place(|| editor.readline("quorate> ")) {
+            Ok(line) => line,
+            Err(ReadlineError::Interrupted) => continue,
+            Err(ReadlineError::Eof) => return Ok(()),
+            Err(error) => return Err(failed(error)),
+        };
+        let text = match Typed::of(&line) {
+            Some(Typed::Quit) => return Ok(()),
+            Some(Typed::Help) => {
+                output.remark(HELP);
+                continue;
+            }
+            Some(Typed::Sql(text)) => text,
+            // A terminal that cannot edit gives line by line.
+            None => line,
+        };
+        let done = tokio::select! {
+            done = super::execute(&text, &mut session, &mut output) => done,
+            Ok(()) = tokio::signal::ctrl_c() => Err(quorate_sql::SqlError::Cancelled.into()),
+        };
+        output.flush()?;
+        done.unwrap_or_else(|error| error.report());
+    }
+}
+
+/// Completes words by asking a session.
+struct Names(Session);
+
+impl Names {
+    /// The first column of a statement's result. Where the cluster does not answer there is nothing
+    /// to complete.
+    fn ask(&self, text: &str) -> Vec<String> {
+        let asked = async {
+            let statement = Statement::parse(text).ok()?.pop()?;
+            match self.0.clone().execute(&statement, &[]).await.ok()? {
+                Outcome::Rows(mut rows) => rows.next().await.ok()?,
+                Outcome::Done(_) => None,
+            }
+        };
+        let rows = Handle::current().block_on(asked).unwrap_or_default();
+        rows.iter().map(|row| row[0].to_string()).collect()
+    }
+}
+
+impl Completer for Names {
+    type Candidate = String;
+
+    fn complete(
+        &self,
+        line: &str,
+        at: usize,
+        _: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<String>)> {
+        let mut names = self.ask("SHOW TABLES");
+        for table in names.clone().iter().filter(|table| line.contains(*table)) {
+            names.extend(self.ask(&format!("DESCRIBE {}", quote_name(table))));
+        }
+        Ok(candidates(&line[..at], &names))
+    }
+}
+
+/// Where the last word begins, and what it may become.
+fn candidates(before: &str, names: &[String]) -> (usize, Vec<String>) {
+    let is_of_word = |c: char| c.is_alphanumeric() || c == '_';
+    let start = before.trim_end_matches(is_of_word).len();
+    let word = before[start..].to_lowercase();
+    let all = names.iter().map(String::as_str).chain(KEYWORDS.split(' '));
+    let fitting = all.filter(|name| name.to_lowercase().starts_with(&word));
+    // Whoever can write a value chooses the names of fields: none may steer the terminal.
+    let fitting = fitting.filter(|name| !name.contains(char::is_control));
+    let written = |name: &str| {
+        let is_plain = name.chars().all(is_of_word) && !name.starts_with(char::is_numeric);
+        if is_plain {
+            name.to_owned()
+        } else {
+            quote_name(name)
+        }
+    };
+    let mut found: Vec<String> = fitting.map(written).collect();
+    found.sort();
+    found.dedup();
+    (start, found)
+}
+
+impl Validator for Names {
+    fn validate(&self, typed: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
+        Ok(match Typed::of(typed.input()) {
+            Some(_) => ValidationResult::Valid(None),
+            None => ValidationResult::Incomplete,
+        })
+    }
+}
+
+impl rustyline::hint::Hinter for Names {
+    type Hint = String;
+}
+impl rustyline::highlight::Highlighter for Names {}
+impl rustyline::Helper for Names {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_statement_goes_on_until_its_semicolon_and_a_command_does_not() {
+        assert_eq!(Typed::of("select ';'"), None);
+        assert_eq!(
+            Typed::of("select\n1;"),
+            Some(Typed::Sql("select\n1;".to_owned()))
+        );
+        assert_eq!(
+            Typed::of("\\d users"),
+            Some(Typed::Sql("DESCRIBE users".to_owned()))
+        );
+        assert_eq!(Typed::of("exit;"), Some(Typed::Quit));
+        assert_eq!(Typed::of("\\x"), Some(Typed::Help));
+    }
+
+    #[test]
+    fn words_are_completed_and_quoted_where_they_must_be() {
+        let names = ["order-lines", "orders", "users"].map(str::to_owned);
+        let (start, found) = candidates("select * from ord", &names);
+        assert_eq!(start, 14);
+        assert_eq!(found, ["\"order-lines\"", "ORDER", "orders"]);
+    }
+}

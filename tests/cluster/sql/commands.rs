@@ -1,0 +1,157 @@
+//! `quorate sql` as scripts meet it: exit codes, files, limits, and keyspaces of every kind.
+
+use quorate_sql::Cell;
+use serde_json::json;
+
+use super::{ask, run, session};
+use crate::harness::Cluster;
+
+const LITTLE_MEMORY: &str = "--memory-max-bytes=67108864";
+const NUMBERS: &str =
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_cannot_be_answered_is_refused_by_name() {
+    let cluster = Cluster::start(1).await;
+    let file = cluster.dir().join("stolen");
+    for (code, query, words) in [
+        (3, "SELECT * FROM nowhere".to_owned(), "SHOW TABLES"),
+        (
+            2,
+            "SELECT \"nmae\" FROM default".to_owned(),
+            "no such column",
+        ),
+        (2, "SELEKT 1".to_owned(), "SELEKT"),
+        (2, "SELECT 'open".to_owned(), "not closed"),
+        (2, "SELECT ?".to_owned(), "$1"),
+        (2, "SET level = 'eventual:all,strict'".to_owned(), "strict"),
+        (
+            2,
+            "WITH a AS (SELECT 1) DELETE FROM default".to_owned(),
+            "may not be modified",
+        ),
+        (
+            2,
+            "WITH a AS (SELECT 1) DELETE FROM pg_class".to_owned(),
+            "only reads",
+        ),
+        (
+            2,
+            format!("VACUUM INTO '{}'", file.display()),
+            "not supported",
+        ),
+        (
+            2,
+            format!("SELECT load_extension('{}')", file.display()),
+            "not authorized",
+        ),
+    ] {
+        let ran = cluster.expect(code, &["sql", &query]).await;
+        assert!(ran.stderr.contains(words), "{query}: {ran:?}");
+    }
+    assert!(!file.exists());
+    cluster.expect(2, &["scan", "--output", "csv"]).await;
+    let exposed = cluster
+        .expect(2, &["sql", "--listen", "0.0.0.0:5432"])
+        .await;
+    assert!(exposed.stderr.contains("no TLS"), "{exposed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sort_goes_to_disk_and_what_needs_all_memory_is_ended() {
+    let cluster = Cluster::start(1).await;
+    // 100 MB each.
+    let rows = format!("{NUMBERS} SELECT i, zeroblob(50000) || i AS wide FROM n");
+    let sort = format!("SELECT count(wide) AS n FROM ({rows} ORDER BY -i LIMIT -1)");
+    let sorted = cluster
+        .expect(0, &["sql", LITTLE_MEMORY, &sort, "-o", "json"])
+        .await;
+    assert_eq!(sorted.json(), json!({"n": 2000}));
+    let hoard = format!("{NUMBERS} SELECT length(group_concat(hex(zeroblob(25000)))) FROM n");
+    let ended = cluster.expect(1, &["sql", LITTLE_MEMORY, &hoard]).await;
+    assert!(ended.stderr.contains("--memory-max-bytes"), "{ended:?}");
+    run(&cluster, "put goes on").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_is_read_however_it_was_saved() {
+    let cluster = Cluster::start(1).await;
+    let script = "-- é\r\nSET level = stale;\r\nSELECT 'é' AS e;\r\n";
+    let wide: Vec<u8> = format!("\u{feff}{script}")
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    for saved in [
+        script.into(),
+        format!("\u{feff}{script}").into_bytes(),
+        wide,
+    ] {
+        let ran = cluster.run_with(&["sql", "-o", "csv"], &saved).await;
+        assert_eq!(ran.text(), "e\né", "{ran:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
+    let cluster = Cluster::start(1).await;
+    for line in [
+        "keyspace create hits --conflict counter --replication 1",
+        "keyspace create plain --history 0 --replication 1",
+        "incr a 9 --keyspace hits",
+        "incr b 10 --keyspace hits",
+        "put a 1 --keyspace plain",
+    ] {
+        run(&cluster, line).await;
+    }
+    let client = cluster.client();
+    for value in ["one", "other"] {
+        let unseen = quorate_client::WriteOptions {
+            ladder: Some("eventual:one".parse().unwrap()),
+            context: Some(bytes::Bytes::new()),
+            ..Default::default()
+        };
+        client.put_with("both", value, unseen).await.unwrap();
+    }
+    let mut session = session(&client);
+    let (rows, receipt) = ask(&mut session, "SELECT value FROM plain").await.unwrap();
+    assert_eq!(
+        (rows, receipt.revision()),
+        (vec![vec![Cell::from("1")]], None)
+    );
+    ask(&mut session, "SET level = 'eventual:one'")
+        .await
+        .unwrap();
+    assert_eq!(
+        ask(&mut session, "SELECT max(value) FROM hits")
+            .await
+            .unwrap()
+            .0,
+        [[Cell::Integer(10)]]
+    );
+    let siblings = "SELECT key, siblings FROM default WHERE siblings > 0";
+    let ran = cluster
+        .expect(
+            0,
+            &["sql", siblings, "--level", "eventual:one", "-o", "json"],
+        )
+        .await;
+    assert_eq!(ran.json(), json!({"key": "both", "siblings": 1}));
+    assert!(ran.stderr.contains("concurrent values"), "{ran:?}");
+
+    // A session finds a field, and a keyspace, that are newer than itself.
+    ask(&mut session, "RESET level").await.unwrap();
+    run(&cluster, r#"put b {"late":1} --keyspace plain"#).await;
+    assert_eq!(
+        ask(&mut session, "SELECT sum(late) FROM plain")
+            .await
+            .unwrap()
+            .0,
+        [[Cell::Integer(1)]]
+    );
+    run(&cluster, "keyspace create newer --replication 1").await;
+    let empty = "SELECT count(*) FROM newer a, newer b";
+    assert_eq!(
+        ask(&mut session, empty).await.unwrap().0,
+        [[Cell::Integer(0)]]
+    );
+}

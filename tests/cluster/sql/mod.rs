@@ -1,0 +1,53 @@
+//! SQL against real nodes. The examples of `docs/SQL.md` are run by `documented`.
+
+mod commands;
+mod postgres;
+mod pushed_down;
+mod snapshots;
+
+use bytes::Bytes;
+use quorate_client::{Client, Operation};
+use quorate_sql::{Outcome, QueryReceipt, Row, Session, SqlError, Statement};
+use quorate_types::Revision;
+
+use crate::harness::Cluster;
+
+fn session(client: &Client) -> Session {
+    Session::new(client.clone(), |text| {
+        text.parse().map(Revision).map_err(|_| text.to_owned())
+    })
+}
+
+/// The rows of one statement, and what it was delivered.
+async fn ask(session: &mut Session, text: &str) -> Result<(Vec<Row>, QueryReceipt), SqlError> {
+    let statement = Statement::parse(text)?.remove(0);
+    let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? else {
+        return Ok(Default::default());
+    };
+    let mut all = Vec::new();
+    while let Some(batch) = rows.next().await? {
+        all.extend(batch);
+    }
+    Ok((all, rows.receipt().unwrap_or_default()))
+}
+
+/// Runs a command whose words have no blanks.
+async fn run(cluster: &Cluster, line: &str) {
+    cluster
+        .expect(0, &line.split(' ').collect::<Vec<_>>())
+        .await;
+}
+
+async fn fill(
+    client: &Client,
+    rows: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
+) {
+    let puts = rows
+        .into_iter()
+        .map(|(key, value)| Operation::put(key, value));
+    for part in puts.collect::<Vec<_>>().chunks(1000) {
+        for done in client.batch(part.to_vec()).await.unwrap().results {
+            done.unwrap();
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Postgres' own clients against `quorate sql --listen`: `psql`, and Python's drivers and SQLAlchemy.
+
+use std::net::{SocketAddr, TcpStream};
+use std::process::Stdio;
+
+use tokio::process::{Child, Command};
+
+use super::{fill, run};
+use crate::harness::{Cluster, READY_MAX, finish, free_address, wait_until};
+
+const SCRIPT: &str = include_str!("drivers.py");
+const PASSWORD: &str = "open-sesame";
+
+/// A cluster with 2,500 users, and its port for Postgres' clients.
+async fn start() -> (Cluster, Child, SocketAddr) {
+    let cluster = Cluster::start(1).await;
+    run(&cluster, "keyspace create users --replication 1").await;
+    let user = |n| {
+        let value = format!(
+            r#"{{"name": "n{n}", "age": {}, "score": {n}.5, "admin": {}, "tags": [{n}]}}"#,
+            n % 50,
+            n == 7
+        );
+        (format!("user/{n:04}"), value)
+    };
+    fill(
+        &cluster.client().keyspace("users").unwrap(),
+        (0..2500).map(user),
+    )
+    .await;
+    let (address, file) = (free_address(), cluster.dir().join("password"));
+    std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
+    let mut command = cluster.command();
+    command
+        .args(["sql", "--listen", &address.to_string(), "--password-file"])
+        .arg(file);
+    let port = command.stderr(Stdio::null()).spawn().unwrap();
+    wait_until("the port", READY_MAX, async || {
+        TcpStream::connect(address).is_ok()
+    })
+    .await;
+    (cluster, port, address)
+}
+
+async fn works(program: &str, arguments: &[&str]) -> bool {
+    let output = Command::new(program).args(arguments).output().await;
+    output.is_ok_and(|output| output.status.success())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn psql_lists_tables_and_reads() {
+    if !works("psql", &["--version"]).await {
+        return eprintln!("SKIPPED: psql is not here");
+    }
+    let (_cluster, _port, address) = start().await;
+    let psql = async |password: &str, line: &str| {
+        let mut psql = Command::new("psql");
+        psql.arg(format!("postgresql://anybody:{password}@{address}/quorate"));
+        psql.args([
+            "--no-psqlrc",
+            "--no-align",
+            "--tuples-only",
+            "--command",
+            line,
+        ]);
+        psql.env("PGOPTIONS", "-c quorate.level=bounded:1h");
+        finish(psql, b"").await
+    };
+    for (line, expected) in [
+        (r"\dt", "public|users|table|quorate"),
+        (r"\d users", "score|double precision|||"),
+        (r"\l", "quorate|quorate|UTF8"),
+        (
+            "SELECT admin, tags FROM public.users WHERE name ILIKE 'N7'",
+            "t|[7]",
+        ),
+        (
+            "SELECT count(*) FROM users; SHOW receipt",
+            "users|bounded:1h|",
+        ),
+    ] {
+        let ran = psql(PASSWORD, line).await;
+        assert!(
+            ran.code == 0 && ran.text().contains(expected),
+            "{line}: {ran:?} {}",
+            ran.text()
+        );
+    }
+    let refused = psql("open-sesamE", "SELECT 1").await;
+    assert!(refused.stderr.contains("wrong password"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drivers_and_an_orm_reflect_and_read() {
+    let python = std::env::var("QUORATE_PYTHON").unwrap_or_else(|_| "python3".to_owned());
+    if !works(&python, &["-c", "import asyncpg, psycopg, sqlalchemy"]).await {
+        return eprintln!(
+            "SKIPPED: {python} lacks asyncpg, psycopg or sqlalchemy; QUORATE_PYTHON names another"
+        );
+    }
+    let (_cluster, _port, address) = start().await;
+    let mut command = Command::new(&python);
+    command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
+    let ran = finish(command, b"").await;
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+}

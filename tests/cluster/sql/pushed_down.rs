@@ -1,0 +1,229 @@
+//! What is pushed down, or kept in memory for a join, changes no result: random queries give the same
+//! rows as on a plain table of SQLite. And it does save reads.
+
+use std::collections::BTreeMap;
+
+use quorate_sql::{Cell, Row};
+use quorate_types::dice::Dice;
+use rusqlite::Connection;
+
+use super::{ask, fill, run, session};
+use crate::harness::{Cluster, rounds};
+
+/// Pieces of keys: wildcards, both cases, numbers, and bytes that are no UTF-8.
+const PIECES: [&[u8]; 10] = [
+    b"a",
+    b"A",
+    b"b",
+    b"/",
+    b"%",
+    b"0",
+    b"5",
+    b"\0",
+    "é".as_bytes(),
+    b"\xff",
+];
+const KEY_MAX_PIECES: u64 = 4;
+/// What a field may hold, as JSON.
+const FIELDS: [&str; 9] = [
+    "0", "5", "5.0", "-0.0", "\"5\"", "\"05\"", "\"a\"", "\"a/b\"", "null",
+];
+
+fn pick<T: Copy>(dice: &mut Dice, from: &[T]) -> T {
+    from[usize::try_from(dice.below(from.len() as u64)).unwrap()]
+}
+
+fn key(dice: &mut Dice, pieces_max: u64) -> Vec<u8> {
+    (0..=dice.below(pieces_max))
+        .flat_map(|_| pick(dice, &PIECES).to_vec())
+        .collect()
+}
+
+fn condition(dice: &mut Dice, depth: u32) -> String {
+    let text = |dice: &mut Dice| {
+        let hex = Cell::Bytes(key(dice, KEY_MAX_PIECES + 1)).to_string();
+        format!("CAST(x'{}' AS TEXT)", &hex[2..])
+    };
+    let operator = pick(dice, &["=", "<", "<=", ">", ">=", "<>"]);
+    let pattern: String = (0..3)
+        .map(|_| pick(dice, &["a", "A", "5", "é", "/", "%", "_", "*", "?"]))
+        .collect();
+    match dice.below(if depth < 2 { 12 } else { 8 }) {
+        0 | 1 => format!("t.key {operator} {}", text(dice)),
+        2 => format!("t.key LIKE '{pattern}%'"),
+        3 => format!("t.key GLOB '{pattern}*'"),
+        4 => format!("t.key IN ({}, 'a', 'b/', 5)", text(dice)),
+        5 => format!(
+            "t.key {operator} {}",
+            pick(dice, &["5", "NULL", "''", "x'61'", "'a' COLLATE NOCASE"])
+        ),
+        6 => format!("t.n {operator} {}", dice.below(60)),
+        7 => format!("t.key BETWEEN {} AND {}", text(dice), text(dice)),
+        8 => format!(
+            "({} OR {})",
+            condition(dice, depth + 1),
+            condition(dice, depth + 1)
+        ),
+        _ => format!(
+            "{} AND {}",
+            condition(dice, depth + 1),
+            condition(dice, depth + 1)
+        ),
+    }
+}
+
+fn query(dice: &mut Dice) -> String {
+    let (condition, order) = (condition(dice, 0), pick(dice, &["", "DESC"]));
+    let on = pick(
+        dice,
+        &[
+            "u.key = t.f",
+            "u.key = t.n",
+            "u.n = t.f",
+            "u.f = t.n",
+            "u.f = t.f",
+            "u.key = t.key",
+        ],
+    );
+    match dice.below(8) {
+        0 => format!(
+            "SELECT count(*), min(u.key), max(u.key) FROM t JOIN t u ON {on} WHERE {condition}"
+        ),
+        1 => format!(
+            "SELECT t.key, count(u.key) FROM t LEFT JOIN t u ON {on} WHERE {condition} GROUP BY 1 ORDER BY 1"
+        ),
+        2 => format!(
+            "SELECT (SELECT u.key FROM t u WHERE u.key < t.key ORDER BY u.key DESC LIMIT 1) FROM t \
+             WHERE {condition} ORDER BY t.key LIMIT 600"
+        ),
+        3 => format!("SELECT count(*), max(t.key) FROM t WHERE {condition}"),
+        4 => format!(
+            "SELECT t.key FROM t WHERE {condition} ORDER BY t.key {order} LIMIT 5 OFFSET 130"
+        ),
+        _ => format!(
+            "SELECT t.key, t.value, t.n, t.f FROM t WHERE {condition} ORDER BY t.key {order}"
+        ),
+    }
+}
+
+fn plain_table(rows: &BTreeMap<Vec<u8>, String>) -> Connection {
+    let plain = Connection::open_in_memory().unwrap();
+    let create =
+        "PRAGMA case_sensitive_like = ON; CREATE TABLE t (key TEXT, value TEXT, n INTEGER, f)";
+    plain.execute_batch(create).unwrap();
+    for (key, value) in rows {
+        let insert = "INSERT INTO t VALUES (CAST(?1 AS TEXT), ?2, ?2 ->> 'n', ?2 ->> 'f')";
+        plain.execute(insert, (key, value)).unwrap();
+    }
+    plain
+}
+
+fn plain_rows(plain: &Connection, query: &str) -> Vec<Row> {
+    let mut statement = plain.prepare(query).unwrap();
+    let width = statement.column_count();
+    let rows = statement.query_map([], |row| {
+        (0..width)
+            .map(|at| row.get_ref(at).map(Cell::from))
+            .collect()
+    });
+    rows.unwrap().map(Result::unwrap).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_queries_give_what_a_plain_table_gives() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let mut dice = Dice::new(1);
+    let row = |_| {
+        let (n, f) = (dice.below(60), pick(&mut dice, &FIELDS));
+        (
+            key(&mut dice, KEY_MAX_PIECES),
+            format!(r#"{{"n": {n}, "f": {f}}}"#),
+        )
+    };
+    let rows: BTreeMap<_, _> = (0..1500).map(row).collect();
+    let plain = plain_table(&rows);
+    let shapes = [
+        "--mode strong",
+        "--partitioning hash(3) --key-max-bytes 8",
+        "--mode eventual",
+    ];
+    for shape in shapes {
+        run(
+            &cluster,
+            &format!("keyspace create t --replication 1 {shape}"),
+        )
+        .await;
+        let table = client.keyspace("t").unwrap();
+        for (key, value) in &rows {
+            table.put(key.clone(), value.clone()).await.unwrap();
+        }
+        if shape == shapes[0] {
+            run(&cluster, "range split a5 --keyspace t").await;
+        }
+        let (mut session, mut filled) = (session(&client), 0);
+        let queries = rounds("QUORATE_QUERIES", 60);
+        for _ in 0..queries {
+            let query = query(&mut dice);
+            let found = ask(&mut session, &query).await;
+            let (found, _) = found.unwrap_or_else(|error| panic!("{shape}: {query}: {error}"));
+            assert!(found == plain_rows(&plain, &query), "{shape}: {query}");
+            filled += usize::from(found.len() > 1);
+        }
+        assert!(filled > queries / 8, "only {filled} queries found rows");
+        run(&cluster, "keyspace drop t --yes").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_reads_no_more_than_it_needs() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    fill(
+        &client,
+        (0..3000).map(|n| (format!("k/{n:04}"), format!(r#"{{"n": {n}}}"#))),
+    )
+    .await;
+    let mut session = session(&client);
+    for (query, answer, rows_max, requests_max) in [
+        ("SELECT n FROM default WHERE key = 'k/0007'", 7, 1, 1),
+        (
+            "SELECT count(*) FROM default WHERE key LIKE 'k/12%'",
+            100,
+            100,
+            1,
+        ),
+        (
+            "SELECT sum(n) FROM default WHERE key IN ('k/0001', 'k/2000')",
+            2001,
+            2,
+            3,
+        ),
+        (
+            "SELECT n FROM default WHERE key < 'l' ORDER BY key DESC LIMIT 1",
+            2999,
+            128,
+            1,
+        ),
+        (
+            "SELECT count(*) FROM default a JOIN default b ON b.n = a.n + 1",
+            2999,
+            9100,
+            12,
+        ),
+        (
+            "SELECT count(b.n) FROM default a LEFT JOIN default b ON b.key = a.key",
+            3000,
+            6600,
+            520,
+        ),
+    ] {
+        let (rows, receipt) = ask(&mut session, query).await.unwrap();
+        assert_eq!(rows, [[Cell::Integer(answer)]], "{query}");
+        let read = &receipt.reads[0];
+        assert!(
+            read.rows <= rows_max && read.requests <= requests_max,
+            "{query}: {receipt}"
+        );
+    }
+}

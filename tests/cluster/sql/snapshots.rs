@@ -1,0 +1,120 @@
+//! A query is one snapshot where its receipt says so, and has all that was acknowledged before it.
+
+use quorate_client::{Operation, Txn, WriteOptions};
+use quorate_sql::{Cell, SqlError};
+use quorate_types::Level;
+
+use super::{ask, fill, run, session};
+use crate::harness::{Cluster, READY_MAX, wait_until};
+
+const QUERIES: usize = 25;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sums_over_pages_ranges_and_keyspaces_are_of_one_moment() {
+    let cluster = Cluster::start(3).await;
+    run(&cluster, "keyspace create bank --mode strong").await;
+    run(&cluster, "range split 200 --keyspace bank").await;
+    let client = cluster.client();
+    let bank = client.keyspace("bank").unwrap();
+    fill(&bank, (100..400).map(|key| (key.to_string(), "0"))).await;
+    client.put("step", "0").await.unwrap();
+    // The first and the last account add up to nothing, and `step` follows the last one.
+    let writer = async {
+        for step in 1.. {
+            let then = vec![
+                Operation::put("100", format!("-{step}")),
+                Operation::put("399", format!("{step}")),
+            ];
+            let transfer = Txn {
+                then,
+                ..Txn::default()
+            };
+            bank.txn(transfer, WriteOptions::default()).await.unwrap();
+            client.put("step", step.to_string()).await.unwrap();
+        }
+    };
+    let reader = async {
+        let mut session = session(&client);
+        let mut revisions = Vec::new();
+        while revisions.len() < QUERIES {
+            for query in [
+                "SELECT sum(value) = 0 FROM bank",
+                "SELECT /*+ level(stale) */ sum(value) = 0 FROM bank",
+                "SELECT a.value + b.value = 0 FROM bank a, bank b WHERE a.key = '100' AND b.key = '399'",
+                "SELECT (SELECT value FROM bank WHERE key = '399') - \
+                        (SELECT value FROM default WHERE key = 'step') IN (0, 1)",
+            ] {
+                let (rows, receipt) = ask(&mut session, query).await.unwrap();
+                assert_eq!(rows, [[Cell::Integer(1)]], "{query}: {receipt}");
+                revisions.push(receipt.revision().unwrap());
+                revisions.dedup();
+            }
+        }
+    };
+    tokio::select! {
+        () = writer => {}
+        () = reader => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_sees_what_another_range_or_keyspace_has_acknowledged_later() {
+    let cluster = Cluster::start(1).await;
+    run(
+        &cluster,
+        "keyspace create links --mode strong --replication 1",
+    )
+    .await;
+    run(&cluster, "range split m --keyspace links").await;
+    let client = cluster.client();
+    let links = client.keyspace("links").unwrap();
+    let before = links.put("a", "z").await.unwrap().revision;
+    let mut session = session(&client);
+    for (target, table) in [(&links, "links"), (&client, "default")] {
+        target.put("z", "late").await.unwrap();
+        let join = format!(
+            "SELECT b.value FROM links a JOIN {table} b ON b.key = a.value WHERE a.key = 'a'"
+        );
+        assert_eq!(
+            ask(&mut session, &join).await.unwrap().0,
+            [[Cell::from("late")]]
+        );
+        let (rows, receipt) = ask(&mut session, &format!("/*+ at({}) */ {join}", before.0))
+            .await
+            .unwrap();
+        assert_eq!((rows.len(), receipt.revision()), (0, Some(before)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_a_query_is_refused_or_says_what_it_got() {
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    fill(&client, (0..300).map(|key| (format!("k{key}"), "v"))).await;
+    let count = "SELECT count(*) FROM default WHERE key LIKE 'k%'";
+    let left = cluster.leader().await;
+    let mut session = session(&client);
+    for id in cluster.ids().into_iter().filter(|id| *id != left) {
+        cluster.node(id).kill();
+    }
+    cluster.expect(5, &["sql", count, "--timeout", "1s"]).await;
+    for (ladder, level, is_snapshot) in [
+        ("linearizable@100ms > stale", "stale", true),
+        ("linearizable@100ms > eventual:one", "eventual:one", false),
+    ] {
+        ask(&mut session, &format!("SET level = '{ladder}'"))
+            .await
+            .unwrap();
+        let mut answer = Err(SqlError::Cancelled);
+        wait_until("the node that is left", READY_MAX, async || {
+            answer = ask(&mut session, count).await;
+            answer.is_ok()
+        })
+        .await;
+        let (rows, receipt) = answer.unwrap();
+        assert_eq!(rows, [[Cell::Integer(300)]]);
+        let read = &receipt.reads[0];
+        assert_eq!((read.level, read.rung), (level.parse::<Level>().ok(), 1));
+        assert_eq!(receipt.revision().is_some(), is_snapshot, "{receipt}");
+    }
+}
