@@ -94,7 +94,7 @@ impl Query {
         let prepared = self.statement.sql(&self.parameters);
         let prepared = prepared.and_then(|sql| Ok((database.prepare(&sql)?, sql)));
         let (mut prepared, sql) = match prepared {
-            Err(_) if catalog::asks_for_absent(&self.statement) => {
+            Err(_) if catalog::asks_for_absent(&self.statement) && !reader.has_failed() => {
                 let items = self.statement.items().into_iter();
                 return send(Part::Columns(
                     items.map(|it| text_column(&it.name)).collect(),

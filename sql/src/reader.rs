@@ -116,6 +116,10 @@ impl Reader {
         rusqlite::Error::ModuleError(text)
     }
 
+    pub(crate) fn has_failed(&self) -> bool {
+        self.state.lock().failure.is_some()
+    }
+
     /// Why a table has failed, if one has.
     pub(crate) fn failure(&self) -> Option<SqlError> {
         self.state.lock().failure.take()

@@ -11,16 +11,17 @@ use crate::error::SqlError;
 use crate::functions::PURE;
 use crate::reader::Reader;
 use crate::settings::SERVER_VERSION;
-use crate::text::Statement;
+use crate::text::{Statement, kind_of_type};
 use crate::value::Kind;
 
 /// Postgres numbers what users make from here on.
 const OID_FIRST: i64 = 16_384;
 /// Tables of the catalog for things that a keyspace never has.
-const ABSENT: [&str; 8] = [
+const ABSENT: [&str; 9] = [
     "pg_constraint",
     "pg_index",
     "pg_inherits",
+    "pg_opclass",
     "pg_policy",
     "pg_proc",
     "pg_publication",
@@ -143,6 +144,11 @@ fn register_functions(database: &Connection, oids: HashMap<String, i64>) -> rusq
             .into_iter()
             .find(|kind| Some(kind.postgres().oid()) == oid);
         Ok(kind.map(Kind::name))
+    })?;
+    database.create_scalar_function("to_regtype", 1, PURE, |call| {
+        let name = call.get::<String>(0).ok();
+        let kind = name.and_then(|name| kind_of_type(name.split(' ').next()?));
+        Ok(kind.map(|kind| kind.postgres().oid()))
     })?;
     database.create_scalar_function("to_regclass", 1, PURE, move |call| {
         Ok(match call.get::<Value>(0)? {

@@ -139,12 +139,17 @@ impl Connection {
 
     async fn done<C>(&self, client: &mut C, word: &str) -> PgWireResult<()>
     where
-        C: ClientInfo + Sink<Message> + Unpin,
+        C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin,
+        C::PortalStore: PortalStore,
         PgWireError: From<C::Error>,
     {
         match word {
             "BEGIN" | "SAVEPOINT" => client.set_transaction_status(TransactionStatus::Transaction),
-            "COMMIT" | "ROLLBACK" => client.set_transaction_status(TransactionStatus::Idle),
+            "COMMIT" | "ROLLBACK" => {
+                // Drivers count on the end of a transaction to close what they have left half read.
+                client.portal_store().clear_portals();
+                client.set_transaction_status(TransactionStatus::Idle);
+            }
             _ => {}
         }
         Ok(client

@@ -59,7 +59,9 @@ fn hash(value: ValueRef<'_>) -> Option<u64> {
         ValueRef::Integer(number) => of_number(number as f64),
         ValueRef::Real(number) => of_number(number),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
-            let number = str::from_utf8(bytes)
+            // SQLite reads a number up to a zero byte.
+            let head = bytes.split(|byte| *byte == 0).next().unwrap_or(bytes);
+            let number = str::from_utf8(head)
                 .ok()
                 .and_then(|it| it.trim().parse().ok());
             number.map_or_else(|| stable_hash(bytes), of_number)

@@ -4,6 +4,7 @@ mod dialect;
 mod outline;
 mod tokens;
 
+pub(crate) use dialect::kind_of_type;
 pub(crate) use outline::Item;
 use tokens::{Class, Token, tokens};
 

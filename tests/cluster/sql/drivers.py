@@ -74,6 +74,10 @@ async def with_asyncpg():
         keys = [row["key"] for row in first + await cursor.fetch(5000)]
         assert keys == [f"user/{number:04}" for number in range(2500)]
         assert await cursor.fetch(1) == []
+    # More results are left half read than may be open.
+    for _ in range(20):
+        async with connection.transaction():
+            await (await connection.cursor(f"{ENDLESS} SELECT i FROM n")).fetch(1)
     await connection.close()
 
 
