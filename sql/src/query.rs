@@ -157,7 +157,11 @@ impl Query {
         let column = |(at, column): (usize, rusqlite::Column<'_>)| {
             let declared = column.decl_type().and_then(Kind::declared);
             let written = items.get(at).and_then(|item| item.kind);
-            (column.name().trim().to_owned(), declared.or(written))
+            let name = items.get(at).and_then(|item| item.cast_of.as_deref());
+            (
+                name.unwrap_or(column.name()).trim().to_owned(),
+                declared.or(written),
+            )
         };
         prepared.columns().enumerate().map(column).collect()
     }

@@ -16,8 +16,8 @@ use crate::value::Kind;
 
 /// Postgres numbers what users make from here on.
 const OID_FIRST: i64 = 16_384;
-/// Tables of the catalog for things that a keyspace never has.
-const ABSENT: [&str; 9] = [
+/// Tables of the catalog for things that are not here.
+const ABSENT: [&str; 10] = [
     "pg_constraint",
     "pg_index",
     "pg_inherits",
@@ -25,17 +25,20 @@ const ABSENT: [&str; 9] = [
     "pg_policy",
     "pg_proc",
     "pg_publication",
+    "pg_roles",
     "pg_statistic_ext",
     "pg_trigger",
 ];
-/// Functions about such things.
-const ALWAYS_NULL: [&str; 7] = [
+/// Functions about such things, and about sizes, which are not known here.
+const ALWAYS_NULL: [&str; 9] = [
     "array_to_string",
     "col_description",
     "obj_description",
     "pg_get_constraintdef",
     "pg_get_expr",
     "pg_get_serial_sequence",
+    "pg_size_pretty",
+    "pg_table_size",
     "shobj_description",
 ];
 const ALWAYS_TRUE: [&str; 5] = [

@@ -24,6 +24,8 @@ const CLAUSES: [&str; 8] = [
 pub(crate) struct Item {
     /// Its last word: the name that it was given, or that of its column.
     pub(crate) name: String,
+    /// Of `age::text` without a name of its own: `age`, as Postgres calls it.
+    pub(crate) cast_of: Option<String>,
     /// Its type, where the expression has only one.
     pub(crate) kind: Option<Kind>,
 }
@@ -77,7 +79,14 @@ fn item(tokens: &[(isize, &Token)]) -> Item {
         },
         _ => None,
     };
+    let cast_of = match outer[..] {
+        [.., column, cast, _] if kind.is_some() && column.is_name() && cast.is("::") => {
+            Some(column)
+        }
+        _ => None,
+    };
     Item {
+        cast_of: cast_of.map(Token::unquoted),
         name: name.map_or_else(|| "?column?".to_owned(), |token| token.unquoted()),
         kind,
     }

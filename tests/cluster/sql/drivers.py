@@ -36,6 +36,8 @@ def with_psycopg():
     given = ("it's'; --", -1, 0.25, b"\0\xff", None)
     assert connection.execute("SELECT %s, %s, %s, %s, %s", given).fetchone() == given
     assert len(connection.execute("SELECT * FROM users").fetchall()) == 2500
+    cast = connection.execute("SELECT u.age::text, age::text AS years FROM users u LIMIT 1")
+    assert [column.name for column in cast.description] == ["age", "years"] and cast.fetchone() == ("0", "0")
     fails(connection, "SELECT * FROM nowhere", "42P01")
     fails(connection, "DELETE FROM users", "0A000")
     fails(connection, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "0A000")

@@ -68,6 +68,7 @@ async fn psql_lists_tables_and_reads() {
     };
     for (line, expected) in [
         (r"\dt", "public|users|table|quorate"),
+        (r"\dt+", "public|users|table|quorate"),
         (r"\d users", "score|double precision|||"),
         (r"\l", "quorate|quorate|UTF8"),
         (
