@@ -248,6 +248,33 @@ fn tokens_and_revisions_that_do_not_fit_are_refused_by_name() {
 }
 
 #[test]
+fn a_scan_of_an_idle_range_outlasts_the_next_write() {
+    in_world(17, |world| async move {
+        let rest = |seconds| tokio::time::sleep(std::time::Duration::from_secs(seconds));
+        let short = v1::KeyspaceOptions {
+            history_ms: Some(20_000),
+            ..Default::default()
+        };
+        world.create("idle", short).await;
+        fill(&world, "idle").await;
+        rest(40).await;
+        let mut paged = v1::ScanRequest {
+            limit: 5,
+            ..scan("idle", "k")
+        };
+        paged.page_token = world.scan(0, paged.clone()).await.unwrap().next_page_token;
+        world.put(1, "idle", "k05", "later").await;
+        rest(10).await;
+        let second = world.scan(2, paged.clone()).await.unwrap();
+        assert_eq!(second.entries[0].value, "value 5");
+        // The history is no longer for that.
+        rest(15).await;
+        let error = world.scan(2, paged).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
+    });
+}
+
+#[test]
 fn without_history_there_is_one_page_of_one_range() {
     in_world(16, |world| async move {
         let plain = v1::KeyspaceOptions {

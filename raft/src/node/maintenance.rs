@@ -24,6 +24,7 @@ use crate::consensus::types::log_id_term;
 use crate::group::{Group, pace};
 use crate::node::Inner;
 use crate::node::alarms::Subject;
+use crate::node::write_pauses::WritePauses;
 
 /// After so many beats the gauges of peers are brought up to date.
 const BEATS_A_GAUGE: u64 = 10;
@@ -49,7 +50,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 const LATE_KEPT_TIMES: u64 = 4;
 
 /// What upkeep remembers of a group between two looks.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Seen {
     uses: u64,
     applied: u64,
@@ -57,6 +58,7 @@ struct Seen {
     snapshot: u64,
     /// What followers were told at the last look, to be said once more.
     quiesce: Option<wire::Quiesce>,
+    pauses: WritePauses,
 }
 
 impl Inner {
@@ -295,18 +297,20 @@ impl Inner {
         }
         let uses = group.uses.load(Ordering::Relaxed);
         let applied = group.applied().index;
-        let fresh = Seen {
+        let fresh = || Seen {
             uses,
             applied,
             since: Instant::now(),
             snapshot: 0,
             quiesce: None,
+            pauses: WritePauses::default(),
         };
-        let known = seen.entry(group.range).or_insert(fresh);
+        let known = seen.entry(group.range).or_insert_with(fresh);
         if known.uses != uses || known.applied != applied {
             *known = Seen {
                 snapshot: known.snapshot,
-                ..fresh
+                pauses: std::mem::take(&mut known.pauses),
+                ..fresh()
             };
         }
         let durable = group.shared.table.durable().map_or(0, |p| p.index);
@@ -321,10 +325,14 @@ impl Inner {
             self.purge(group, known).await;
         }
         group.shared.feed.tend(Instant::now());
+        // On followers too: any of them may lead when the floor is to rise.
+        let at = group.applied();
+        let history = group.shared.machine.lock().options().history;
+        known.pauses.note(at.last_change, history);
         if group.is_leader() {
             if let Some(now) = self.clock.surely(!self.peers().is_empty()) {
                 self.expire(group, now);
-                self.collect(group, now);
+                self.collect(group, now, &known.pauses);
             }
             if known.since.elapsed() >= self.options.quiet_after {
                 self.rest(group, known);
@@ -403,7 +411,7 @@ impl Inner {
     }
 
     /// Raises the floor below which superseded versions go.
-    fn collect(&self, group: &Arc<Group>, now: Timestamp) {
+    fn collect(&self, group: &Arc<Group>, now: Timestamp, pauses: &WritePauses) {
         let at = group.applied();
         let machine = group.shared.machine.lock();
         // There clients say what may go.
@@ -412,7 +420,7 @@ impl Inner {
         }
         let history = machine.options().history;
         drop(machine);
-        let oldest = Revision(now.0.saturating_sub(history));
+        let oldest = pauses.floor(Revision(now.0.saturating_sub(history)));
         // Nothing is superseded after the last change: an idle range is collected once, and rests.
         let mut floor = oldest.min(at.last_change);
         let view = self.catalog.borrow().clone();

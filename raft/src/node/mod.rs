@@ -24,6 +24,7 @@ pub(crate) mod splits;
 pub(crate) mod spread_leaders;
 pub(crate) mod status;
 pub(crate) mod version;
+mod write_pauses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

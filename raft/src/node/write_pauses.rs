@@ -1,0 +1,71 @@
+//! Times in which a range was not written to, for the collection of old versions. No I/O.
+//!
+//! A scan reads at its range's last revision, however old that is. If the floor followed the clock
+//! alone, the first write after a long pause would lift it past that revision, and end a scan that
+//! began a moment ago. So the floor stays at a pause's beginning until its end has left the history
+//! too. That keeps no more versions: none was superseded in between.
+
+use std::collections::VecDeque;
+
+use quorate_types::Revision;
+
+/// Shorter pauses do not count, microseconds: a scan has so much less time than the history.
+const PAUSE_MIN_MICROSECONDS: u64 = 10_000_000;
+/// Nor do those of less than this part of the history, which bounds their number.
+const PAUSES_MAX: u64 = 32;
+
+/// The pauses of one range that end within its history, as far as this process has seen them.
+#[derive(Debug, Default)]
+pub(crate) struct WritePauses {
+    last_change: Revision,
+    /// The revisions on both sides of each, the oldest first.
+    pauses: VecDeque<(Revision, Revision)>,
+}
+
+impl WritePauses {
+    /// Takes the range's last change, at each look. `history` is in microseconds.
+    pub(crate) fn note(&mut self, last_change: Revision, history: u64) {
+        let before = std::mem::replace(&mut self.last_change, last_change);
+        let shortest = PAUSE_MIN_MICROSECONDS.max(history / PAUSES_MAX);
+        if !before.is_none() && last_change.0.saturating_sub(before.0) >= shortest {
+            self.pauses.push_back((before, last_change));
+        }
+        let oldest = last_change.0.saturating_sub(history);
+        self.pauses.retain(|(_, end)| end.0 > oldest);
+    }
+
+    /// The oldest revision that must stay readable, where the history begins at `oldest`.
+    pub(crate) fn floor(&self, oldest: Revision) -> Revision {
+        let first = self.pauses.iter().find(|(_, end)| *end > oldest);
+        first.map_or(oldest, |(begin, _)| oldest.min(*begin))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn second(seconds: u64) -> Revision {
+        Revision(seconds * 1_000_000)
+    }
+
+    #[test]
+    fn the_floor_waits_at_a_pause_until_its_end_is_old() {
+        let mut pauses = WritePauses::default();
+        for at in [0, 100, 101, 900, 900, 905] {
+            pauses.note(second(at), second(300).0);
+        }
+        for (oldest, floor) in [(50, 50), (600, 101), (899, 101), (900, 900), (903, 903)] {
+            assert_eq!(pauses.floor(second(oldest)), second(floor), "{oldest}");
+        }
+    }
+
+    #[test]
+    fn few_pauses_are_remembered() {
+        let mut pauses = WritePauses::default();
+        for at in 1..1000 {
+            pauses.note(second(at * 10), second(320).0);
+            assert!(pauses.pauses.len() as u64 <= PAUSES_MAX);
+        }
+    }
+}
