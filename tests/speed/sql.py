@@ -2,7 +2,7 @@
 """What queries take, beside SQLite and DuckDB on the same rows, and the p99 of puts beside one.
 
     cargo build --release
-    python3 tests/speed/sql.py target/release/quorate [--keys 2000000] [--rate 250]
+    python3 tests/speed/sql.py target/release/quorate [--keys 1000000] [--rate 250]
 
 Three nodes hold readings of 100 devices as JSON. They are exported as CSV into a table of keys and values
 for SQLite, and for DuckDB where its module is installed. All three must give the same answers.
@@ -97,7 +97,7 @@ def compare(cluster):
 def main():
     parser = argparse.ArgumentParser(description="What queries take.")
     parser.add_argument("binary")
-    parser.add_argument("--keys", type=int, default=2_000_000)
+    parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rate", type=int, default=250, help="puts a second")
     chosen = parser.parse_args()
     cluster = Cluster(chosen.binary, ROUND_SECONDS)

@@ -29,6 +29,25 @@ impl StartupHandler for Connection {
         C::Error: Debug,
         PgWireError: From<C::Error>,
     {
+        // After an error that is not fatal the library would take queries.
+        let done = self.start(client, message).await;
+        done.map_err(|error| {
+            if error.is_fatal() {
+                error
+            } else {
+                fatal("08P01", error.to_string())
+            }
+        })
+    }
+}
+
+impl Connection {
+    async fn start<C>(&self, client: &mut C, message: PgWireFrontendMessage) -> PgWireResult<()>
+    where
+        C: ClientInfo + Sink<PgWireBackendMessage> + Unpin + Send + Sync,
+        C::Error: Debug,
+        PgWireError: From<C::Error>,
+    {
         if self.is_refused {
             return Err(fatal(
                 "53300",
