@@ -564,13 +564,23 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
             }
             let resumed = watching.resumed(&request);
             drop(watching);
-            let written = world.put(0, "rests", "r/1", "now").await.revision;
             let range = world.nodes[0].catalog().keyspace("rests").unwrap().ranges[0].id;
+            let mut groups = world.nodes.iter().filter_map(|node| node.group(range));
+            let before = groups.next().unwrap().applied().last_change.0;
+            let written = world.put(0, "rests", "r/1", "now").await.revision;
             // Until what is older than a minute is collected, as far as there was something.
             tokio::time::sleep(std::time::Duration::from_secs(20)).await;
             let floors = || world.nodes.iter().filter_map(|node| node.group(range));
+            // After a rest the floor stays at the last change before it, for a minute from this write.
+            let has_risen = |floor| {
+                if rested {
+                    floor == before
+                } else {
+                    floor > written - 60_000_000
+                }
+            };
             eventually("the floor has risen", || {
-                floors().all(|group| group.table().floor() > written - 60_000_000)
+                floors().all(|group| has_risen(group.table().floor()))
             })
             .await;
             let mut watching = begin(&world, 2, resumed).await;
