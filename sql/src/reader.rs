@@ -23,8 +23,11 @@ use crate::error::SqlError;
 use crate::receipt::{KeyspaceRead, QueryReceipt};
 use crate::table::{Plan, Schema, Schemas, Span};
 
-/// Rows of a scan's first page: `LIMIT` often wants no more. Each further page has eight times as many.
+/// Rows of a scan's first page: `LIMIT` often wants no more. Further pages grow eightfold.
 const PAGE_FIRST_ROWS: u32 = 128;
+/// A node reads a page without a break, and requests behind it wait.
+const PAGE_FULL_ROWS: u32 = 2_000;
+/// The most that a node gives.
 const PAGE_MAX_ROWS: u32 = 10_000;
 /// Rows that one query keeps in memory for its joins, bytes.
 const KEPT_MAX_BYTES: usize = 64 << 20;
@@ -254,7 +257,7 @@ impl Pages {
         self.ask(reader)?;
         let is_first = self.rows == PAGE_FIRST_ROWS;
         let rows = self.wait(reader)?;
-        self.rows = PAGE_MAX_ROWS.min(self.rows * 8);
+        self.rows = self.rows.max(PAGE_FULL_ROWS.min(self.rows * 8));
         if !is_first {
             self.ask(reader)?;
         }
