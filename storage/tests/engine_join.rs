@@ -12,8 +12,8 @@ use quorate_storage::engine::{EngineError, Heir, Position, RangeTable, ScanReque
 
 const KEYS: u64 = 40;
 const JOINED: u64 = 14;
-/// The number of the right neighbour puts it into the left one's file, or into the other.
-const RIGHT: [u64; 2] = [12, 13];
+/// The right neighbour: as it was cut; brought from another node into the other file; and into the left one's.
+const RIGHT: [u64; 3] = [12, 13, 16];
 
 fn cut() -> Bytes {
     bytes("k00005")
@@ -151,6 +151,10 @@ async fn the_heir_has_both_pasts_wherever_they_stood() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         joined.flush_all(vec![]).await.unwrap();
         assert_whole(&joined, &model);
+        // A replica that is made of it has the same past.
+        let elsewhere = Opened::new(&SimDisk::new(), options());
+        elsewhere.table.import(joined.export().unwrap()).unwrap();
+        assert_whole(&elsewhere.table, &model);
         opened.engine.close().await.unwrap();
     }
 }
@@ -160,7 +164,7 @@ async fn a_crash_leaves_both_or_their_heir() {
     let mut found = [0, 0];
     for seed in 0..40 {
         let disk = SimDisk::new();
-        let right = RIGHT[seed as usize % 2];
+        let right = RIGHT[seed as usize % 3];
         let Pair {
             opened,
             model,

@@ -2,6 +2,7 @@
 //!
 //! The rows stay where they are, and the heir stands in the left one's file. Where the right one has
 //! another file, as a replica that came from elsewhere may, its rows are copied, and the history of both.
+//! Where one came from elsewhere into the same file, the history alone may have to be.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +77,10 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
         return Ok(());
     };
     let floor = one.floor.max(two.floor);
-    let elders = if is_apart {
+    let copies_history = is_apart
+        || reaches_into(&view, &one, &two, floor)?
+        || reaches_into(&view, &two, &one, floor)?;
+    let elders = if copies_history {
         Vec::new()
     } else {
         let of_left = elders_of(&view, left.id, &one)?;
@@ -95,6 +99,8 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
         let mut tables = Tables::open(&transaction)?;
         if is_apart {
             copy_rows(&elsewhere, right, &mut tables)?;
+        }
+        if copies_history {
             // An elder of the left one may have had the right one's keys as well: so none is named, and
             // each side brings what is its own.
             for (from, range, meta) in [(&view, left, &one), (&elsewhere, right, &two)] {
@@ -130,6 +136,28 @@ fn settled(view: &FileView, range: &Range) -> Result<Option<RangeMeta>, EngineEr
     drop(state);
     let meta = view.range_meta(range.id, MetaKind::Range)?;
     Ok(meta.filter(|meta| !meta.has_ended))
+}
+
+/// Whether an elder of `one` had keys of `other` too, and `other` has that past in a copy of its own: it came from
+/// another node. An heir that named both would have those versions twice, and could not be exported whole.
+fn reaches_into(
+    view: &FileView,
+    one: &RangeMeta,
+    other: &RangeMeta,
+    floor: u64,
+) -> Result<bool, EngineError> {
+    let is_shared = |elder: &Elder| other.elders.iter().any(|it| it.range == elder.range);
+    for elder in &one.elders {
+        if elder.last_run <= floor || is_shared(elder) {
+            continue;
+        }
+        let dropped = view.range_meta(elder.range, MetaKind::Dropping)?;
+        let meta = dropped.or(view.range_meta(elder.range, MetaKind::Range)?);
+        if meta.is_none_or(|meta| overlap(&meta.interval, &other.interval)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Under whose ids a range's history stands in its file.
