@@ -69,6 +69,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".quorate.internal.v1.Envelope.body.backup")
         .boxed(".quorate.internal.v1.Envelope.body.backup_answer")
         .boxed(".quorate.internal.v1.Command.operation.load")
+        .boxed(".quorate.internal.v1.Command.checked")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -296,6 +296,21 @@ pub const SIMULATED: &[Plant] = &[
         "a replica that comes back to a node has the number of the one that had left it",
         Bug::NumberAgain,
     ),
+    plant(
+        "index-after-value",
+        "a value gets its entry in an index when it is flushed, not when it is written",
+        Bug::IndexAfterValue,
+    ),
+    plant(
+        "index-entry-believed",
+        "a key is found by an entry of an index, whatever its value is now",
+        Bug::TrustEntries,
+    ),
+    plant(
+        "unique-without-claims",
+        "a unique index is checked against what is stored, not against writes on their way",
+        Bug::IgnoreClaims,
+    ),
 ];
 
 #[cfg(test)]

@@ -119,6 +119,7 @@ impl Admin {
             options: Some(to_wire(options)),
             split: said(splitting),
             together: (!separator.is_empty()).then(|| separator.to_owned()),
+            evict_above_bytes: None,
         };
         let answer = self
             .ask(Repeat::IfUndone, request, async |mut admin, request| {
@@ -146,6 +147,7 @@ impl Admin {
             options: Some(change_to_wire(change)),
             split: String::new(),
             together: None,
+            evict_above_bytes: None,
         };
         self.alter(request).await
     }
@@ -166,6 +168,7 @@ impl Admin {
             options: None,
             split: splitting.to_string(),
             together: None,
+            evict_above_bytes: None,
         };
         self.alter(request).await
     }
@@ -184,6 +187,26 @@ impl Admin {
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
             together: Some(separator.to_owned()),
+            ..v1::AlterKeyspaceRequest::default()
+        };
+        self.alter(request).await
+    }
+
+    /// Makes a cache of a keyspace of mode `eventual`: the keys that were written longest ago are deleted while
+    /// keys and values take more than so many bytes; 0: no longer.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::alter_keyspace`].
+    pub async fn set_eviction(
+        &self,
+        name: &str,
+        above_bytes: u64,
+    ) -> Result<v1::Keyspace, ClientError> {
+        validate_keyspace_name(name)?;
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            evict_above_bytes: Some(above_bytes),
             ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
@@ -518,7 +541,12 @@ impl Admin {
         }
     }
 
-    async fn ask<Q, A, F>(&self, repeat: Repeat, request: Q, send: F) -> Result<A, ClientError>
+    pub(crate) async fn ask<Q, A, F>(
+        &self,
+        repeat: Repeat,
+        request: Q,
+        send: F,
+    ) -> Result<A, ClientError>
     where
         Q: Clone,
         F: AsyncFn(AdminClient<Carrier>, Request<Q>) -> Result<Response<A>, Status>,

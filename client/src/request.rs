@@ -13,6 +13,8 @@ pub(crate) fn is_write(request: &Request) -> bool {
     match request {
         Request::Get(_)
         | Request::Scan(_)
+        | Request::Query(_)
+        | Request::Aggregate(_)
         | Request::History(_)
         | Request::Outcome(_)
         | Request::LeaseShow(_)
@@ -46,6 +48,8 @@ pub(crate) fn is_repeatable(request: &Request) -> bool {
         | Request::Put(_)
         | Request::Delete(_)
         | Request::Scan(_)
+        | Request::Query(_)
+        | Request::Aggregate(_)
         | Request::Batch(_)
         | Request::CompareAndSet(_)
         | Request::Txn(_)
@@ -66,6 +70,8 @@ pub(crate) fn rungs(request: &Request) -> &[v1::Rung] {
         Request::Put(put) => &put.consistency,
         Request::Delete(delete) => &delete.consistency,
         Request::Scan(scan) => &scan.consistency,
+        Request::Query(query) => &query.consistency,
+        Request::Aggregate(aggregate) => &aggregate.consistency,
         Request::Batch(batch) => &batch.consistency,
         Request::CompareAndSet(cas) => &cas.consistency,
         Request::Txn(txn) => &txn.consistency,
@@ -95,6 +101,8 @@ pub(crate) fn name_of(request: &mut Request) -> Option<&mut Option<v1::RequestId
         Request::LeaseRevoke(revoke) => Some(&mut revoke.request_id),
         Request::Get(_)
         | Request::Scan(_)
+        | Request::Query(_)
+        | Request::Aggregate(_)
         | Request::History(_)
         | Request::Outcome(_)
         | Request::LeaseKeepAlive(_)
@@ -110,6 +118,8 @@ pub(crate) fn keyspace_of(request: &mut Request) -> Option<&mut String> {
         Request::Put(put) => Some(&mut put.keyspace),
         Request::Delete(delete) => Some(&mut delete.keyspace),
         Request::Scan(scan) => Some(&mut scan.keyspace),
+        Request::Query(query) => Some(&mut query.keyspace),
+        Request::Aggregate(aggregate) => Some(&mut aggregate.keyspace),
         Request::Batch(batch) => Some(&mut batch.keyspace),
         Request::CompareAndSet(cas) => Some(&mut cas.keyspace),
         Request::Txn(txn) => Some(&mut txn.keyspace),
@@ -131,6 +141,8 @@ pub(crate) fn keyspace_name(request: &Request) -> Option<&str> {
         Request::Put(put) => &put.keyspace,
         Request::Delete(delete) => &delete.keyspace,
         Request::Scan(scan) => &scan.keyspace,
+        Request::Query(query) => &query.keyspace,
+        Request::Aggregate(aggregate) => &aggregate.keyspace,
         Request::Batch(batch) => &batch.keyspace,
         Request::CompareAndSet(cas) => &cas.keyspace,
         Request::Txn(txn) => &txn.keyspace,
@@ -158,6 +170,8 @@ pub(crate) fn routing(request: &Request) -> Option<(&str, &[u8])> {
         Request::Txn(txn) => (&txn.keyspace, txn_key(txn)?),
         Request::Delete(_)
         | Request::Scan(_)
+        | Request::Query(_)
+        | Request::Aggregate(_)
         | Request::Batch(_)
         | Request::Outcome(_)
         | Request::LeaseGrant(_)
@@ -200,6 +214,8 @@ pub(crate) fn payload_bytes(request: &Request) -> usize {
         Request::Get(_)
         | Request::Delete(_)
         | Request::Scan(_)
+        | Request::Query(_)
+        | Request::Aggregate(_)
         | Request::History(_)
         | Request::Outcome(_)
         | Request::LeaseGrant(_)
@@ -225,6 +241,8 @@ pub(crate) fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
         Response::Put(put) => put.receipt.as_ref(),
         Response::Delete(delete) => delete.receipt.as_ref(),
         Response::Scan(scan) => scan.receipt.as_ref(),
+        Response::Query(query) => query.receipt.as_ref(),
+        Response::Aggregate(aggregate) => aggregate.receipt.as_ref(),
         Response::Batch(batch) => batch.receipt.as_ref(),
         Response::CompareAndSet(cas) => cas.receipt.as_ref(),
         Response::Txn(txn) => txn.receipt.as_ref(),

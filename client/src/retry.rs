@@ -133,6 +133,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
             | Reason::ClockOffset
             | Reason::NodeStopping
             | Reason::HoldersMissing
+            | Reason::IndexBuilding
             | Reason::RangeMoved,
         ) => true,
         Some(
@@ -141,6 +142,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
             | Reason::ValueTooLong
             | Reason::FieldInvalid
             | Reason::KeyspaceNotFound
+            | Reason::IndexNotFound
             | Reason::KeyspaceExists
             | Reason::LevelNotServed
             | Reason::CompareFailed

@@ -49,6 +49,8 @@ async fn dispatch(
         Request::Put(body) => send!(put, body, Put),
         Request::Delete(body) => send!(delete, body, Delete),
         Request::Scan(body) => send!(scan, body, Scan),
+        Request::Query(body) => send!(query, body, Query),
+        Request::Aggregate(body) => send!(aggregate, body, Aggregate),
         Request::Batch(body) => send!(batch, body, Batch),
         Request::CompareAndSet(body) => send!(compare_and_set, body, CompareAndSet),
         Request::Txn(body) => send!(txn, body, Txn),

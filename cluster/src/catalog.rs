@@ -15,6 +15,7 @@ use quorate_types::{
 };
 
 use crate::access::view::AccessView;
+use crate::indexes::{self, IndexView};
 use crate::moves;
 use crate::replica_ids::{incarnation_in, replica_in};
 use crate::restores::{self, Restore};
@@ -81,6 +82,10 @@ pub struct KeyspaceView {
     pub splitting: Splitting,
     /// Keys that are the same up to this separator stay in one range; empty: none.
     pub together: String,
+    /// Its secondary indexes.
+    pub indexes: Vec<IndexView>,
+    /// Its oldest keys are deleted while keys and values take more; 0: none are.
+    pub evict_above_bytes: u64,
     /// The restore that has made it.
     pub restore: Option<Restore>,
     /// Its ranges in the order of their intervals (and buckets).
@@ -157,10 +162,13 @@ impl CatalogView {
         let mut keyspaces = Vec::with_capacity(wire.keyspaces.len());
         for keyspace in &wire.keyspaces {
             let options = keyspace.options.clone().unwrap_or_default();
+            let options = from_wire(&options, KeyspaceOptions::default())?;
             keyspaces.push(KeyspaceView {
+                indexes: indexes::of_keyspace(keyspace, &options)?,
+                evict_above_bytes: keyspace.evict_above_bytes,
                 id: KeyspaceId(keyspace.id),
                 name: keyspace.name.clone(),
-                options: from_wire(&options, KeyspaceOptions::default())?,
+                options,
                 incarnation: keyspace.incarnation,
                 splitting: keyspace.split.parse().unwrap_or_default(),
                 together: keyspace.together.clone(),
@@ -436,8 +444,7 @@ pub(crate) fn with_ranges(
         name: name.to_string(),
         options: Some(to_wire(options)),
         incarnation: incarnation_in(&next),
-        split: String::new(),
-        together: String::new(),
+        ..wire::CatalogKeyspace::default()
     });
     for (bucket, interval) in (0..options.partitioning.buckets())
         .cycle()
@@ -476,10 +483,17 @@ pub fn with_options(
 ) -> Result<wire::Catalog, CatalogError> {
     splits::fit(base, name, options)?;
     let mut next = advance(base);
-    let keyspace = next.keyspaces.iter_mut().find(|k| k.name == name);
-    let missing = || CatalogError::KeyspaceMissing(name.to_string());
-    keyspace.ok_or_else(missing)?.options = Some(to_wire(options));
+    keyspace_in(&mut next, name)?.options = Some(to_wire(options));
     Ok(next)
+}
+
+/// A keyspace of a catalog that is being changed.
+pub(crate) fn keyspace_in<'a>(
+    next: &'a mut wire::Catalog,
+    name: &str,
+) -> Result<&'a mut wire::CatalogKeyspace, CatalogError> {
+    let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
+    keyspace.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
 
 /// The next catalog, without a keyspace and its ranges.

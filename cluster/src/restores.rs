@@ -13,6 +13,8 @@ use crate::access::change::add_author;
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, advance, remove_keyspace, with_ranges,
 };
+use crate::eviction::set_eviction;
+use crate::indexes::{IndexView, add_index};
 use crate::splits::set_splitting;
 use crate::together::set_together;
 use crate::version::{RESTORES_VERSION, all_know};
@@ -75,6 +77,8 @@ impl KeyspaceView {
                 .collect(),
             origin: self.restore.clone().unwrap_or_default().origin,
             is_closed: self.is_being_filled(),
+            indexes: self.usable_indexes().map(IndexView::definition).collect(),
+            evict_above_bytes: self.evict_above_bytes,
         }
     }
 }
@@ -158,6 +162,12 @@ pub fn with_restore_begun(
     })?;
     if !saved.together.is_empty() {
         set_together(&mut next, &saved.name, &saved.together)?;
+    }
+    for index in &saved.indexes {
+        add_index(&mut next, &saved.name, index)?;
+    }
+    if saved.evict_above_bytes > 0 {
+        set_eviction(&mut next, &saved.name, saved.evict_above_bytes)?;
     }
     set_splitting(&mut next, &saved.name, Splitting::Never)?;
     let restore = Restore {

@@ -40,6 +40,7 @@ mod visible;
 pub(crate) use self::open::Opening;
 pub(crate) use self::overlay::Trimming;
 use self::overlay::{Overlay, Row};
+pub(crate) use self::pages::ViewPage;
 pub use self::remains::Remains;
 pub(crate) use self::succession::Share;
 use self::visible::Visible;

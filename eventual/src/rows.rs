@@ -12,13 +12,11 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_types::causal::{Actor, Dot};
+use quorate_types::key::{EVENTUAL_RECORD as RECORD, EVENTUAL_ROWS as PLANE};
 use quorate_types::{RangeId, Timestamp, prefix_end};
 
 use crate::tree::leaf_of;
 
-/// First byte of all rows of the eventual store.
-const PLANE: u8 = 0xe0;
-const RECORD: u8 = 0;
 const LEAF: u8 = 1;
 const HINT: u8 = 2;
 const EXPIRY: u8 = 3;

@@ -11,17 +11,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use quorate_proto::internal::page::{self, Only};
 use quorate_proto::internal::{
     KeyState as WireState, Page, PageOf, eventual_request::Request, eventual_response::Response,
 };
+use quorate_storage::engine::{IndexPage, IndexRequest};
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Copies, NodeId, RangeId};
+use quorate_types::query::IndexPlace;
+use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
 use crate::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
-use crate::replica::Replica;
+use crate::replica::{Replica, ViewPage};
 
 /// A primary is given this long for a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,6 +84,8 @@ struct Part {
     /// What is wanted and it does not know.
     missing: Dots,
     tentative: bool,
+    /// Where those were asked for.
+    entries: Vec<Bytes>,
 }
 
 impl EventualNode {
@@ -89,6 +94,62 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`]; a scan changes nothing.
     pub async fn scan(&self, request: ScanRequest) -> Result<ScanDone, EventualError> {
+        let (parts, done) = self.gather(&request, None).await?;
+        Ok(done.with(joined(parts, request.reverse)))
+    }
+
+    /// Reads some keys, which are in their order, in place of the request's interval.
+    ///
+    /// # Errors
+    /// As [`EventualNode::scan`].
+    pub async fn scan_keys(
+        &self,
+        request: &ScanRequest,
+        keys: Vec<Bytes>,
+    ) -> Result<ScanDone, EventualError> {
+        let only = Only::Keys(page::Keys { keys });
+        let (parts, done) = self.gather(request, Some(&only)).await?;
+        Ok(done.with(joined(parts, false)))
+    }
+
+    /// The entries that any of those who are asked has in an index for keys of the request's interval, from a
+    /// place on and below a stored term. Whether such a value lives is for [`EventualNode::scan_keys`] to say.
+    ///
+    /// # Errors
+    /// As [`EventualNode::scan`].
+    pub async fn entries(
+        &self,
+        request: &ScanRequest,
+        index: u64,
+        (from, end_term): (&IndexPlace, &Bytes),
+    ) -> Result<IndexPage, EventualError> {
+        let only = Only::Entries(page::Entries {
+            index,
+            from: from.encode(),
+            end_term: end_term.clone(),
+        });
+        let (parts, _) = self.gather(request, Some(&only)).await?;
+        let pages = parts.iter().map(|part| {
+            Ok(IndexPage {
+                entries: part.entries.iter().map(place).collect::<Result<_, _>>()?,
+                resume: part.resume.as_ref().map(place).transpose()?,
+            })
+        });
+        let pages = pages.collect::<Result<Vec<_>, EventualError>>()?;
+        Ok(IndexPage::joined(pages))
+    }
+
+    /// How many changes this node's replica of a range has taken in; none: it has none.
+    pub fn changes(&self, range: RangeId) -> Option<u64> {
+        Some(self.inner.replica(range).ok()?.index())
+    }
+
+    /// The pages of as many primaries as the request wants.
+    async fn gather(
+        &self,
+        request: &ScanRequest,
+        only: Option<&Only>,
+    ) -> Result<(Vec<Part>, Gathered), EventualError> {
         let inner = &self.inner;
         let place = inner.place(request.range)?;
         let wanted = place.holders.wanted(request.copies)?;
@@ -112,17 +173,17 @@ impl EventualNode {
         let wanted_by = request.wanted.best_by.unwrap_or(request.deadline);
         let mut pause = SESSION_PAUSE;
         loop {
-            let parts = parts(inner, &request, others, wanted).await?;
+            let parts = parts(inner, (request, only), others, wanted).await?;
             let all = parts.iter().fold(request.wanted.dots.clone(), |all, part| {
                 all.common(&part.missing)
             });
             let again = Instant::now() + pause;
             if all.is_empty() || request.wanted.best_by.is_some() && again >= wanted_by {
-                return Ok(ScanDone {
+                let gathered = Gathered {
                     missing: all,
                     visible_after: inner.visible_after(request.range, &place.holders, wanted),
-                    ..joined(parts, request.reverse)
-                });
+                };
+                return Ok((parts, gathered));
             }
             if again >= request.deadline {
                 return Err(EventualError::SessionBehind {
@@ -139,10 +200,31 @@ impl EventualNode {
     }
 }
 
+/// What is known of some pages together.
+struct Gathered {
+    missing: Dots,
+    visible_after: Option<Duration>,
+}
+
+impl Gathered {
+    fn with(self, rows: ScanDone) -> ScanDone {
+        ScanDone {
+            missing: self.missing,
+            visible_after: self.visible_after,
+            ..rows
+        }
+    }
+}
+
+fn place(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
+    IndexPlace::decode(encoded)
+        .ok_or_else(|| EventualError::Peer("no place in an index".to_owned()))
+}
+
 /// Pages of at least `copies` primaries; of more, until they know together what is wanted.
 async fn parts(
     inner: &Arc<Inner>,
-    request: &ScanRequest,
+    (request, only): (&ScanRequest, Option<&Only>),
     mut others: Vec<NodeId>,
     copies: usize,
 ) -> Result<Vec<Part>, EventualError> {
@@ -158,7 +240,7 @@ async fn parts(
         while parts.len() + asked.len() < least
             && let Some(node) = others.pop()
         {
-            asked.push(part(inner, node, request));
+            asked.push(part(inner, node, request, only));
         }
         tokio::select! {
             part = asked.next() => match part {
@@ -186,6 +268,7 @@ async fn part(
     inner: &Arc<Inner>,
     node: NodeId,
     request: &ScanRequest,
+    only: Option<&Only>,
 ) -> Result<Part, EventualError> {
     let page = Page {
         start: request.start.clone(),
@@ -194,6 +277,7 @@ async fn part(
         rows_max: u32::try_from(request.rows_max).unwrap_or(u32::MAX),
         bytes_max: u32::try_from(request.bytes_max).unwrap_or(u32::MAX),
         wanted: dots_to_wire(&request.wanted.dots),
+        only: only.cloned(),
     };
     let told = if node == inner.node {
         page_of(&*inner.replica(request.range)?, &page)?
@@ -214,6 +298,7 @@ async fn part(
     Ok(Part {
         node,
         tentative: told.tentative,
+        entries: told.entries,
         states: states.collect::<Result<_, EventualError>>()?,
         base: KeyState::decode(&told.base)?.context().clone(),
         resume: (!told.resume.is_empty()).then_some(told.resume),
@@ -275,24 +360,47 @@ pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, Eventual
     let missing = replica.lacking(&dots_from_wire(&page.wanted)?)?;
     let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
     let interval = (&page.start, &page.end, page.reverse);
-    let (states, base, resume, tentative) = if replica.has_log() {
-        let page = replica.scan_view(interval, rows, bytes)?;
-        (page.states, page.base, page.resume, page.tentative)
-    } else {
-        let (start, end, reverse) = interval;
-        let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
-        (states, base, resume, false)
+    let mut entries = Vec::new();
+    let page = match &page.only {
+        Some(Only::Keys(only)) => replica.view_of_keys(&only.keys, bytes)?,
+        Some(Only::Entries(only)) => {
+            let found = replica.entries(&IndexRequest {
+                index: only.index,
+                from: place(&only.from)?,
+                end_term: only.end_term.clone(),
+                keys: KeyInterval::new(page.start.clone(), page.end.clone()),
+                at: None,
+                entries_max: rows,
+            })?;
+            entries.extend(found.entries.iter().map(IndexPlace::encode));
+            ViewPage {
+                resume: found.resume.as_ref().map(IndexPlace::encode),
+                ..ViewPage::default()
+            }
+        }
+        None if replica.has_log() => replica.scan_view(interval, rows, bytes)?,
+        None => {
+            let (start, end, reverse) = interval;
+            let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
+            ViewPage {
+                states,
+                base,
+                resume,
+                tentative: false,
+            }
+        }
     };
-    let states = states.into_iter().map(|(key, state)| WireState {
+    let states = page.states.into_iter().map(|(key, state)| WireState {
         key,
         state: state.encode(),
     });
     Ok(PageOf {
         states: states.collect(),
-        base: KeyState::of([], base).encode(),
-        resume: resume.unwrap_or_default(),
+        base: KeyState::of([], page.base).encode(),
+        resume: page.resume.unwrap_or_default(),
         missing: Some(dots_to_wire(&missing)),
-        tentative,
+        tentative: page.tentative,
+        entries,
     })
 }
 
@@ -339,6 +447,7 @@ mod tests {
             resume: resume.map(|key| Bytes::from_static(key.as_bytes())),
             missing: Dots::new(),
             tentative: false,
+            entries: Vec::new(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::{EventualRequest, EventualResponse};
-use quorate_storage::engine::Engine;
+use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{ConflictPolicy, NodeId, RangeId, Revision, Timestamp};
@@ -151,6 +151,14 @@ pub trait CommittedState: Send + Sync {
         range: RangeId,
         request: &quorate_storage::engine::ScanRequest,
     ) -> Result<Option<KeysPage>, EventualError>;
+
+    /// A page of the entries that the log's keys have in an index.
+    ///
+    /// # Errors
+    /// As [`CommittedState::committed`]; also where the index is not built.
+    fn entries(&self, range: RangeId, _request: &IndexRequest) -> Result<IndexPage, EventualError> {
+        Err(EventualError::NoRange(range))
+    }
 
     /// All dots that the log has taken in, closed starts among them, and the last entry applied
     /// then. `None`: this node is no replica of the range's log.

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::RwLock;
+use prost::Message;
 use quorate_eventual::EventualNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::RaftNode;
@@ -279,6 +280,10 @@ impl Gateway {
             }
             Request::Delete(delete) => self.delete(delete, context).await.map(Answer::pack),
             Request::Scan(scan) => self.scan(scan, context).await.map(Answer::pack),
+            Request::Query(query) => Box::pin(self.query(query, context)).await.map(Answer::pack),
+            Request::Aggregate(asked) => Box::pin(self.aggregate(asked, context))
+                .await
+                .map(Answer::pack),
             Request::Batch(batch) => self.batch(batch, context).await.map(Answer::pack),
             Request::CompareAndSet(cas) => {
                 self.compare_and_set(cas, context).await.map(Answer::pack)
@@ -377,6 +382,8 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
         Request::Put(put) => put.key.len() + put.value.len(),
         Request::Delete(delete) => delete.key.len(),
         Request::Scan(scan) => scan.prefix.len() + scan.start.len() + scan.end.len(),
+        Request::Query(query) => query.encoded_len(),
+        Request::Aggregate(aggregate) => aggregate.encoded_len(),
         Request::Batch(batch) => of(&batch.operations),
         Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
         Request::Txn(txn) => of(&txn.then) + of(&txn.otherwise),
@@ -398,6 +405,8 @@ fn no_fence(request: &Request) -> Result<(), GatewayError> {
         Request::Delete(delete) if delete.prefix => delete.consistency.as_ref(),
         Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => None,
         Request::Scan(scan) => scan.consistency.as_ref(),
+        Request::Query(query) => query.consistency.as_ref(),
+        Request::Aggregate(aggregate) => aggregate.consistency.as_ref(),
         Request::Batch(batch) => batch.consistency.as_ref(),
         Request::Txn(txn) => txn.consistency.as_ref(),
         Request::History(history) => history.consistency.as_ref(),

@@ -23,6 +23,7 @@ mod gateway;
 mod metrics;
 mod monitoring;
 mod planted_bugs;
+mod query;
 mod request;
 mod routing;
 mod server;

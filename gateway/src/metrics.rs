@@ -25,7 +25,7 @@ const LATENCY_BUCKETS_SECONDS: &[f64] = &[
 /// How often samples are counted that no scrape has counted.
 const SUM_UP_INTERVAL: Duration = Duration::from_secs(1);
 
-const OPERATIONS: [&str; 25] = [
+const OPERATIONS: [&str; 27] = [
     "get",
     "put",
     "delete",
@@ -51,6 +51,8 @@ const OPERATIONS: [&str; 25] = [
     "etcd_lease_revoke",
     "etcd_lease_keep_alive",
     "etcd_lease_show",
+    "query",
+    "aggregate",
 ];
 const LEVELS: [&str; 6] = [
     "none",
@@ -184,6 +186,8 @@ impl OperationLabel {
             Request::LeaseKeepAlive(_) => 12,
             Request::LeaseRevoke(_) => 13,
             Request::LeaseShow(_) => 14,
+            Request::Query(_) => 25,
+            Request::Aggregate(_) => 26,
         })
     }
 }
@@ -291,6 +295,8 @@ fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
         Response::Put(answer) => &answer.receipt,
         Response::Delete(answer) => &answer.receipt,
         Response::Scan(answer) => &answer.receipt,
+        Response::Query(answer) => &answer.receipt,
+        Response::Aggregate(answer) => &answer.receipt,
         Response::Batch(answer) => &answer.receipt,
         Response::CompareAndSet(answer) => &answer.receipt,
         Response::Txn(answer) => &answer.receipt,

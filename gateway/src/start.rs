@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_eventual::EventualNode;
 use quorate_raft::RaftNode;
 
-use crate::background::{clock_check, foreign_leases, transactions};
+use crate::background::{clock_check, eviction, foreign_leases, indexes, transactions};
 use crate::gateway::{Gateway, GatewayOptions};
 use crate::server::peer;
 
@@ -18,6 +18,8 @@ impl Gateway {
         tokio::spawn(clock_check::watch(gateway.downgrade()));
         tokio::spawn(foreign_leases::watch(gateway.downgrade()));
         tokio::spawn(transactions::watch(gateway.downgrade()));
+        tokio::spawn(indexes::watch(gateway.downgrade()));
+        tokio::spawn(eviction::watch(gateway.downgrade()));
         gateway
     }
 }

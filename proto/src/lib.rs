@@ -5,6 +5,7 @@ pub mod changes;
 mod generated;
 mod keys;
 pub mod options;
+pub mod query;
 pub mod saved;
 
 pub use generated::quorate::{internal::v1 as internal, v1};

@@ -11,6 +11,7 @@ pub mod remains;
 
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedAt;
+pub use group::claims::{Claim, Claimed, Pending};
 pub use group::committed_view::CommittedView;
 pub use group::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
 pub use group::reserved::Reserved;

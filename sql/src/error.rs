@@ -29,6 +29,9 @@ pub enum SqlError {
     /// This machine failed it: no room for temporary files, for instance.
     #[error("{0}")]
     Local(String),
+    /// What the replicas have summed cannot stand for the rows. The query is then run on those.
+    #[error("the query needs the rows themselves")]
+    NeedsRows,
     /// Its caller ended it.
     #[error("the query was cancelled")]
     Cancelled,
@@ -57,7 +60,7 @@ impl SqlError {
             Self::Unsupported { hint, .. } => Some(hint),
             Self::Memory => Some("ask for less, or raise `quorate sql --memory-max-bytes`"),
             Self::Local(_) => Some("large sorts need room in the folder that $TMPDIR names"),
-            Self::Invalid(_) | Self::Cancelled | Self::Client(_) => None,
+            Self::Invalid(_) | Self::NeedsRows | Self::Cancelled | Self::Client(_) => None,
         }
     }
 }

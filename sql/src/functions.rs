@@ -43,18 +43,11 @@ fn split_part(call: &mut Context<'_>) -> rusqlite::Result<Value> {
     else {
         return Ok(Value::Null);
     };
-    let skipped = usize::try_from(number.unsigned_abs())
-        .ok()
-        .and_then(|it| it.checked_sub(1));
-    let Some(skipped) = skipped.filter(|_| !separator.is_empty()) else {
+    if number == 0 || separator.is_empty() {
         return Err(wrong("split_part needs a separator, and counts from 1"));
-    };
-    let part = if number > 0 {
-        whole.split(&separator).nth(skipped)
-    } else {
-        whole.rsplit(&separator).nth(skipped)
-    };
-    Ok(Value::Text(part.unwrap_or_default().to_owned()))
+    }
+    let part = quorate_types::query::split_part(whole.as_bytes(), separator.as_bytes(), number);
+    Ok(Value::Text(String::from_utf8_lossy(part).into_owned()))
 }
 
 /// `LIKE` that takes capital and small letters of ASCII for the same.

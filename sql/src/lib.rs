@@ -8,6 +8,7 @@
 mod catalog;
 mod error;
 mod functions;
+mod parquet_file;
 pub mod postgres;
 mod query;
 mod reader;
@@ -20,6 +21,7 @@ mod text;
 mod value;
 
 pub use error::SqlError;
+pub use parquet_file::ParquetFile;
 pub use query::limit_memory;
 pub use receipt::{KeyspaceRead, QueryReceipt};
 pub use rows::Rows;

@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use crate::error::SqlError;
 use crate::reader::Reader;
 use crate::rows::{Part, Rows, Running};
-use crate::table::{self, Plan};
-use crate::text::{Statement, writes};
+use crate::table::{self, Groups, Plan};
+use crate::text::{Statement, grouping, writes};
 use crate::value::{Cell, Column, Kind, Row};
 use crate::{catalog, functions};
 
@@ -114,20 +114,54 @@ impl Query {
         if self.wanted == Wanted::Columns {
             return send(Part::Columns(columns(&expected, &[])));
         }
-        let (lines, plans) = explain(&database, &sql, reader)?;
+        let (mut lines, plans) = explain(&database, &sql, reader)?;
+        let mut over_groups = self.over_groups(&database, &plans, reader)?;
         if self.wanted == Wanted::Plan {
+            if let Some((groups, _)) = &over_groups {
+                let (rows, groups) = (plans[0].to_string(), groups.to_string());
+                lines
+                    .iter_mut()
+                    .for_each(|it| *it = it.replacen(&rows, &groups, 1));
+            }
             send(Part::Columns(vec![text_column("plan")]))?;
-            return send(Part::Batch(lines));
+            let lines = lines.into_iter().map(|line| vec![Cell::Text(line)]);
+            return send(Part::Batch(lines.collect()));
+        }
+        if let Some((_, finish)) = &mut over_groups {
+            // All groups are read before the first row is given out.
+            let sent = send_rows(finish, &expected, send);
+            match sent.map_err(|error| reader.failure().unwrap_or(error)) {
+                Err(SqlError::NeedsRows) => reader.forget_reads(),
+                sent => return sent,
+            }
         }
         reader.choose_snapshot(&plans)?;
-        let mut rows = prepared.raw_query();
-        let mut batch = next_batch(&mut rows, expected.len())?;
-        send(Part::Columns(columns(&expected, &batch)))?;
-        while !batch.is_empty() {
-            send(Part::Batch(batch))?;
-            batch = next_batch(&mut rows, expected.len())?;
+        send_rows(&mut prepared, &expected, send)
+    }
+
+    /// The same query over what the replicas have aggregated, if it can be run so.
+    fn over_groups<'a>(
+        &self,
+        database: &'a Connection,
+        plans: &[Arc<Plan>],
+        reader: &Arc<Reader>,
+    ) -> Result<Option<(Arc<Groups>, rusqlite::Statement<'a>)>, SqlError> {
+        let [plan] = plans else { return Ok(None) };
+        let keyspace = plan.keyspace.as_str();
+        let is_view = self.views.iter().any(|view| view.begins_with(keyspace));
+        if !plan.is_scan() || is_view || !reader.serves_queries(keyspace) {
+            return Ok(None);
         }
-        Ok(())
+        let schema = reader.schema(keyspace)?;
+        let named = |name: &str| schema.named(name);
+        let grouping = grouping(&self.statement, (keyspace, &named), &self.parameters);
+        let groups = grouping.and_then(|it| Groups::new((keyspace, &schema), it, reader));
+        let Some(groups) = groups.map(Arc::new) else {
+            return Ok(None);
+        };
+        let finish = groups.register(database, &self.parameters);
+        let finish = finish.ok().and_then(|sql| database.prepare(&sql).ok());
+        Ok(finish.map(|finish| (groups, finish)))
     }
 
     fn open(&self, reader: &Arc<Reader>) -> Result<Connection, SqlError> {
@@ -167,6 +201,21 @@ impl Query {
     }
 }
 
+fn send_rows(
+    prepared: &mut rusqlite::Statement<'_>,
+    expected: &[(String, Option<Kind>)],
+    send: &dyn Fn(Part) -> Result<(), SqlError>,
+) -> Result<(), SqlError> {
+    let mut rows = prepared.raw_query();
+    let mut batch = next_batch(&mut rows, expected.len())?;
+    send(Part::Columns(columns(expected, &batch)))?;
+    while !batch.is_empty() {
+        send(Part::Batch(batch))?;
+        batch = next_batch(&mut rows, expected.len())?;
+    }
+    Ok(())
+}
+
 fn text_column(name: &str) -> Column {
     Column {
         name: name.to_owned(),
@@ -201,7 +250,7 @@ fn explain(
     database: &Connection,
     sql: &str,
     reader: &Reader,
-) -> Result<(Vec<Row>, Vec<Arc<Plan>>), SqlError> {
+) -> Result<(Vec<String>, Vec<Arc<Plan>>), SqlError> {
     let mut explained = database.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
     let mut steps = explained.raw_query();
     let (mut lines, mut plans) = (Vec::new(), Vec::new());
@@ -221,7 +270,7 @@ fn explain(
             text = format!("{table}: {plan}{rest}");
             plans.push(plan);
         }
-        lines.push(vec![Cell::Text(format!("{}{text}", "  ".repeat(depth)))]);
+        lines.push(format!("{}{text}", "  ".repeat(depth)));
     }
     Ok((lines, plans))
 }

@@ -13,9 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use quorate_client::{Client, ClientError, Entry, ReadOptions, ScanOptions, ScanPage};
+use quorate_client::{
+    AggregateOptions, Client, ClientError, Code, Entry, Group, QueryOptions, ReadOptions, Receipt,
+    ScanOptions, ScanPage,
+};
 use quorate_proto::v1;
-use quorate_types::{Ladder, Level, Revision};
+use quorate_types::limits::SCAN_ROWS_MAX;
+use quorate_types::{Ladder, Level, Reason, Revision};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -27,8 +31,6 @@ use crate::table::{Plan, Schema, Schemas, Span};
 const PAGE_FIRST_ROWS: u32 = 128;
 /// A node reads a page without a break, and requests behind it wait.
 const PAGE_FULL_ROWS: u32 = 2_000;
-/// The most that a node gives.
-const PAGE_MAX_ROWS: u32 = 10_000;
 /// Rows that one query keeps in memory for its joins, bytes.
 const KEPT_MAX_BYTES: usize = 64 << 20;
 
@@ -62,6 +64,8 @@ pub(crate) struct Pages {
     reverse: bool,
     keys_only: bool,
     rows: u32,
+    /// Of a read by an index. Its pages follow each other by tokens, so all are asked for as the first one.
+    query: Option<QueryOptions>,
     coming: Option<JoinHandle<Result<ScanPage, ClientError>>>,
 }
 
@@ -95,6 +99,13 @@ impl Reader {
     fn keeps_history(&self, name: &str) -> bool {
         let options = self.keyspace(name).options.as_ref();
         options.is_some_and(|options| options.mode != "eventual" && options.history_ms != Some(0))
+    }
+
+    /// Whether the replicas of a keyspace read indexes and aggregate for this query. A level of the log has
+    /// them read at a revision, for which they need a history.
+    pub(crate) fn serves_queries(&self, name: &str) -> bool {
+        let options = self.keyspace(name).options.as_ref();
+        options.is_some_and(|options| options.mode == "eventual" || options.history_ms != Some(0))
     }
 
     pub(crate) fn schema(&self, keyspace: &str) -> Result<Arc<Schema>, SqlError> {
@@ -204,10 +215,11 @@ impl Reader {
             reverse,
             keys_only,
             rows: if needs_one {
-                PAGE_MAX_ROWS
+                SCAN_ROWS_MAX as u32
             } else {
                 PAGE_FIRST_ROWS
             },
+            query: None,
             coming: None,
         }
     }
@@ -230,61 +242,121 @@ impl Reader {
         options
     }
 
-    fn count(&self, keyspace: &str, page: &ScanPage) {
+    /// How a span of a keyspace is read; none: no key can lie in it.
+    pub(crate) fn scan_options(&self, keyspace: &str, span: &Span) -> Option<ScanOptions> {
+        let options = self.keyspace(keyspace).options.as_ref();
+        let key_max_bytes = options.and_then(|options| options.key_max_bytes);
+        let span = span.shortened(key_max_bytes.map_or(usize::MAX, |bytes| bytes as usize));
+        (!span.is_empty()).then(|| ScanOptions {
+            start: span.start,
+            end: span.end.unwrap_or_default(),
+            read: self.options(keyspace),
+            ..ScanOptions::default()
+        })
+    }
+
+    /// The next page of an aggregate. `next` then asks for the one after it, if there is one.
+    pub(crate) fn groups(
+        &self,
+        keyspace: &str,
+        next: &mut Option<AggregateOptions>,
+    ) -> Result<Vec<Group>, SqlError> {
+        let Some(mut options) = next.take().filter(|_| !self.is_cancelled()) else {
+            return Err(SqlError::Cancelled);
+        };
+        let client = self.client.keyspace(keyspace)?;
+        let page = self.runtime.block_on(client.aggregate(options.clone()));
+        let page = page.map_err(|error| match (&error, error.reason()) {
+            // A term is too long to travel, or the cluster is of an older version.
+            (_, Some(Reason::FieldInvalid)) => SqlError::NeedsRows,
+            (ClientError::Server(error), _) if error.code == Code::Unimplemented => {
+                SqlError::NeedsRows
+            }
+            _ => error.into(),
+        })?;
+        let rows = (page.groups.len() as u64, page.keys_with_siblings);
+        self.count(keyspace, (page.at, &page.receipt), rows);
+        options.scan.page_token = page.next_page_token;
+        *next = Some(options).filter(|options| !options.scan.page_token.is_empty());
+        Ok(page.groups)
+    }
+
+    /// Begins anew, before any row was given out.
+    pub(crate) fn forget_reads(&self) {
+        self.state.lock().receipt = QueryReceipt::default();
+    }
+
+    fn count(&self, keyspace: &str, (at, told): (Revision, &Receipt), rows: (u64, u64)) {
         let receipt = &mut self.state.lock().receipt;
         if !receipt.reads.iter().any(|read| read.keyspace == keyspace) {
-            let is_eventual = matches!(page.receipt.level, Some(Level::Eventual { .. }));
+            let is_eventual = matches!(told.level, Some(Level::Eventual { .. }));
             // Revision 0, of ranges that were never written to, would ask for the newest.
-            let revision = page.at.max(Revision(1));
+            let revision = at.max(Revision(1));
             let revision = (self.keeps_history(keyspace) && !is_eventual).then_some(revision);
             receipt
                 .reads
-                .push(KeyspaceRead::new(keyspace, revision, &page.receipt));
+                .push(KeyspaceRead::new(keyspace, revision, told));
         }
         for read in receipt
             .reads
             .iter_mut()
             .filter(|read| read.keyspace == keyspace)
         {
-            read.count(page);
+            read.count(told, rows);
         }
     }
 }
 
 impl Pages {
+    /// Has them read by an index, in the order of its terms.
+    pub(crate) fn by_index(&mut self, mut query: QueryOptions) {
+        query.first_values = true;
+        self.query = Some(query);
+    }
+
     /// The next rows; none: that was all.
     pub(crate) fn next(&mut self, reader: &Reader) -> Result<Vec<Entry>, SqlError> {
-        self.ask(reader)?;
-        let is_first = self.rows == PAGE_FIRST_ROWS;
-        let rows = self.wait(reader)?;
-        self.rows = self.rows.max(PAGE_FULL_ROWS.min(self.rows * 8));
-        if !is_first {
+        loop {
             self.ask(reader)?;
+            let (is_first, is_over) = (self.rows == PAGE_FIRST_ROWS, self.coming.is_none());
+            let rows = self.wait(reader)?;
+            self.rows = self.rows.max(PAGE_FULL_ROWS.min(self.rows * 8));
+            if !is_first {
+                self.ask(reader)?;
+            }
+            if is_over || !rows.is_empty() {
+                return Ok(rows);
+            }
         }
-        Ok(rows)
     }
 
     fn ask(&mut self, reader: &Reader) -> Result<(), SqlError> {
         let (Some(span), None) = (&self.span, &self.coming) else {
             return Ok(());
         };
-        let options = reader.keyspace(&self.keyspace).options.as_ref();
-        let key_max_bytes = options.and_then(|options| options.key_max_bytes);
-        let span = span.shortened(key_max_bytes.map_or(usize::MAX, |bytes| bytes as usize));
-        if span.is_empty() {
+        let Some(mut scan) = reader.scan_options(&self.keyspace, span) else {
             return Ok(());
-        }
-        let scan = ScanOptions {
-            start: span.start,
-            end: span.end.unwrap_or_default(),
-            reverse: self.reverse,
-            keys_only: self.keys_only,
-            limit: self.rows,
-            read: reader.options(&self.keyspace),
-            ..ScanOptions::default()
         };
+        (scan.reverse, scan.keys_only, scan.limit) = (self.reverse, self.keys_only, self.rows);
         let client = reader.client.keyspace(&self.keyspace)?;
-        self.coming = Some(reader.runtime.spawn(async move { client.scan(scan).await }));
+        let Some(query) = &mut self.query else {
+            self.coming = Some(reader.runtime.spawn(async move { client.scan(scan).await }));
+            return Ok(());
+        };
+        if query.scan.page_token.is_empty() {
+            query.scan = scan;
+        }
+        query.scan.limit = self.rows;
+        let query = query.clone();
+        self.coming = Some(reader.runtime.spawn(async move {
+            let page = client.query(query).await?;
+            Ok(ScanPage {
+                entries: page.rows.into_iter().map(|(_, entry)| entry).collect(),
+                next_page_token: page.next_page_token,
+                at: page.at,
+                receipt: page.receipt,
+            })
+        }));
         Ok(())
     }
 
@@ -297,11 +369,13 @@ impl Pages {
             // A task ends early only with its runtime.
             Ok(_) | Err(_) => return Err(SqlError::Cancelled),
         };
-        reader.count(&self.keyspace, &page);
-        match (&mut self.span, page.entries.last()) {
-            (Some(span), Some(last)) if !page.next_page_token.is_empty() => {
-                span.pass(&last.key, self.reverse);
-            }
+        let with_siblings = page.entries.iter().filter(|entry| entry.siblings > 0);
+        let rows = (page.entries.len() as u64, with_siblings.count() as u64);
+        reader.count(&self.keyspace, (page.at, &page.receipt), rows);
+        match (&mut self.query, &mut self.span, page.entries.last()) {
+            _ if page.next_page_token.is_empty() => self.span = None,
+            (Some(query), ..) => query.scan.page_token = page.next_page_token,
+            (None, Some(span), Some(last)) => span.pass(&last.key, self.reverse),
             _ => self.span = None,
         }
         Ok(page.entries)

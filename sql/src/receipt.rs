@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-use quorate_client::{Receipt, ScanPage};
+use quorate_client::Receipt;
 use quorate_types::{Level, Revision};
 
 /// What was delivered to one query.
@@ -28,7 +28,7 @@ pub struct KeyspaceRead {
     pub staleness: Option<Duration>,
     /// Values exist that the log has not committed.
     pub tentative: bool,
-    /// Rows that came from the cluster, before the query's conditions.
+    /// Rows that came from the cluster, before the query's conditions; of an aggregate its groups.
     pub rows: u64,
     /// Those of them with concurrent values, of which a row shows the first.
     pub rows_with_siblings: u64,
@@ -60,11 +60,11 @@ impl KeyspaceRead {
         }
     }
 
-    pub(crate) fn count(&mut self, page: &ScanPage) {
-        let with_siblings = page.entries.iter().filter(|entry| entry.siblings > 0);
-        self.rows_with_siblings += with_siblings.count() as u64;
-        self.rows += page.entries.len() as u64;
-        self.tentative |= page.receipt.tentative;
+    /// Counts the answer to one request: its rows, and those with siblings.
+    pub(crate) fn count(&mut self, receipt: &Receipt, (rows, with_siblings): (u64, u64)) {
+        self.rows_with_siblings += with_siblings;
+        self.rows += rows;
+        self.tentative |= receipt.tentative;
         self.requests += 1;
     }
 }

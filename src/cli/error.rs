@@ -165,7 +165,9 @@ impl From<SqlError> for CliError {
                 Exit::Usage
             }
             SqlError::NoTable(_) => Exit::NotFound,
-            SqlError::Memory | SqlError::Local(_) | SqlError::Cancelled => Exit::Failed,
+            SqlError::Memory | SqlError::Local(_) | SqlError::NeedsRows | SqlError::Cancelled => {
+                Exit::Failed
+            }
         };
         Self::refused(exit, error.to_string(), error.hint().unwrap_or_default())
     }
@@ -239,9 +241,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         Reason::RevisionCollected => {
             Some("`quorate keyspace alter NAME --history 1h` keeps versions longer from now on")
         }
-        Reason::CompareFailed | Reason::AlreadyExists => {
-            Some("read the key again, and decide with what is there now")
-        }
+        Reason::CompareFailed => Some("read the key again, and decide with what is there now"),
         Reason::TokenInvalid => Some("delete the token's file to begin a new session"),
         Reason::TimedOut => Some("`--timeout 30s` gives it more time"),
         Reason::NoLeader | Reason::NoMajority | Reason::NodeStopping | Reason::HoldersMissing => {
@@ -276,6 +276,9 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::Unauthenticated
         | Reason::PermissionDenied
         | Reason::KeyspaceNotFound
+        | Reason::IndexNotFound
+        | Reason::IndexBuilding
+        | Reason::AlreadyExists
         | Reason::FieldInvalid
         | Reason::RevisionFuture
         | Reason::PageTokenMismatch

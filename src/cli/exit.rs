@@ -78,7 +78,9 @@ impl Exit {
             | Reason::ContextInvalid
             | Reason::PolicyMismatch
             | Reason::NotImplemented => Self::Usage,
-            Reason::KeyspaceNotFound | Reason::LeaseNotFound => Self::NotFound,
+            Reason::KeyspaceNotFound | Reason::IndexNotFound | Reason::LeaseNotFound => {
+                Self::NotFound
+            }
             Reason::KeyspaceExists
             | Reason::CompareFailed
             | Reason::AlreadyExists
@@ -93,6 +95,7 @@ impl Exit {
             | Reason::ClockOffset
             | Reason::NodeStopping
             | Reason::HoldersMissing
+            | Reason::IndexBuilding
             | Reason::RangeMoved => Self::Unavailable,
             Reason::RangesSpanned
             | Reason::RevisionCollected
@@ -243,7 +246,14 @@ mod tests {
                     Reason::NotImplemented,
                 ],
             ),
-            (3, &[Reason::KeyspaceNotFound, Reason::LeaseNotFound]),
+            (
+                3,
+                &[
+                    Reason::KeyspaceNotFound,
+                    Reason::IndexNotFound,
+                    Reason::LeaseNotFound,
+                ],
+            ),
             (
                 4,
                 &[
@@ -266,6 +276,7 @@ mod tests {
                     Reason::ClockOffset,
                     Reason::NodeStopping,
                     Reason::HoldersMissing,
+                    Reason::IndexBuilding,
                     Reason::RangeMoved,
                 ],
             ),

@@ -108,6 +108,9 @@ struct LimitArgs {
     /// Most bytes that its keys and values may take; 0: no quota [new keyspaces: 0]
     #[arg(long = "quota", value_name = "BYTES")]
     quota_bytes: Option<u64>,
+    /// A cache, of mode eventual: above so many bytes the keys written longest ago are deleted; 0: none are
+    #[arg(long = "evict-above", value_name = "BYTES")]
+    evict_above_bytes: Option<u64>,
 }
 
 impl CreateArgs {
@@ -159,10 +162,21 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
                 let nodes = u8::try_from(admin.status().await?.nodes.len()).unwrap_or(u8::MAX);
                 options.replication = options.replication.min(nodes).max(1);
             }
+            let evicts = args.limits.evict_above_bytes.filter(|bytes| *bytes > 0);
+            if evicts.is_some() && options.mode != Mode::Eventual {
+                let hint = "add --mode eventual; other modes have --quota, which refuses writes";
+                return Err(CliError::usage(
+                    "only keyspaces of mode eventual evict keys",
+                    hint,
+                ));
+            }
             let splitting = args.limits.split.unwrap_or_default();
             let separator = args.limits.together.unwrap_or_default();
             let made = admin.create_keyspace_together(&args.name, &options, splitting, &separator);
-            let made = made.await?;
+            let mut made = made.await?;
+            if let Some(bytes) = evicts {
+                made = admin.set_eviction(&args.name, bytes).await?;
+            }
             print_one(&mut output, &made, "created")?;
         }
         KeyspaceCommand::Alter(args) => alter(args, &client, &mut output).await?,
@@ -204,9 +218,12 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
     if let Some(splitting) = args.limits.split {
         altered = Some(admin.set_splitting(name, splitting).await?);
     }
+    if let Some(bytes) = args.limits.evict_above_bytes {
+        altered = Some(admin.set_eviction(name, bytes).await?);
+    }
     let Some(altered) = altered else {
         let hint = "what can be changed: --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
-                    --split, --together";
+                    --split, --together, --evict-above";
         return Err(CliError::usage("nothing to change", hint));
     };
     print_one(output, &altered, "altered")
@@ -266,6 +283,7 @@ fn as_json(keyspace: &v1::Keyspace) -> Value {
         "key_max_bytes": options.key_max_bytes.unwrap_or(defaults.key_max_bytes),
         "value_max_bytes": options.value_max_bytes.unwrap_or(defaults.value_max_bytes),
         "quota_bytes": options.quota_bytes.unwrap_or(0),
+        "evict_above_bytes": keyspace.evict_above_bytes,
         "ranges": keyspace.ranges,
         "split": split_of(keyspace),
         "together": keyspace.together,
@@ -301,7 +319,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
         millis => format_duration(Duration::from_millis(millis)),
     };
     let api = api_of(&options).to_owned();
-    let quota = match options.quota_bytes.unwrap_or(0) {
+    let size = |bytes| match bytes {
         0 => "none".to_owned(),
         bytes => super::table::bytes(bytes),
     };
@@ -325,7 +343,8 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),
         ("longest value", value["value_max_bytes"].to_string()),
-        ("quota", quota),
+        ("quota", size(options.quota_bytes.unwrap_or(0))),
+        ("evict above", size(keyspace.evict_above_bytes)),
         ("ranges", format!("{:?}", keyspace.ranges)),
         ("split", split_of(keyspace).to_owned()),
     ];

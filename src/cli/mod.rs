@@ -33,6 +33,7 @@ mod get;
 mod global;
 mod guard;
 mod history;
+mod index;
 mod input;
 mod jepsen;
 mod job;
@@ -47,6 +48,7 @@ mod outcome;
 pub mod output;
 mod progress;
 mod put;
+mod query;
 mod range;
 mod ranges;
 mod render;
@@ -118,6 +120,8 @@ enum Command {
     Delete(delete::DeleteArgs),
     /// List keys and values of a prefix, in order
     Scan(scan::ScanArgs),
+    /// Find keys by an index
+    Query(query::QueryArgs),
     /// Ask questions in SQL: one query, a shell, or a port for Postgres' clients
     Sql(sql::SqlArgs),
     /// List the committed versions of a key, newest first
@@ -147,6 +151,9 @@ enum Command {
     /// Create, change, list, show and drop keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
+    /// Create, list and drop secondary indexes
+    #[command(subcommand)]
+    Index(index::IndexCommand),
     /// Make, keep, end and show leases: keys that go when nobody keeps them
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
@@ -310,9 +317,13 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Login(_) => cli.global.in_context(true)?,
         _ => cli.global.in_context(false)?,
     };
-    if global.output().format == output::Format::Csv && !matches!(cli.command, Command::Sql(_)) {
+    let is_for_tables = matches!(
+        global.output().format,
+        output::Format::Csv | output::Format::Parquet
+    );
+    if is_for_tables && !matches!(cli.command, Command::Sql(_)) {
         return Err(CliError::usage(
-            "only `quorate sql` writes CSV",
+            "only `quorate sql` writes CSV and Parquet",
             "--output is text or json here",
         ));
     }
@@ -333,6 +344,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Put(args) => put::run(args, global.session()?).await,
         Command::Get(args) => get::run(args, global.session()?).await,
         Command::Delete(args) => delete::run(args, global.session()?).await,
+        Command::Query(args) => query::run(args, global.session()?).await,
+        Command::Index(command) => index::run(command, global.session()?).await,
         Command::Scan(args) => scan::run(args, global.session()?).await,
         Command::Sql(args) => sql::run(args, global.connection()?, global.output()).await,
         Command::History(args) => history::run(args, global.session()?).await,

@@ -42,6 +42,8 @@ pub enum Format {
     Json,
     /// For spreadsheets, of `quorate sql`.
     Csv,
+    /// For DuckDB, Spark and others, of `quorate sql`.
+    Parquet,
 }
 
 /// Where a command's results go.

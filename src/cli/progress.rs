@@ -13,23 +13,32 @@ const TELL_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Progress {
     bar: ProgressBar,
     all: u64,
+    units: &'static str,
     told: Option<(u64, Instant)>,
 }
 
 impl Progress {
     /// `all`: how many ranges there are to do.
     pub(super) fn new(output: &Output, all: u64) -> Self {
+        Self::of_units(output, all, "ranges")
+    }
+
+    /// The same where others than ranges are counted.
+    pub(super) fn of_units(output: &Output, all: u64, units: &'static str) -> Self {
         let bar = if output.is_terminal() && !output.is_json() {
             ProgressBar::new(all)
         } else {
             ProgressBar::hidden()
         };
-        if let Ok(style) = ProgressStyle::with_template("{bar:40} {pos}/{len} ranges, {msg}") {
+        if let Ok(style) =
+            ProgressStyle::with_template(&format!("{{bar:40}} {{pos}}/{{len}} {units}, {{msg}}"))
+        {
             bar.set_style(style);
         }
         Self {
             bar,
             all,
+            units,
             told: None,
         }
     }
@@ -50,8 +59,14 @@ impl Progress {
             .is_none_or(|(ranges, at)| ranges != done || at.elapsed() >= TELL_INTERVAL);
         if self.bar.is_hidden() && !output.is_json() && is_new {
             self.told = Some((done, Instant::now()));
-            output.remark(&format!("{done}/{} ranges: {step}", self.all));
+            output.remark(&format!("{done}/{} {}: {step}", self.all, self.units));
         }
+    }
+
+    /// All are done, and this is left; said only on the bar.
+    pub(super) fn step(&self, step: &'static str) {
+        self.bar.set_position(self.all);
+        self.bar.set_message(step);
     }
 
     /// Takes the bar away.

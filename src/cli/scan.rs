@@ -5,8 +5,9 @@ use std::pin::pin;
 
 use clap::Args;
 use futures::TryStreamExt;
-use quorate_client::{ReadOptions, ScanOptions, ScanPage};
+use quorate_client::{Entry, ReadOptions, Receipt, ScanOptions};
 use quorate_types::Revision;
+use quorate_types::limits::SCAN_ROWS_MAX;
 
 use super::consistency::LevelArgs;
 use super::error::CliError;
@@ -54,8 +55,7 @@ pub(super) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError
         end: bytes(&args.end),
         reverse: args.reverse,
         keys_only: args.keys_only,
-        // 0 asks for a full page; past 32 bits the pages end first.
-        limit: args.limit.and_then(|n| n.try_into().ok()).unwrap_or(0),
+        limit: page_rows(left),
         read: ReadOptions {
             at: args.at.map(Revision),
             ..args.level.read()?
@@ -69,7 +69,7 @@ pub(super) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError
         args.level.remember(&page.receipt)?;
         page.entries.truncate(left.try_into().unwrap_or(usize::MAX));
         left -= page.entries.len() as u64;
-        print(&mut output, &page, args.keys_only)?;
+        print(&mut output, &page.entries, &page.receipt, args.keys_only)?;
         if output.is_terminal() {
             output.flush()?;
         }
@@ -77,10 +77,21 @@ pub(super) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError
     output.flush()
 }
 
-fn print(output: &mut Output, page: &ScanPage, keys_only: bool) -> Result<(), CliError> {
-    for entry in &page.entries {
+/// The rows of a page, where so many are wanted in all.
+pub(super) fn page_rows(wanted: u64) -> u32 {
+    wanted.min(SCAN_ROWS_MAX as u64) as u32
+}
+
+/// Writes the rows of a page.
+pub(super) fn print<'a>(
+    output: &mut Output,
+    entries: impl IntoIterator<Item = &'a Entry>,
+    receipt: &Receipt,
+    keys_only: bool,
+) -> Result<(), CliError> {
+    for entry in entries {
         if output.is_json() {
-            output.object(json::entry(entry, keys_only), &page.receipt)?;
+            output.object(json::entry(entry, keys_only), receipt)?;
             continue;
         }
         output.bytes(&entry.key)?;
@@ -95,7 +106,7 @@ fn print(output: &mut Output, page: &ScanPage, keys_only: bool) -> Result<(), Cl
         output.bytes(b"\n")?;
     }
     if !output.is_json() {
-        output.remark_receipt(&page.receipt);
+        output.remark_receipt(receipt);
     }
     Ok(())
 }

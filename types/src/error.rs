@@ -148,6 +148,10 @@ reasons! {
     Unauthenticated = "UNAUTHENTICATED",
     /// No role of the user allows it.
     PermissionDenied = "PERMISSION_DENIED",
+    /// The keyspace has no index of that name.
+    IndexNotFound = "INDEX_NOT_FOUND",
+    /// The index does not have all keys yet.
+    IndexBuilding = "INDEX_BUILDING",
     /// A mistake of ours.
     Internal = "INTERNAL",
     /// A part of the surface that this version does not have.

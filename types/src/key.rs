@@ -20,6 +20,12 @@ use crate::stable_hash::stable_hash;
 /// User keys that start with it are Quorate's own: the steps of configuration, their contents.
 pub const RESERVED_PREFIX: &str = ".quorate/";
 
+/// First byte of all stored rows of the eventual store. No encoded key begins so: those begin with a
+/// keyspace's id, which is far smaller.
+pub const EVENTUAL_ROWS: u8 = 0xe0;
+/// The byte behind that and a range's id (8 bytes), in the row of a key's record. The encoded key follows.
+pub const EVENTUAL_RECORD: u8 = 0;
+
 const KEYSPACE_BYTES: usize = size_of::<u32>();
 const BUCKET_BYTES: usize = size_of::<u16>();
 
@@ -142,6 +148,26 @@ fn encode_parts(keyspace: KeyspaceId, bucket: Option<u16>, rest: &[u8]) -> Bytes
 /// Both ends of a keyspace are empty.
 pub fn position_of(encoded: &Bytes) -> Bytes {
     encoded.slice(KEYSPACE_BYTES.min(encoded.len())..)
+}
+
+/// The encoded key whose record in the eventual store a row is; none: it is another row.
+pub fn key_of_record(row: &[u8]) -> Option<&[u8]> {
+    match row {
+        [
+            EVENTUAL_ROWS,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            _,
+            EVENTUAL_RECORD,
+            key @ ..,
+        ] => Some(key),
+        _ => None,
+    }
 }
 
 /// The encoded key of a position: see [`position_of`].

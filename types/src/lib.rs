@@ -18,6 +18,7 @@ pub mod limits;
 pub mod options;
 pub mod percentile;
 pub mod planted;
+pub mod query;
 pub mod ring;
 pub mod served;
 pub mod stable_hash;

@@ -97,3 +97,18 @@ pub const NODE_WEIGHT_MAX: u32 = 1024;
 
 /// Most characters of a refused input that an error repeats.
 pub const ERROR_INPUT_MAX_CHARACTERS: usize = 80;
+
+/// Most indexes of one keyspace: each write is held against all of them.
+pub const INDEXES_MAX: usize = 16;
+
+/// Longest expression of an index or an aggregate.
+pub const EXPRESSION_MAX_BYTES: usize = 512;
+
+/// What an index holds of a text. Longer ones are told apart by their values.
+pub const TERM_STORED_MAX_BYTES: usize = 256;
+
+/// Most spans of terms in one query.
+pub const QUERY_SPANS_MAX: usize = 64;
+
+/// Most expressions of one aggregate, those that it groups by included.
+pub const AGGREGATE_EXPRESSIONS_MAX: usize = 32;

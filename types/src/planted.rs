@@ -177,6 +177,14 @@ pub enum Bug {
     WatchForgetsPlaces,
     /// A watch tells of a write as tentative that the log has committed.
     WatchTellsCommitted,
+    // In indexes.
+    /// A value gets its entries when it is flushed, not when it is written.
+    IndexAfterValue,
+    /// A row that an index names is shown without a look at its value.
+    TrustEntries,
+    /// A unique index is held against what is written, not against what is about to be.
+    IgnoreClaims,
+
     // Of disks.
     /// Log and followers acknowledge what is written 100 ms later.
     AcknowledgeBeforeWrite,

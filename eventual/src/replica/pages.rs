@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_storage::engine::ScanRequest;
+use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
+use quorate_types::KeyInterval;
 use quorate_types::causal::{Dots, KeyState};
 
 use super::Replica;
@@ -15,6 +16,7 @@ use crate::error::EventualError;
 use crate::rows::Rows;
 
 /// Some keys with what the view shows of them.
+#[derive(Default)]
 pub(crate) struct ViewPage {
     pub(crate) states: Vec<(Bytes, KeyState)>,
     /// What is known of every key that is not among them.
@@ -25,6 +27,58 @@ pub(crate) struct ViewPage {
 }
 
 impl Replica {
+    /// A page of the view's entries in an index, by encoded keys.
+    pub(crate) fn entries(&self, request: &IndexRequest) -> Result<IndexPage, EventualError> {
+        self.check_filled()?;
+        let (start, all) = self.rows.records_from(&request.keys.start);
+        let end = match &request.keys.end[..] {
+            [] => all,
+            end => self.rows.record(end),
+        };
+        let mut of_rows = request.clone();
+        of_rows.from.key = self.rows.record(&request.from.key);
+        of_rows.keys = KeyInterval::new(start.clone(), end.clone());
+        let mut page = self.table.index_page(&of_rows)?;
+        for entry in &mut page.entries {
+            entry.key = Rows::key_of(&entry.key);
+        }
+        // It may be a place among the rows of other ranges, which are in another order than their keys.
+        if let Some(resume) = &mut page.resume {
+            if resume.key >= end {
+                resume.term = [&resume.term[..], &[0]].concat().into();
+            }
+            resume.key = if (&start..&end).contains(&&resume.key) {
+                Rows::key_of(&resume.key)
+            } else {
+                request.keys.start.clone()
+            };
+        }
+        let committed = self.committed_state.iter();
+        let committed = committed.map(|state| state.entries(self.range, request));
+        let committed = committed.collect::<Result<Vec<_>, _>>()?;
+        Ok(IndexPage::joined(committed.into_iter().chain([page])))
+    }
+
+    /// What the view shows of some keys, which are in their order, until their values take so many bytes.
+    pub(crate) fn view_of_keys(
+        &self,
+        keys: &[Bytes],
+        bytes_max: usize,
+    ) -> Result<ViewPage, EventualError> {
+        let (mut page, mut bytes) = (ViewPage::default(), 0);
+        for key in keys {
+            if bytes >= bytes_max {
+                page.resume = Some(key.clone());
+                break;
+            }
+            let state = self.fetch(key)?;
+            bytes += state.live().map(|(_, it)| it.payload.len()).sum::<usize>();
+            page.tentative |= self.has_log() && self.row(key)?.is_stored;
+            page.states.push((key.clone(), state));
+        }
+        Ok(page)
+    }
+
     /// A page of the view, in the order of the keys or against it.
     pub(crate) fn scan_view(
         &self,

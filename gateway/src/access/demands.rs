@@ -48,6 +48,14 @@ impl Demands for Request {
                 let read = within(&scan.prefix, &scan.start, &scan.end);
                 of(keys(&scan.keyspace, read, Read))
             }
+            Request::Query(query) => {
+                let read = within(&query.prefix, &query.start, &query.end);
+                of(keys(&query.keyspace, read, Read))
+            }
+            Request::Aggregate(asked) => {
+                let read = within(&asked.prefix, &asked.start, &asked.end);
+                of(keys(&asked.keyspace, read, Read))
+            }
             Request::Batch(batch) => operations(&batch.keyspace, &batch.operations, of),
             // Both answer with what is there.
             Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, key, .. })
@@ -144,7 +152,8 @@ impl Demands for v1::AlterKeyspaceRequest {
             .peekable();
         let is_whole = others != v1::KeyspaceOptions::default()
             || !self.split.is_empty()
-            || self.together.is_some();
+            || self.together.is_some()
+            || self.evict_above_bytes.is_some();
         if is_whole || prefixes.peek().is_none() {
             return whole(&self.name, Admin, of);
         }
@@ -158,6 +167,25 @@ impl Demands for v1::AlterKeyspaceRequest {
 impl Demands for v1::DropKeyspaceRequest {
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         whole(&self.name, Admin, of)
+    }
+}
+
+impl Demands for v1::CreateIndexRequest {
+    fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
+        whole(&self.keyspace, Admin, of)
+    }
+}
+
+impl Demands for v1::DropIndexRequest {
+    fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
+        whole(&self.keyspace, Admin, of)
+    }
+}
+
+impl Demands for v1::ListIndexesRequest {
+    /// It tells keys: those that an index has failed by.
+    fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
+        whole(&self.keyspace, Read, of)
     }
 }
 
@@ -306,6 +334,7 @@ mod tests {
             }),
             split: String::new(),
             together: None,
+            evict_above_bytes: None,
         };
         check(&alter, &["admin k: keys of prefix `app/`"]);
         alter.split = "auto".to_owned();

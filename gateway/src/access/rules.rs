@@ -78,6 +78,8 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::KvPut
         | Rpc::KvDelete
         | Rpc::KvScan
+        | Rpc::KvQuery
+        | Rpc::KvAggregate
         | Rpc::KvBatch
         | Rpc::KvCompareAndSet
         | Rpc::KvTxn
@@ -90,6 +92,9 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminAlterKeyspace
         | Rpc::AdminDropKeyspace
         | Rpc::AdminListKeyspaces
+        | Rpc::AdminCreateIndex
+        | Rpc::AdminDropIndex
+        | Rpc::AdminListIndexes
         | Rpc::AdminRanges
         | Rpc::AdminRepair
         | Rpc::AdminExplain

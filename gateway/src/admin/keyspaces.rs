@@ -10,6 +10,8 @@ use quorate_cluster::access::view::Need;
 use quorate_cluster::catalog::{
     CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options, without_keyspace,
 };
+use quorate_cluster::eviction::set_eviction;
+use quorate_cluster::indexes::IndexView;
 use quorate_cluster::splits::set_splitting;
 use quorate_cluster::together::set_together;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
@@ -56,6 +58,9 @@ impl Gateway {
                 if let Some(separator) = &request.together {
                     set_together(&mut next, name, separator)?;
                 }
+                if let Some(bytes) = request.evict_above_bytes {
+                    set_eviction(&mut next, name, bytes)?;
+                }
                 Ok(next)
             })
             .await?;
@@ -99,6 +104,9 @@ impl Gateway {
                 }
                 if let Some(separator) = &request.together {
                     set_together(&mut next, name, separator)?;
+                }
+                if let Some(bytes) = request.evict_above_bytes {
+                    set_eviction(&mut next, name, bytes)?;
                 }
                 Ok(next)
             })
@@ -174,6 +182,8 @@ impl Gateway {
                 options.schemas.retain(|schema| knows(&schema.prefix));
                 options.quotas.retain(|quota| knows(&quota.prefix));
             }
+            let knows = |index: &v1::Index| self.knows_of(asker, name, index.prefix.as_bytes());
+            keyspace.indexes.retain(knows);
             self.knows_of(asker, name, &[])
         });
         Ok(listed)
@@ -289,6 +299,11 @@ fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(),
 }
 
 fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
+    // It names keys.
+    let without_problem = |index: &IndexView| v1::Index {
+        problem: String::new(),
+        ..index.told.clone()
+    };
     v1::Keyspace {
         name: keyspace.name.clone(),
         id: keyspace.id.0,
@@ -296,6 +311,8 @@ fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
         ranges: keyspace.ranges.iter().map(|range| range.id.0).collect(),
         split: keyspace.splitting.to_string(),
         together: keyspace.together.clone(),
+        indexes: keyspace.indexes.iter().map(without_problem).collect(),
+        evict_above_bytes: keyspace.evict_above_bytes,
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod advice;
 pub(crate) mod as_json;
 pub(crate) mod capacity;
 pub(crate) mod explain;
+pub(crate) mod indexes;
 pub(crate) mod keyspaces;
 mod merge;
 pub(crate) mod outlook;

@@ -52,6 +52,8 @@ impl RecentLatencies {
             Response::Put(put) => (true, &put.receipt),
             Response::Delete(_)
             | Response::Scan(_)
+            | Response::Query(_)
+            | Response::Aggregate(_)
             | Response::Batch(_)
             | Response::CompareAndSet(_)
             | Response::Txn(_)

@@ -27,7 +27,7 @@ pub(crate) struct KeyView {
     pub(crate) entry: Option<v1::KeyValue>,
     pub(crate) siblings: Vec<v1::KeyValue>,
     /// Live values beside the first.
-    beside: usize,
+    pub(crate) beside: usize,
     pub(crate) typed: Option<v1::TypedValue>,
     pub(crate) context: Bytes,
     /// What the context says, of a key as the log has committed it.

@@ -19,7 +19,7 @@ use quorate_proto::internal::{
 use quorate_proto::v1::EventualStatus;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::{EventualAnswer, EventualHandler, RaftNode};
-use quorate_storage::engine::ScanRequest;
+use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Timestamp};
@@ -153,6 +153,11 @@ impl CommittedState for RaftCommittedState {
         };
         let (keys, base, resume) = group.committed_keys(request)?;
         Ok(Some(KeysPage { keys, base, resume }))
+    }
+
+    fn entries(&self, range: RangeId, request: &IndexRequest) -> Result<IndexPage, EventualError> {
+        let group = self.0.group(range).ok_or(EventualError::Filling(range))?;
+        Ok(group.table().index_page(request)?)
     }
 
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)> {

@@ -159,6 +159,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     ),
     (
         Counter,
+        "quorate_keys_evicted_total",
+        "Keys deleted because their keyspace had grown past its size.",
+    ),
+    (
+        Counter,
         "quorate_keys_expired_total",
         "Keys removed at the end of their time to live.",
     ),

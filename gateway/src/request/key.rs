@@ -126,6 +126,8 @@ pub(crate) fn keyspace_of(request: &Request) -> Option<&str> {
         | Request::Put(v1::PutRequest { keyspace, .. })
         | Request::Delete(v1::DeleteRequest { keyspace, .. })
         | Request::Scan(v1::ScanRequest { keyspace, .. })
+        | Request::Query(v1::QueryRequest { keyspace, .. })
+        | Request::Aggregate(v1::AggregateRequest { keyspace, .. })
         | Request::Batch(v1::BatchRequest { keyspace, .. })
         | Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, .. })
         | Request::Txn(v1::TxnRequest { keyspace, .. })

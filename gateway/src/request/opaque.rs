@@ -20,6 +20,10 @@ pub enum Kind {
     Scan = 2,
     /// Where the deletion of a prefix goes on.
     DeletePrefix = 3,
+    /// Where a query of an index goes on.
+    Query = 4,
+    /// What an aggregate has still to read.
+    Aggregate = 5,
 }
 
 /// The short identity of a cluster that is put into tokens.

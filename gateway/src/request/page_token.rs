@@ -4,6 +4,7 @@
 //! Everything a later page needs is inside: no node remembers a scan.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_proto::v1;
 use quorate_types::{KeyspaceId, Revision, stable_hash};
 
 use crate::request::errors::GatewayError;
@@ -85,6 +86,16 @@ impl Fingerprint {
     pub fn number(mut self, number: u64) -> Fingerprint {
         self.0.put_u64(number);
         self
+    }
+
+    /// Adds the levels of a ladder.
+    pub fn levels(self, consistency: Option<&v1::Consistency>) -> Fingerprint {
+        let rungs = consistency
+            .iter()
+            .flat_map(|consistency| &consistency.rungs);
+        rungs.fold(self, |all, rung| {
+            all.number(rung.level.cast_unsigned().into())
+        })
     }
 
     /// The fingerprint of all that was added.

@@ -42,6 +42,8 @@ answers! {
     PutResponse = Put,
     DeleteResponse = Delete,
     ScanResponse = Scan,
+    QueryResponse = Query,
+    AggregateResponse = Aggregate,
     BatchResponse = Batch,
     CompareAndSetResponse = CompareAndSet,
     TxnResponse = Txn,
@@ -70,11 +72,13 @@ pub fn payload_bytes(response: &Response) -> usize {
             show.keys.iter().chain(held).map(Bytes::len).sum()
         }
         Response::Scan(scan) => scan.entries.iter().map(entry_bytes).sum(),
+        Response::Query(query) => query.entries.iter().map(entry_bytes).sum(),
         Response::Batch(batch) => batch.results.iter().map(|result| of(&result.entry)).sum(),
         Response::Txn(txn) => txn.results.iter().map(|result| of(&result.entry)).sum(),
         Response::CompareAndSet(cas) => of(&cas.current),
         Response::History(history) => history.entries.iter().map(|entry| of(&entry.version)).sum(),
         Response::Put(_)
+        | Response::Aggregate(_)
         | Response::Delete(_)
         | Response::Outcome(_)
         | Response::AwaitConverged(_)
@@ -110,6 +114,7 @@ pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
     let entry = match response {
         Response::Get(get) => get.entry.as_mut(),
         Response::Scan(scan) => scan.entries.first_mut(),
+        Response::Query(query) => query.entries.first_mut(),
         Response::Batch(batch) => batch.results.iter_mut().find_map(|one| one.entry.as_mut()),
         Response::Txn(txn) => txn.results.iter_mut().find_map(|one| one.entry.as_mut()),
         Response::CompareAndSet(cas) => cas.current.as_mut(),
@@ -119,6 +124,7 @@ pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
             .find_map(|entry| entry.version.as_mut()),
         Response::Put(_)
         | Response::Delete(_)
+        | Response::Aggregate(_)
         | Response::Outcome(_)
         | Response::Update(_)
         | Response::AwaitConverged(_)
@@ -157,6 +163,8 @@ pub fn effect_of(response: &Response) -> Effect {
     match response {
         Response::Get(_)
         | Response::Scan(_)
+        | Response::Query(_)
+        | Response::Aggregate(_)
         | Response::History(_)
         | Response::Outcome(_)
         | Response::AwaitConverged(_)

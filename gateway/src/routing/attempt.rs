@@ -83,6 +83,8 @@ pub enum Prefer {
     Here,
     /// The replica here if there is one; any other serves it as well.
     AnyReplica,
+    /// As that, but one that does not lead where there is one in reach: long work.
+    Follower,
 }
 
 impl Prefer {
@@ -133,7 +135,7 @@ impl Policy {
     pub(crate) fn of_request(prefer: Prefer, arrived: Instant, deadline: Instant) -> Policy {
         let until = Policy::until(prefer, deadline);
         match prefer {
-            Prefer::AnyReplica => Policy {
+            Prefer::AnyReplica | Prefer::Follower => Policy {
                 pauses_max: ANY_REPLICA_ROUNDS,
                 ..until
             },
@@ -221,6 +223,14 @@ impl Gateway {
     fn first_choice(&self, range: &RangeView, prefer: Prefer) -> Option<NodeId> {
         let group = self.node().group(range.id);
         match (prefer, group) {
+            (Prefer::Follower, group) => {
+                // The first replica is the one that leads unless something has happened.
+                let leader = group.map_or(range.replicas.first().copied(), |it| it.leader());
+                let others = range.replicas.iter().copied();
+                let others =
+                    others.filter(|it| Some(*it) != leader && self.node().peer_reachable(*it));
+                others.min_by_key(|node| *node != self.node_id()).or(leader)
+            }
             (Prefer::Here | Prefer::AnyReplica, Some(_)) => Some(self.node_id()),
             (Prefer::Leader, Some(group)) => group.leader(),
             (Prefer::Leader | Prefer::Here | Prefer::AnyReplica, None) => {

@@ -105,6 +105,8 @@ impl Gateway {
             Request::Get(_)
             | Request::Batch(_)
             | Request::Scan(_)
+            | Request::Query(_)
+            | Request::Aggregate(_)
             | Request::History(_)
             | Request::Outcome(_)
             | Request::AwaitConverged(_)

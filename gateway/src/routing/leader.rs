@@ -93,7 +93,8 @@ impl Failures {
         if let (true, Some(handle)) = (self.is_sent, errand.handle) {
             return GatewayError::OutcomeUnknown { handle };
         }
-        if errand.prefer != Prefer::AnyReplica && !attempt::has_majority(errand.range, &missing) {
+        let needs_majority = matches!(errand.prefer, Prefer::Leader | Prefer::Here);
+        if needs_majority && !attempt::has_majority(errand.range, &missing) {
             return GatewayError::NoMajority { range, missing };
         }
         self.last.unwrap_or(if search.has_tried() {
@@ -302,6 +303,7 @@ impl Gateway {
                     Reason::NoMajority
                     | Reason::NotCaughtUp
                     | Reason::StalenessExceeded
+                    | Reason::IndexBuilding
                     | Reason::TimedOut,
                 ),
                 Effect::None,

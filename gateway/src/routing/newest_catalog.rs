@@ -2,9 +2,10 @@
 //! ago, at another node, or this node is new. Whoever leads the catalog's range is asked before a
 //! request is refused.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_cluster::catalog::CatalogError;
+use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_raft::UpdateError;
 use quorate_types::validate_keyspace_name;
 use tokio::time::Instant;
@@ -15,6 +16,14 @@ use crate::gateway::Gateway;
 const NEWEST_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Gateway {
+    /// The newest catalog if it can be had soon, else this node's copy.
+    pub(crate) async fn newest_or_own_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
+        let until = deadline.min(Instant::now() + self.node().time_for(NEWEST_WAIT_MAX));
+        let newest = tokio::time::timeout_at(until, self.node().confirmed_catalog(until));
+        let newest = Box::pin(newest).await.ok().flatten();
+        newest.unwrap_or_else(|| self.node().catalog())
+    }
+
     /// Waits until this node knows a keyspace, if the cluster has it. Whether it does is for the
     /// caller to see.
     pub(crate) async fn learn_keyspace(&self, name: &str) {

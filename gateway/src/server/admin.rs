@@ -96,6 +96,36 @@ impl Admin for AdminService {
         Ok(Response::new(listed))
     }
 
+    async fn create_index(
+        &self,
+        request: Request<v1::CreateIndexRequest>,
+    ) -> Result<Response<v1::CreateIndexResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self.gateway.create_index(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<v1::DropIndexRequest>,
+    ) -> Result<Response<v1::DropIndexResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self.gateway.drop_index(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn list_indexes(
+        &self,
+        request: Request<v1::ListIndexesRequest>,
+    ) -> Result<Response<v1::ListIndexesResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self.gateway.list_indexes(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,

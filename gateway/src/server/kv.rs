@@ -61,6 +61,20 @@ impl Kv for KvService {
         unary(&self.gateway, request, Request::Scan).await
     }
 
+    async fn query(
+        &self,
+        request: tonic::Request<v1::QueryRequest>,
+    ) -> Result<Response<v1::QueryResponse>, Status> {
+        unary(&self.gateway, request, Request::Query).await
+    }
+
+    async fn aggregate(
+        &self,
+        request: tonic::Request<v1::AggregateRequest>,
+    ) -> Result<Response<v1::AggregateResponse>, Status> {
+        unary(&self.gateway, request, Request::Aggregate).await
+    }
+
     async fn batch(
         &self,
         request: tonic::Request<v1::BatchRequest>,

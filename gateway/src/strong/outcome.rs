@@ -122,6 +122,8 @@ impl Gateway {
                 | ApplyRefusal::LeaseNotFound
                 | ApplyRefusal::Reserved
                 | ApplyRefusal::Late
+                | ApplyRefusal::Unchecked
+                | ApplyRefusal::Duplicate(_)
                 | ApplyRefusal::LeaseFull
                 | ApplyRefusal::LeasesMany
                 | ApplyRefusal::Ended,

@@ -8,7 +8,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_storage::engine::ScanRequest;
-use quorate_types::{Copies, Mode, Partitioning, ReadLevel, Revision, user_interval};
+use quorate_types::{Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, user_interval};
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -23,6 +23,11 @@ use crate::strong::session::{Saw, Session, consistency_of};
 
 /// Between gateways the page token only says that there is more.
 pub(crate) const MORE: &[u8] = &[1];
+
+/// The smallest page that is asked of one of many ranges, bytes.
+const SHARE_MIN_BYTES: usize = 4 << 10;
+/// Rows asked of it beyond its even share, so that most pages need one fetch each.
+const SHARE_ROWS_SPARE: usize = 8;
 
 /// What is read of a keyspace, in user keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +77,30 @@ pub(crate) struct PageLimit {
     pub(crate) bytes: usize,
 }
 
+impl PageLimit {
+    /// What is first asked of each of so many ranges whose rows are merged.
+    pub(crate) fn share(self, ranges: usize) -> PageLimit {
+        let ranges = ranges.max(1);
+        PageLimit {
+            rows: self.rows.min(self.rows.div_ceil(ranges) + SHARE_ROWS_SPARE),
+            bytes: self
+                .bytes
+                .min((self.bytes * 2 / ranges).max(SHARE_MIN_BYTES)),
+        }
+    }
+
+    /// Counts a row of so many bytes.
+    pub(crate) fn take(&mut self, bytes: usize) {
+        self.rows = self.rows.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    /// Whether no more rows fit.
+    pub(crate) fn is_used_up(self) -> bool {
+        self.rows == 0 || self.bytes == 0
+    }
+}
+
 impl Scan<'_> {
     /// Whether one state can be read at several moments.
     pub(crate) fn keeps_history(&self) -> bool {
@@ -93,20 +122,72 @@ impl Scan<'_> {
         }
     }
 
+    /// The encoded keys between two of a user's, in the bucket of a range.
+    fn in_bucket(&self, range: &RangeView, start: &[u8], end: &[u8]) -> KeyInterval {
+        let bucket = match self.keyspace.options.partitioning {
+            Partitioning::Ordered => None,
+            Partitioning::Hash(_) => u16::try_from(range.bucket).ok(),
+        };
+        user_interval(self.keyspace.id, bucket, start, end)
+    }
+
+    /// The encoded keys from a user's key on, in the bucket of a range.
+    pub(crate) fn interval_from(&self, range: &RangeView, start: &[u8]) -> KeyInterval {
+        self.in_bucket(range, start, &[])
+    }
+
     /// The encoded keys of a range that lie within the bounds.
-    pub(crate) fn request(
+    pub(crate) fn interval(&self, range: &RangeView, bounds: &Bounds) -> KeyInterval {
+        let asked = self.in_bucket(range, &bounds.start, &bounds.end);
+        asked.intersect(&range.interval)
+    }
+
+    /// Who is asked for a page of a range.
+    pub(crate) fn errand<'a>(&'a self, range: &'a RangeView, at: Option<Revision>) -> Errand<'a> {
+        // A snapshot that is not closed yet needs the leader's help, so it is worth waiting for.
+        let prefer = match (at, self.level) {
+            (Some(_), level) if level != ReadLevel::Stale => Prefer::Here,
+            (_, level) => Prefer::of(level),
+        };
+        Errand {
+            range,
+            prefer,
+            handle: None,
+            context: &self.context,
+        }
+    }
+
+    /// What the eventual store is asked for a page of some encoded keys.
+    pub(crate) fn of_views(
+        &self,
+        range: &RangeView,
+        keys: KeyInterval,
+        copies: Copies,
+        limit: PageLimit,
+    ) -> quorate_eventual::ScanRequest {
+        let deadline = self.context.deadline;
+        quorate_eventual::ScanRequest {
+            range: range.id,
+            start: keys.start,
+            end: keys.end,
+            reverse: false,
+            rows_max: limit.rows,
+            bytes_max: limit.bytes,
+            copies,
+            wanted: self.session.wanted_of_views(range.id, deadline),
+            deadline,
+        }
+    }
+
+    /// What a range's table is asked.
+    fn request(
         &self,
         range: &RangeView,
         bounds: &Bounds,
         at: Option<Revision>,
         limit: PageLimit,
     ) -> ScanRequest {
-        let bucket = match self.keyspace.options.partitioning {
-            Partitioning::Ordered => None,
-            Partitioning::Hash(_) => u16::try_from(range.bucket).ok(),
-        };
-        let asked = user_interval(self.keyspace.id, bucket, &bounds.start, &bounds.end);
-        let interval = asked.intersect(&range.interval);
+        let interval = self.interval(range, bounds);
         ScanRequest {
             start: interval.start,
             end: interval.end,
@@ -118,7 +199,13 @@ impl Scan<'_> {
         }
     }
 
-    fn wire(&self, bounds: &Bounds, at: Option<Revision>, limit: PageLimit) -> v1::ScanRequest {
+    /// What another node is asked.
+    pub(crate) fn wire(
+        &self,
+        bounds: &Bounds,
+        at: Option<Revision>,
+        limit: PageLimit,
+    ) -> v1::ScanRequest {
         v1::ScanRequest {
             keyspace: self.keyspace.name.clone(),
             start: bounds.start.clone(),
@@ -148,42 +235,32 @@ impl Gateway {
         if let Some(copies) = scan.copies() {
             return self.eventual_page(scan, range, bounds, copies, limit).await;
         }
-        let want = match at {
-            Some(at) => ReadRequirement::At(at),
-            None => scan.session.want(scan.level, range.id),
-        };
         let here = |group: Arc<Group>| async move {
-            let (session, deadline) = (scan.session, scan.context.deadline);
-            let stood = self.stand_in_session(&group, None, want, session, deadline);
-            let page = self.page_here(scan, range, bounds, &group, stood.await?, limit);
-            page.map_err(Unserved::Refused)
+            let standing = self.stand_for_page(scan, &group, at).await?;
+            let page = self.page_here(scan, range, bounds, &group, standing, limit);
+            page.await.map_err(Unserved::Refused)
         };
-        // A snapshot that is not closed yet needs the leader's help, so it is worth waiting for.
-        let prefer = match (at, scan.level) {
-            (Some(_), level) if level != ReadLevel::Stale => Prefer::Here,
-            (_, level) => Prefer::of(level),
-        };
-        let errand = Errand {
-            range,
-            prefer,
-            handle: None,
-            context: &scan.context,
-        };
-        self.route(&errand, here, || {
+        self.route(&scan.errand(range, at), here, || {
             Request::Scan(scan.wire(bounds, at, limit))
         })
         .await
     }
 
-    fn page_here(
+    /// Brings a replica to where it may serve a page: as of `at`, or else of a revision that fits the level,
+    /// where there is a history.
+    pub(crate) async fn stand_for_page(
         &self,
         scan: &Scan<'_>,
-        range: &RangeView,
-        bounds: &Bounds,
         group: &Group,
-        mut standing: ReadSnapshot,
-        limit: PageLimit,
-    ) -> Result<v1::ScanResponse, GatewayError> {
+        at: Option<Revision>,
+    ) -> Result<ReadSnapshot, Unserved> {
+        let want = match at {
+            Some(at) => ReadRequirement::At(at),
+            None => scan.session.want(scan.level, group.range_id()),
+        };
+        let (session, deadline) = (scan.session, scan.context.deadline);
+        let stood = self.stand_in_session(group, None, want, session, deadline);
+        let mut standing = stood.await?;
         if standing.at.is_none() && scan.keeps_history() {
             standing.at = Some(match scan.level {
                 ReadLevel::Linearizable => standing.revision,
@@ -191,11 +268,31 @@ impl Gateway {
                 _ => group.complete(),
             });
         }
+        Ok(standing)
+    }
+
+    async fn page_here(
+        &self,
+        scan: &Scan<'_>,
+        range: &RangeView,
+        bounds: &Bounds,
+        group: &Group,
+        standing: ReadSnapshot,
+        limit: PageLimit,
+    ) -> Result<v1::ScanResponse, GatewayError> {
         group.count_request(None);
-        let page = group
-            .table()
-            .scan(&scan.request(range, bounds, standing.at, limit))
-            .map_err(stored)?;
+        let mut request = scan.request(range, bounds, standing.at, limit);
+        // The table ends a page after many keys that are deleted, or newer. The next page begins behind the
+        // last row, so this one must have one.
+        let page = loop {
+            let mut page = group.table().scan(&request).map_err(stored)?;
+            match page.resume.take_if(|_| page.rows.is_empty()) {
+                Some(resume) if bounds.reverse => request.end = resume,
+                Some(resume) => request.start = resume,
+                None => break page,
+            }
+            tokio::task::yield_now().await;
+        };
         let prefix_bytes = scan.keyspace.options.partitioning.prefix_bytes();
         let entries = page.rows.into_iter().map(|(key, version)| {
             let user_key = key.slice(prefix_bytes.min(key.len())..);

@@ -19,6 +19,7 @@ use quorate_types::{Operation, Partitioning, ReadLevel, Revision, Timestamp, pre
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::consistency::ReadPlan;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -31,13 +32,9 @@ use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::session::Session;
 
 /// Ranges asked at the same time by one scan.
-const RANGES_ASKED_MAX: usize = 64;
+pub(crate) const RANGES_ASKED_MAX: usize = 64;
 /// How long a stale scan waits for its ranges to agree on a recent revision.
 const STALE_AGREE_MAX: Duration = Duration::from_millis(200);
-/// The smallest page that is asked of one bucket, bytes.
-const BUCKET_PAGE_MIN_BYTES: usize = 4 << 10;
-/// Rows asked of one bucket beyond its even share, so that most pages need one fetch each.
-const BUCKET_ROWS_SPARE: usize = 8;
 
 /// Rows gathered for one page, and whether there are more.
 struct Gathered {
@@ -74,26 +71,14 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
         let limit = PageLimit { rows, bytes };
-        let whole = bounds_of(&request, keyspace)?;
+        let whole = Bounds {
+            reverse: request.reverse,
+            ..bounds_of([&request.prefix, &request.start, &request.end], keyspace)?
+        };
         let fingerprint = fingerprint_of(&request, keyspace);
         let (bounds, token_at) = self.resumed(&request, whole, fingerprint)?;
-        let at = Some(token_at.max(Revision(request.at_revision))).filter(|at| !at.is_none());
-        let operation = if at.is_none() {
-            Operation::Read
-        } else {
-            Operation::Snapshot
-        };
-        let mut consistency = request.consistency.clone();
-        if let Some(ladder) = consistency.as_mut().filter(|_| !token_at.is_none()) {
-            // A rung of the log has served the first page, and only the log has its snapshot.
-            ladder
-                .rungs
-                .retain(|rung| rung.level() != v1::Level::Eventual);
-        }
-        let consistency = consistency.as_ref();
-        let mode = keyspace.options.mode;
-        let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
-        let session = self.session(keyspace, consistency)?;
+        let moment = (Revision(request.at_revision), token_at);
+        let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
         let (session, bounds) = (&session, &bounds);
         let resumes = !request.page_token.is_empty();
         self.climb(&plan, &context, |rung, context| {
@@ -117,6 +102,32 @@ impl Gateway {
             }
         })
         .await
+    }
+
+    /// The levels, the session and the revision of a read in pages, from the revision that its client names
+    /// and that of its token; zero: none.
+    pub(crate) fn paged_read(
+        &self,
+        keyspace: &KeyspaceView,
+        consistency: &Option<v1::Consistency>,
+        (asked_at, token_at): (Revision, Revision),
+    ) -> Result<(ReadPlan, Session, Option<Revision>), GatewayError> {
+        let at = Some(token_at.max(asked_at)).filter(|at| !at.is_none());
+        let operation = at.map_or(Operation::Read, |_| Operation::Snapshot);
+        // A rung of the log has served the first page, and only the log has its snapshot.
+        let mut of_log = consistency
+            .as_ref()
+            .filter(|_| !token_at.is_none())
+            .cloned();
+        if let Some(ladder) = &mut of_log {
+            ladder
+                .rungs
+                .retain(|rung| rung.level() != v1::Level::Eventual);
+        }
+        let consistency = of_log.as_ref().or(consistency.as_ref());
+        let mode = keyspace.options.mode;
+        let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
+        Ok((plan, self.session(keyspace, consistency)?, at))
     }
 
     /// The bounds and snapshot of a later page.
@@ -202,7 +213,7 @@ impl Gateway {
     }
 
     /// The revision at which all ranges are read.
-    async fn snapshot(
+    pub(crate) async fn snapshot(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
@@ -334,14 +345,7 @@ impl Gateway {
         at: Option<Revision>,
         limit: PageLimit,
     ) -> Result<Gathered, GatewayError> {
-        let share = PageLimit {
-            rows: limit
-                .rows
-                .min(limit.rows.div_ceil(ranges.len()) + BUCKET_ROWS_SPARE),
-            bytes: limit
-                .bytes
-                .min((limit.bytes * 2 / ranges.len()).max(BUCKET_PAGE_MIN_BYTES)),
-        };
+        let share = limit.share(ranges.len());
         let mut gathered = Gathered::new(at);
         let mut merge = Merge::new(ranges.len(), bounds.reverse);
         let mut next_bounds = vec![bounds.clone(); ranges.len()];
@@ -424,18 +428,18 @@ fn take_page(
     merge.fill(source, page.entries, more);
 }
 
-fn row_bytes(row: &v1::KeyValue) -> usize {
+pub(crate) fn row_bytes(row: &v1::KeyValue) -> usize {
     row.key.len() + row.value.len()
 }
 
-fn no_history(scan: &Scan<'_>) -> GatewayError {
+pub(crate) fn no_history(scan: &Scan<'_>) -> GatewayError {
     GatewayError::NoHistory {
         keyspace: scan.keyspace.name.clone(),
     }
 }
 
 /// The ranges with keys within the bounds, in the order in which they are read.
-fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> Vec<&'a RangeView> {
+pub(crate) fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> Vec<&'a RangeView> {
     if bounds.is_empty() {
         return Vec::new();
     }
@@ -457,54 +461,43 @@ fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> Vec<&'a Ran
 }
 
 /// What a scan asks for: its prefix and its interval, where both are given what lies in both.
-fn bounds_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> Result<Bounds, GatewayError> {
+pub(crate) fn bounds_of(
+    [prefix, start, end]: [&Bytes; 3],
+    keyspace: &KeyspaceView,
+) -> Result<Bounds, GatewayError> {
     let options = &keyspace.options;
-    validate::bound("prefix", &request.prefix, options)?;
-    validate::bound("start", &request.start, options)?;
-    validate::bound("end", &request.end, options)?;
-    if !request.end.is_empty() && request.start > request.end {
+    validate::bound("prefix", prefix, options)?;
+    validate::bound("start", start, options)?;
+    validate::bound("end", end, options)?;
+    if !end.is_empty() && start > end {
         return Err(GatewayError::field(
             "end",
             "the end is exclusive and not below the start",
         ));
     }
-    let prefix_end = prefix_end(&request.prefix);
-    let end = match (prefix_end.is_empty(), request.end.is_empty()) {
-        (true, _) => request.end.clone(),
-        (false, true) => prefix_end,
-        (false, false) => prefix_end.min(request.end.clone()),
-    };
-    let start = request.start.clone().max(request.prefix.clone());
+    let ends = [prefix_end(prefix), end.clone()].into_iter();
     Ok(Bounds {
-        start,
-        end,
-        reverse: request.reverse,
+        start: start.max(prefix).clone(),
+        end: ends.filter(|end| !end.is_empty()).min().unwrap_or_default(),
+        reverse: false,
     })
 }
 
 /// Of all that must be the same on every page; the sizes of pages may change.
 fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
-    let rungs = request
-        .consistency
-        .as_ref()
-        .map_or(&[][..], |consistency| &consistency.rungs);
-    let fingerprint = Fingerprint::new(keyspace.id)
+    Fingerprint::new(keyspace.id)
         .bytes(&request.prefix)
         .bytes(&request.start)
         .bytes(&request.end)
         .number(u64::from(request.reverse))
         .number(u64::from(request.keys_only))
-        .number(request.at_revision);
-    rungs
-        .iter()
-        .fold(fingerprint, |fingerprint, rung| {
-            fingerprint.number(u64::from(rung.level.cast_unsigned()))
-        })
+        .number(request.at_revision)
+        .levels(request.consistency.as_ref())
         .finish()
 }
 
 /// One receipt of several ranges' ones.
-fn joined(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
+pub(crate) fn joined(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
     let token = scan
         .session
         .joined(receipts.iter().map(|receipt| &receipt.session_token));

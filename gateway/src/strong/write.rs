@@ -19,6 +19,7 @@ use quorate_types::{
 
 use crate::gateway::Gateway;
 use crate::planted_bugs;
+use crate::query::unique::is_unchecked;
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -168,13 +169,21 @@ impl Gateway {
             } else {
                 String::new()
             };
-            let command = write.command(planted_bugs::compared_early(&group, operation()));
-            let proposed = match group.propose(command, write.context.deadline).await {
-                Err(ProposeError::Unknown) if is_planted(Bug::UnknownAsFailed) => {
-                    let failed = planted_bugs::refused_though_unknown(write.range.id);
-                    return Err(Unserved::Refused(failed));
-                }
-                proposed => proposed?,
+            let command = || write.command(planted_bugs::compared_early(&group, operation()));
+            let mut proposed = None;
+            if group.applied().guard == 0 {
+                proposed = match group.propose(command(), until).await {
+                    Err(ProposeError::Unknown) if is_planted(Bug::UnknownAsFailed) => {
+                        let failed = planted_bugs::refused_though_unknown(write.range.id);
+                        return Err(Unserved::Refused(failed));
+                    }
+                    proposed => Some(proposed?).filter(|proposed| !is_unchecked(proposed)),
+                };
+            }
+            let proposed = match proposed {
+                Some(proposed) => proposed,
+                // Boxed: the rarer way should not make every write's future larger.
+                None => Box::pin(self.propose_checked(&group, command(), until)).await?,
             };
             let committed = self.committed(write, &group, proposed, spent);
             let answered = committed.and_then(|mut committed| {
@@ -232,7 +241,9 @@ impl Gateway {
                     "range {range} keeps {LEASES_MAX} leases, and no more; attach many keys to one lease"
                 ),
             },
+            ApplyRefusal::Duplicate(what) => GatewayError::Taken(what.clone()),
             ApplyRefusal::BelowWindow
+            | ApplyRefusal::Unchecked
             | ApplyRefusal::Ended
             | ApplyRefusal::Reserved
             | ApplyRefusal::Late => return None,

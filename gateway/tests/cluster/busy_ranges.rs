@@ -21,6 +21,7 @@ async fn create(world: &World, name: &str) {
         options: Some(strong("ordered")),
         split: "auto".to_owned(),
         together: None,
+        evict_above_bytes: None,
     };
     let created = world.gateways[0].create_keyspace(request, Instant::now() + PATIENCE);
     created.await.unwrap();

@@ -5,14 +5,17 @@
 
 mod access;
 mod access_calls;
+mod aggregates;
 mod authors;
 mod busy_ranges;
 mod console;
 mod converge;
 mod counted;
+mod eviction;
 mod explain;
 mod failures;
 mod fuzz;
+mod indexes;
 mod keys;
 mod leases;
 mod levels;
@@ -30,6 +33,7 @@ mod tentative;
 mod transactions;
 mod triples;
 mod typed_keys;
+mod unique;
 mod upgrades;
 mod user_limits;
 mod watches;

@@ -404,3 +404,31 @@ fn a_prefix_goes_in_steps() {
         }
     });
 }
+
+/// More keys than a table looks at for one page are not in the snapshot: it brings no row, and is not at its end.
+#[test]
+fn a_scan_goes_on_behind_thousands_of_keys_that_it_does_not_show() {
+    in_world(98, |world| async move {
+        let options = v1::KeyspaceOptions {
+            mode: "strong".to_owned(),
+            ..hashed(1)
+        };
+        world.create("gap", options).await;
+        let at_revision = world.put(0, "gap", "z", "last").await.revision;
+        for batch in 0..45 {
+            let puts = (0..100).map(|key| crate::keys::op_put(&format!("k{batch}/{key}"), ""));
+            let request = v1::TxnRequest {
+                keyspace: "gap".to_owned(),
+                then: puts.collect(),
+                ..v1::TxnRequest::default()
+            };
+            crate::transactions::txn(&world, 0, request).await;
+        }
+        let request = v1::ScanRequest {
+            at_revision,
+            limit: 10,
+            ..scan("gap", "")
+        };
+        assert_eq!(keys(&all(&world, request).await.0), ["z"]);
+    });
+}

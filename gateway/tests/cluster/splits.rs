@@ -352,6 +352,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             options: Some(strong("ordered")),
             split: split.to_owned(),
             together: None,
+            evict_above_bytes: None,
         };
         let until = Instant::now() + PATIENCE;
         let refused = world.gateways[0].create_keyspace(request("w", "weekly"), until);
@@ -521,6 +522,7 @@ fn keys_that_stay_together_are_never_parted() {
         world.create(KEYSPACE, strong("ordered")).await;
         let alter = async || {
             let request = v1::AlterKeyspaceRequest {
+                evict_above_bytes: None,
                 name: KEYSPACE.to_owned(),
                 options: None,
                 split: "auto".to_owned(),

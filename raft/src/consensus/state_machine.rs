@@ -63,6 +63,8 @@ pub struct AppliedAt {
     pub floor: Revision,
     /// Of the last command that could change a key.
     pub last_change: Revision,
+    /// Puts must have been held against unique indexes under it; 0: they need not.
+    pub guard: u64,
     /// The log has ended the range: others have its keys.
     pub has_ended: bool,
 }
@@ -256,6 +258,7 @@ impl RangeMachine {
             may_write: machine.transactions().writers().next().is_some(),
             floor: machine.floor(),
             last_change: machine.last_change(),
+            guard: machine.guard(),
             has_ended: machine.ended().is_some(),
         };
         drop(machine);
@@ -276,6 +279,7 @@ impl RangeMachine {
         let mut store = Staged::new(&self.shared.table, feed.is_on());
         for (entry, responder) in batch.drain(..) {
             let mut reply = Reply::default();
+            store.term = log_id_term(&entry.log_id);
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(membership) => {
@@ -366,6 +370,7 @@ struct Staged<'a> {
     done: Vec<Change>,
     own: Vec<Change>,
     author: Author,
+    term: u64,
     position: Option<Position>,
     changed: bool,
     /// What followers are told; none: nobody follows.
@@ -379,6 +384,7 @@ impl<'a> Staged<'a> {
             done: Vec::new(),
             own: Vec::new(),
             author: Author::NONE,
+            term: 0,
             position: None,
             changed: false,
             events: is_followed.then(Vec::new),
@@ -535,6 +541,10 @@ impl Store for Staged<'_> {
             next = page.resume;
         }
         Ok(bytes)
+    }
+
+    fn term(&self) -> u64 {
+        self.term
     }
 
     fn set_author(&mut self, author: Author) {

@@ -1,5 +1,6 @@
 //! One replica of one range, as the gateway sees it: propose, read, and how far it is.
 
+pub(crate) mod claims;
 pub(crate) mod committed_view;
 pub(crate) mod compare;
 pub(crate) mod lease_renewals;
@@ -39,6 +40,7 @@ use tokio::time::Instant;
 use crate::consensus::network::Acknowledged;
 use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
 use crate::consensus::types::{CommandBytes, Consensus, LogId, Waiting};
+use crate::group::claims::Claims;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::{Due, LeaseTimer};
 use crate::group::load::Load;
@@ -186,6 +188,8 @@ pub struct Group {
     pub(crate) renewals: Renewals,
     /// Writes that wait for what transactions have reserved.
     pub(crate) queue: Queue,
+    /// Terms of unique indexes that writes under way are to bring.
+    pub(crate) claims: Claims,
     pub(crate) backlog: Arc<Backlog>,
     /// From when on the lease timer counts.
     pub(crate) opened: Instant,
@@ -217,7 +221,6 @@ impl Group {
     }
 
     /// The term in which this replica believes to lead, if it does.
-    #[doc(hidden)]
     pub fn leads_in(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

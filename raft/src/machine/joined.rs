@@ -51,6 +51,7 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
         window_floor: left.window_floor.max(right.window_floor),
         last_change: left.last_change.max(right.last_change),
         options: left.options,
+        guard: left.guard.max(right.guard),
         loaded: left.loaded.max(right.loaded),
         parts: if windows.is_empty() {
             Vec::new()

@@ -18,6 +18,7 @@ pub(crate) mod plain_store;
 mod quota;
 mod store;
 pub mod transactions;
+mod unique;
 pub mod window;
 
 use bytes::Bytes;
@@ -65,6 +66,8 @@ pub struct Machine {
     hold: heirs::LogHold,
     /// The number of the last step of a restore.
     loaded: u64,
+    /// Puts must have been held against unique indexes under it; 0: they need not.
+    guard: u64,
     ended: Option<End>,
 }
 
@@ -91,6 +94,7 @@ impl Default for Machine {
             transactions: Transactions::default(),
             hold: heirs::LogHold::default(),
             loaded: 0,
+            guard: 0,
             ended: None,
         }
     }
@@ -130,6 +134,7 @@ impl Machine {
                 machine.hold = heirs::LogHold::restore(meta.hold, meta.is_held);
                 machine.ended = meta.ended;
                 machine.loaded = meta.loaded;
+                machine.guard = meta.guard;
                 machine.transactions.set_drains(meta.drains);
             } else if name.first() == Some(&WINDOW_PREFIX) {
                 windows.push(ClientWindow::decode(value).map_err(|_| corrupt())?);
@@ -170,6 +175,7 @@ impl Machine {
             is_held: self.hold.is_held(),
             parts: self.windows.parts(),
             loaded: self.loaded,
+            guard: self.guard,
         };
         let mut records = vec![(
             Bytes::from_static(META_RECORD),
@@ -240,6 +246,7 @@ impl Machine {
             proposed,
             operation,
             author,
+            checked,
         } = command;
         store.set_author(Author(author));
         let least = least_revision(operation.as_ref());
@@ -261,7 +268,10 @@ impl Machine {
             }
         }
         let applied = match operation {
-            Some(operation) => self.operate(revision, operation, store)?,
+            Some(operation) => match self.refuses_puts(&operation, checked.as_deref(), store)? {
+                Some(refusal) => Applied::refused(revision, refusal),
+                None => self.operate(revision, operation, store)?,
+            },
             None => Applied::nothing(revision),
         };
         if named && applied.is_decision() {

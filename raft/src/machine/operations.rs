@@ -67,6 +67,7 @@ impl Machine {
                 | Operation::End(_)
                 | Operation::Forget(_)
                 | Operation::Hold(_)
+                | Operation::Guard(_)
         );
         if !upkeep {
             self.last_change = revision;
@@ -140,6 +141,10 @@ impl Machine {
             }
             Operation::Hold(hold) => {
                 self.hold_log(&hold);
+                ApplyOutcome::Nothing
+            }
+            Operation::Guard(guard) => {
+                self.guard = self.guard.max(guard);
                 ApplyOutcome::Nothing
             }
             Operation::Absorb(absorb) => self.absorb(revision, absorb, store)?,

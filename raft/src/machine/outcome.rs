@@ -83,6 +83,10 @@ pub enum ApplyRefusal {
     Reserved,
     /// The time of its attempt at a transaction over several ranges is over.
     Late,
+    /// It was not held against the keyspace's unique indexes, or too long ago: it is to come again.
+    Unchecked,
+    /// Another key has one of its terms in a unique index, as this says. Its id is closed.
+    Duplicate(String),
 }
 
 /// A quota that a write would exceed.
@@ -148,7 +152,10 @@ impl Applied {
         !matches!(
             self.outcome,
             ApplyOutcome::Refused(
-                ApplyRefusal::BelowWindow | ApplyRefusal::Reserved | ApplyRefusal::Late
+                ApplyRefusal::BelowWindow
+                    | ApplyRefusal::Reserved
+                    | ApplyRefusal::Late
+                    | ApplyRefusal::Unchecked
             )
         )
     }

@@ -43,6 +43,9 @@ impl Store for Plain {
             .map(|(key, v)| (key.len() + v.value.len()) as u64)
             .sum())
     }
+    fn term(&self) -> u64 {
+        1
+    }
     fn set_author(&mut self, _: Author) {}
 
     fn put(&mut self, key: Bytes, version: Version) {

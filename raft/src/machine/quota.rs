@@ -165,6 +165,7 @@ impl Machine {
             | Operation::Options(_)
             | Operation::End(_)
             | Operation::Hold(_)
+            | Operation::Guard(_)
             | Operation::Prepare(_)
             | Operation::Decide(_)
             | Operation::Forget(_)

@@ -22,6 +22,8 @@ pub trait Store {
     ) -> Result<(), EngineError>;
     /// Bytes of all live keys and values.
     fn stored_bytes(&mut self) -> Result<u64, EngineError>;
+    /// The term of the entry that is applied.
+    fn term(&self) -> u64;
     /// Says whose the puts and deletes are that follow.
     fn set_author(&mut self, author: Author);
     /// Writes a key.

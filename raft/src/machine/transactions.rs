@@ -142,6 +142,19 @@ impl Transactions {
             .map(|(by, _)| *by)
     }
 
+    /// What other attempts than one may put here.
+    pub fn reserved_puts(&self, but: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
+        let others = self
+            .reserved
+            .iter()
+            .filter(move |(by, _)| Some(**by) != but);
+        let lists = others.flat_map(|(_, one)| one.then.iter().chain(&one.otherwise));
+        lists.filter_map(|one| match &one.operation {
+            Some(transaction_operation::Operation::Put(write)) => Some(write),
+            _ => None,
+        })
+    }
+
     /// Attempts that may write here.
     pub fn writers(&self) -> impl Iterator<Item = Attempt> {
         self.writing.iter().map(|(_, attempt)| *attempt)

@@ -177,6 +177,7 @@ pub(crate) fn is_held(operation: Option<&Operation>) -> bool {
             | Operation::Options(_)
             | Operation::End(_)
             | Operation::Hold(_)
+            | Operation::Guard(_)
             | Operation::LeaseGrant(_)
             | Operation::LeaseRenew(_)
             | Operation::LeaseRevoke(_)

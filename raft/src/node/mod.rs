@@ -54,6 +54,7 @@ use tokio::time::Instant;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Factory;
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
+use crate::group::claims::Claims;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
@@ -659,6 +660,7 @@ impl Inner {
             lease_timer: Mutex::new(LeaseTimer::default()),
             renewals: Renewals::default(),
             queue: Queue::default(),
+            claims: Claims::default(),
             backlog: self.backlog.clone(),
             opened: Instant::now(),
             uses: AtomicU64::new(0),

@@ -417,6 +417,8 @@ impl Inner {
         self.save_catalog_copy(&view)?;
         let held = self.held_in(&view);
         if view.epoch() > 0 {
+            let indexes = view.indexes().map(|(_, index)| index.kept.clone());
+            self.engine.keep_indexes(indexes.collect());
             self.close_others(&view, &held).await;
         }
         if view.part_of(RangeId::META, self.node).is_some() && held.contains(&RangeId::META) {

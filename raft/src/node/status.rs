@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
+use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
@@ -230,7 +231,22 @@ impl Inner {
             filling,
             slice_hash: Bytes::new(),
             hot_keys: self.hot_keys(&view),
+            indexes: self.index_reports(&view),
         }
+    }
+
+    /// How far this node is with the indexes that are not finished.
+    fn index_reports(&self, view: &CatalogView) -> Vec<wire::IndexReport> {
+        let unfinished = view.indexes().filter(|(_, index)| index.is_unfinished());
+        let reports = unfinished.map(|(_, index)| {
+            let progress = self.engine.index_progress(index.kept.id);
+            wire::IndexReport {
+                id: index.kept.id,
+                rows: progress.rows,
+                is_built: progress.is_built,
+            }
+        });
+        reports.collect()
     }
 
     fn peer_views(&self) -> Vec<PeerView> {

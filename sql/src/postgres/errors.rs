@@ -21,6 +21,7 @@ impl From<SqlError> for PgWireError {
             SqlError::Unsupported { .. } => "0A000",
             SqlError::Memory => "53200",
             SqlError::Local(_) => "58000",
+            SqlError::NeedsRows => "XX000",
             SqlError::Cancelled => "57014",
             SqlError::Client(error) if error.reason() == Some(Reason::RevisionCollected) => "72000",
             SqlError::Client(error) => match error.code() {

@@ -1,23 +1,21 @@
 //! The fields of JSON values as columns: which there are, by a keyspace's schemas and some of its
 //! values, and what one value has in them. No I/O.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fmt;
 use std::ops::Range;
 
-use serde::de::{Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
+use quorate_types::query::json::members;
 
 use crate::value::{Cell, Kind, is_exact_as_real};
 
 /// Most fields that become columns of one table.
 const FIELDS_MAX: usize = 200;
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// One field at the top of a JSON object.
 #[derive(Debug)]
 pub(crate) struct Field {
+    /// As its values have it.
+    pub(crate) name: String,
     /// Its name, with `_` behind it where another column has that.
     pub(crate) column: String,
     /// The types that it was seen with.
@@ -80,7 +78,7 @@ impl Fields {
                     .as_array()
                     .map_or(std::slice::from_ref(named), Vec::as_slice);
                 for named in types {
-                    self.add(name, named.as_str().and_then(declared_kind), taken);
+                    self.add(&name, named.as_str().and_then(declared_kind), taken);
                 }
             });
         });
@@ -90,7 +88,7 @@ impl Fields {
     pub(crate) fn learn(&mut self, value: &[u8], taken: &[&str]) {
         let mut seen = Vec::new();
         if members(value, |name, json| {
-            seen.push((name.to_owned(), kind_of(json)))
+            seen.push((name.into_owned(), kind_of(json)))
         }) {
             for (name, kind) in seen {
                 self.add(&name, kind, taken);
@@ -114,7 +112,12 @@ impl Fields {
             }
             self.places.insert(name.to_owned(), self.list.len());
             let kinds = Vec::new();
-            self.list.push(Field { column, kinds });
+            let name = name.to_owned();
+            self.list.push(Field {
+                name,
+                column,
+                kinds,
+            });
         }
         let kinds = &mut self.list[self.places[name]].kinds;
         kinds.extend(kind.filter(|kind| !kinds.contains(kind)));
@@ -126,7 +129,7 @@ impl Fields {
         found.clear();
         found.resize(self.list.len(), None);
         let is_object = members(value, |name, json| {
-            if let Some(place) = self.places.get(name) {
+            if let Some(place) = self.places.get(&*name) {
                 let start = json.as_ptr().addr() - value.as_ptr().addr();
                 found[*place].get_or_insert(start..start + json.len());
             }
@@ -158,35 +161,6 @@ fn kind_of(json: &str) -> Option<Kind> {
         _ if json.parse::<i64>().is_ok() => Kind::Integer,
         _ => Kind::Real,
     })
-}
-
-/// Calls `each` with the name and the JSON of each member, and says whether all of it was one object.
-fn members<'a>(value: &'a [u8], each: impl FnMut(&str, &'a str)) -> bool {
-    struct Members<F>(F);
-
-    #[derive(serde::Deserialize)]
-    struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
-
-    impl<'a, F: FnMut(&str, &'a str)> Visitor<'a> for Members<F> {
-        type Value = ();
-
-        fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-            out.write_str("an object")
-        }
-
-        fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<(), A::Error> {
-            while let Some((name, json)) = map.next_entry::<Name<'a>, &'a RawValue>()? {
-                self.0(&name.0, json.get());
-            }
-            Ok(())
-        }
-    }
-
-    let value = value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value);
-    let mut reader = serde_json::Deserializer::from_slice(value);
-    value.trim_ascii_start().starts_with(b"{")
-        && reader.deserialize_map(Members(each)).is_ok()
-        && reader.end().is_ok()
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! A keyspace as a virtual table of SQLite. The rows come from the query's `Reader`.
 
 mod fields;
+mod groups;
+mod indexed;
 mod kept;
 mod plan;
 mod schema;
@@ -14,18 +16,18 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_client::Entry;
+use quorate_client::{Entry, QueryOptions};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use rusqlite::vtab::{self, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor};
 
 use self::fields::Found;
+pub(crate) use self::groups::Groups;
 use self::kept::Kept;
 pub(crate) use self::plan::Plan;
 use self::schema::KEY;
 pub(crate) use self::schema::{Schema, Schemas};
-use self::span::Comparison;
-pub(crate) use self::span::Span;
+pub(crate) use self::span::{Comparison, Span};
 use crate::error::SqlError;
 use crate::reader::{Pages, Reader};
 
@@ -99,7 +101,11 @@ unsafe impl VTab for Table {
     }
 
     fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let plan = Plan::choose(&self.keyspace, info)?;
+        let schema = self
+            .reader
+            .serves_queries(&self.keyspace)
+            .then_some(&*self.schema);
+        let plan = Plan::choose(&self.keyspace, schema, info)?;
         info.set_idx_num(self.reader.offer(plan));
         info.set_idx_str(PLAN_NAME)?;
         Ok(true)
@@ -137,10 +143,20 @@ impl Table {
             .map(|at| (KEY, at))
             .or(plan.lookup.map(|column| (column, 0)));
         let column = lookup.map(|(column, _)| column);
-        let Some(kept) = self.kept(number, &plan, column, span == plan.span)? else {
+        let by_index = plan.by_index.as_ref();
+        let terms = by_index.and_then(|it| Some((it.name.clone(), it.spans(values)?)));
+        // Rows in memory would all be looked at, each time.
+        let kept = match (&terms, lookup) {
+            (Some(_), None) => None,
+            _ => self.kept(number, &plan, column, span == plan.span && terms.is_none())?,
+        };
+        let Some(kept) = kept else {
             let mut pages = self
                 .reader
                 .pages(&self.keyspace, span, plan.reverse, plan.keys_only);
+            if let Some((index, terms)) = terms {
+                pages.by_index(QueryOptions::new(index, terms));
+            }
             let page = pages.next(&self.reader)?;
             return Ok(Source::Cluster(Box::new(pages), page));
         };

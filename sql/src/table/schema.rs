@@ -6,12 +6,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientError, Entry, ReadOptions, ScanOptions};
 use quorate_proto::v1;
+use quorate_types::query::{Expression, Row, Term};
 use quorate_types::{Reason, Revision};
 use rusqlite::types::ValueRef;
 
 use super::fields::{Fields, Found};
-use crate::text::quote_name;
-use crate::value::Kind;
+use super::span::Span;
+use crate::text::{Named, quote_name};
+use crate::value::{Kind, is_exact_as_real};
 
 /// The columns that every table has. `SELECT *` leaves out those after `revision`.
 const OWN: [&str; 5] = ["key", "value", "revision", "expires_at", "siblings"];
@@ -39,13 +41,26 @@ enum Values {
 pub(crate) struct Schema {
     values: Values,
     fields: Fields,
+    /// Each is a column behind the fields, which `SELECT *` leaves out.
+    indexes: Vec<Indexed>,
+}
+
+/// An index that is ready.
+#[derive(Debug)]
+struct Indexed {
+    name: String,
+    /// Its name, with `_` behind it where another column has that.
+    column: String,
+    prefix: String,
+    on: Expression,
 }
 
 /// The schemas that a session has found, by keyspace and by the revision that was asked for.
 #[derive(Debug, Default)]
 pub(crate) struct Schemas(Mutex<HashMap<KeyspaceAt, Arc<Schema>>>);
 
-type KeyspaceAt = (u32, Option<Revision>);
+/// With the ids of its indexes.
+type KeyspaceAt = (u32, Option<Revision>, Vec<u64>);
 
 impl Schemas {
     /// The columns of a keyspace, as they were found before or are now.
@@ -55,15 +70,17 @@ impl Schemas {
         keyspace: &v1::Keyspace,
         read: &ReadOptions,
     ) -> Result<Arc<Schema>, ClientError> {
-        let name = (keyspace.id, read.at);
+        let ids = ready(keyspace).map(|index| index.id).collect();
+        let name = (keyspace.id, read.at, ids);
         if let Some(known) = self.0.lock().get(&name) {
             return Ok(Arc::clone(known));
         }
-        let (schema, is_settled) = Schema::find(client, keyspace, read).await?;
+        let (mut schema, is_settled) = Schema::find(client, keyspace, read).await?;
+        ready(keyspace).for_each(|index| schema.add_index(index));
         let schema = Arc::new(schema);
         if is_settled {
             let mut known = self.0.lock();
-            known.retain(|(id, _), _| *id != keyspace.id);
+            known.retain(|(id, ..), _| *id != keyspace.id);
             known.insert(name, Arc::clone(&schema));
         }
         Ok(schema)
@@ -93,7 +110,7 @@ impl Schema {
         };
         let mut fields = Fields::default();
         if values != Values::Plain {
-            return Ok((Schema { values, fields }, true));
+            return Ok((Schema::new(values, fields), true));
         }
         for declared in &options.schemas {
             fields.declare(&declared.schema, &OWN);
@@ -112,7 +129,73 @@ impl Schema {
             fields.learn(&entry.value, &OWN);
         }
         let is_settled = sample.is_none_or(|rows| !rows.is_empty());
-        Ok((Schema { values, fields }, is_settled))
+        Ok((Schema::new(values, fields), is_settled))
+    }
+
+    fn new(values: Values, fields: Fields) -> Schema {
+        let indexes = Vec::new();
+        Schema {
+            values,
+            fields,
+            indexes,
+        }
+    }
+
+    fn add_index(&mut self, index: &v1::Index) {
+        // One of a later version is not used.
+        let Ok(on) = index.on.parse() else { return };
+        let mut column = index.name.clone();
+        while self
+            .all()
+            .any(|(other, _)| other.eq_ignore_ascii_case(&column))
+        {
+            column.push('_');
+        }
+        self.indexes.push(Indexed {
+            name: index.name.clone(),
+            column,
+            prefix: index.prefix.clone(),
+            on,
+        });
+    }
+
+    /// An index that has all keys of a span with a term in a column: its name, and the column's type.
+    pub(super) fn index_of(&self, column: usize, span: &Span) -> Option<(&str, Option<Kind>)> {
+        let at = column.checked_sub(OWN.len())?;
+        let Some(field) = self.fields.list.get(at) else {
+            return Some((&self.indexes.get(at - self.fields.list.len())?.name, None));
+        };
+        let fits = |it: &&Indexed| {
+            it.on.field() == Some(&field.name) && span.has_prefix(it.prefix.as_bytes())
+        };
+        Some((&self.indexes.iter().find(fits)?.name, field.kind()))
+    }
+
+    /// How the replicas compute the column of that name, and its type; none: they cannot.
+    pub(super) fn computed(&self, column: &str) -> Option<(Expression, Option<Kind>)> {
+        let mut fields = self.fields.list.iter();
+        let field = fields.find(|field| field.column.eq_ignore_ascii_case(column))?;
+        // There a text keeps its quotes.
+        let field = Some(field).filter(|field| field.kind() != Some(Kind::Json))?;
+        Some((Expression::of_field(&field.name)?, field.kind()))
+    }
+
+    /// What a name is here.
+    pub(crate) fn named(&self, name: &str) -> Named {
+        if self.computed(name).is_some() {
+            Named::Field
+        } else if self
+            .all()
+            .any(|(column, _)| column.eq_ignore_ascii_case(name))
+        {
+            Named::Other
+        } else {
+            Named::Nothing
+        }
+    }
+
+    fn is_hidden(&self, column: usize) -> bool {
+        matches!(column, EXPIRES_AT | SIBLINGS) || column >= OWN.len() + self.fields.list.len()
     }
 
     fn all(&self) -> impl Iterator<Item = (&str, Option<Kind>)> {
@@ -126,6 +209,7 @@ impl Schema {
                 .iter()
                 .map(|it| (it.column.as_str(), it.kind())),
         )
+        .chain(self.indexes.iter().map(|it| (it.column.as_str(), None)))
     }
 
     /// The columns of `SELECT *`, with their types.
@@ -133,14 +217,18 @@ impl Schema {
         let shown = self
             .all()
             .enumerate()
-            .filter(|(column, _)| !is_hidden(*column));
+            .filter(|(column, _)| !self.is_hidden(*column));
         shown.map(|(_, column)| column)
     }
 
     /// The table as SQLite wants it declared.
     pub(super) fn declaration(&self) -> String {
         let columns = self.all().enumerate().map(|(column, (name, kind))| {
-            let hidden = if is_hidden(column) { " HIDDEN" } else { "" };
+            let hidden = if self.is_hidden(column) {
+                " HIDDEN"
+            } else {
+                ""
+            };
             let kind = kind.map_or("", Kind::declaration);
             format!("{} {kind}{hidden}, ", quote_name(name))
         });
@@ -172,6 +260,12 @@ impl Schema {
             REVISION => take(number(Some(entry.revision.0).filter(|it| *it > 0))),
             EXPIRES_AT => take(number(entry.expires_at.map(|at| at.0))),
             SIBLINGS => take(ValueRef::Integer(i64::from(entry.siblings))),
+            _ if self.is_hidden(column) => {
+                let index = &self.indexes[column - OWN.len() - self.fields.list.len()];
+                let is_indexed = entry.key.starts_with(index.prefix.as_bytes());
+                let term = index.on.term(&Row::new(&entry.key, &entry.value));
+                with_term(term.as_ref().filter(|_| is_indexed), None, take)
+            }
             _ => {
                 if found.is_empty() {
                     self.fields.find(&entry.value, found);
@@ -186,8 +280,28 @@ impl Schema {
     }
 }
 
-fn is_hidden(column: usize) -> bool {
-    matches!(column, EXPIRES_AT | SIBLINGS)
+/// Hands a term to `take` as a column of that type shows it.
+pub(super) fn with_term<T>(
+    term: Option<&Term>,
+    kind: Option<Kind>,
+    take: impl FnOnce(ValueRef<'_>) -> T,
+) -> T {
+    take(match term {
+        None => ValueRef::Null,
+        Some(Term::Text(text)) => ValueRef::Text(text),
+        Some(Term::Real(real)) => ValueRef::Real(*real),
+        Some(Term::Integer(whole)) => match i64::try_from(*whole) {
+            Ok(whole) if kind != Some(Kind::Real) || !is_exact_as_real(whole) => {
+                ValueRef::Integer(whole)
+            }
+            _ => ValueRef::Real(*whole as f64),
+        },
+    })
+}
+
+fn ready(keyspace: &v1::Keyspace) -> impl Iterator<Item = &v1::Index> {
+    let indexes = keyspace.indexes.iter();
+    indexes.filter(|index| index.state() == v1::index::State::Ready)
 }
 
 /// The first rows of a keyspace, and its last ones.

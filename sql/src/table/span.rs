@@ -36,6 +36,13 @@ impl Span {
         self.end == Some(after(&self.start))
     }
 
+    /// Whether all its keys begin so.
+    pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
+        let behind = prefix_end(prefix);
+        &self.start[..] >= prefix
+            && (behind.is_empty() || self.end.as_ref().is_some_and(|end| *end <= behind))
+    }
+
     /// Leaves out keys for which the comparison cannot hold. A number leaves out none: `05` equals it too.
     pub(crate) fn narrow(&mut self, comparison: Comparison, value: ValueRef<'_>) {
         let text = match value {

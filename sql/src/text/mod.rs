@@ -1,10 +1,12 @@
 //! The text of statements: where one ends, what kind it is, and what SQLite gets of it. No I/O.
 
 mod dialect;
+mod grouping;
 mod outline;
 mod tokens;
 
 pub(crate) use dialect::kind_of_type;
+pub(crate) use grouping::{GROUPS_TABLE, Grouping, KEYS_COLUMN, Named, Operand, grouping};
 pub(crate) use outline::Item;
 use tokens::{Class, Token, tokens};
 
@@ -179,6 +181,11 @@ impl Statement {
         names.any(|token| is_it(&token.name()))
     }
 
+    /// Whether its first word is this name, in small letters.
+    pub(crate) fn begins_with(&self, name: &str) -> bool {
+        self.words().next().is_some_and(|word| word.name() == name)
+    }
+
     /// The text for SQLite.
     pub(crate) fn sql(&self, parameters: &[Cell]) -> Result<String, SqlError> {
         dialect::rewrite(&self.tokens, parameters)
@@ -319,6 +326,7 @@ mod tests {
                     statement.hints(),
                     statement.sql(&[Cell::Null]),
                 );
+                grouping(&statement, ("select", &|_| Named::Field), &[]);
                 assert!(!statement.items().is_empty());
                 assert!(statement.parameters().len() <= 65_535);
             }

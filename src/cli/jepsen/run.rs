@@ -25,9 +25,9 @@ const TIME_DEFAULT: Duration = Duration::from_secs(60);
   quorate jepsen run --node './store serve' --client './store speak' --nemesis halves,kill
 
 Workloads: register, append, batch, bank, set, counter, sessions, bounded, expiring, siblings,
-mixed, fence, ladders, lock, lease-lock, watch; and sessions-control, fence-control, lock-control,
-lease-lock-control, watch-control and bank-control, which break the promise by intent and must be
-found out.
+mixed, fence, ladders, lock, lease-lock, watch, index; and sessions-control, fence-control,
+lock-control, lease-lock-control, watch-control, bank-control and index-control, which break the
+promise by intent and must be found out.
 Nemeses: none, halves, minority, majority-ring, bridge, one-way, isolate-leader, flapping, kill,
 kill-leader, kill-majority, kill-all, pause, pause-leader, pause-all, rolling-restart,
 transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe; of disks: power-cut,

@@ -22,7 +22,8 @@ const NODES: std::ops::RangeInclusive<usize> = 3..=7;
 Scenarios: all (of which each seed takes some), calm, network, crashes, disks, clocks,
 topology.
 Work: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an eventual
-keyspace), transactions, sessions, watches, locks; some of them, as the seed has it.
+keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring, index,
+eventual-index, unique; some of them, as the seed has it.
 
 The same seed plays the same course: what fails is made smaller, and the command that replays it is
 printed. docs/SIMULATION.md tells how to chase a seed.

@@ -15,7 +15,7 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::input;
 use super::moment::parse_moment;
-use super::output::Output;
+use super::output::{Format, Output};
 use super::signal::StopSignals;
 use crate::address::HostPort;
 use crate::connection::Connection;
@@ -30,6 +30,7 @@ const MEMORY_MIN_BYTES: u64 = 64 << 20;
 #[command(after_help = "Example:
   quorate sql \"SELECT key, value FROM default WHERE key LIKE 'fruit/%'\"
   quorate sql 'SELECT city, count(*) FROM users GROUP BY city' --level stale --output csv
+  quorate sql 'SELECT * FROM users' --output parquet > users.parquet
   quorate sql                              # a shell
   quorate sql --listen 127.0.0.1:5432      # for psql, drivers and BI tools
 
@@ -90,6 +91,10 @@ pub(super) async fn run(
         }
         return serve(address, &args, session, &output).await;
     }
+    if output.format == Format::Parquet && output.is_terminal() {
+        let hint = "send it to a file: … --output parquet > result.parquet";
+        return Err(CliError::usage("Parquet is not for a terminal", hint));
+    }
     let text = match (args.query, args.file) {
         (Some(query), _) => query,
         (None, Some(path)) => input::read_text(&path, SCRIPT_MAX_BYTES)?,
@@ -101,8 +106,13 @@ pub(super) async fn run(
 
 /// Runs statements until one fails.
 async fn execute(text: &str, session: &mut Session, output: &mut Output) -> Result<(), CliError> {
+    let mut has_result = false;
     for statement in Statement::parse(text)? {
         if let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? {
+            if std::mem::replace(&mut has_result, true) && output.format == Format::Parquet {
+                let hint = "the first one was written; run `quorate sql` once for each";
+                return Err(CliError::usage("a Parquet file holds one result", hint));
+            }
             print::rows(&mut rows, output).await?;
             session.finish(&rows);
         }

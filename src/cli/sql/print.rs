@@ -1,6 +1,6 @@
-//! A result as a table for people, as lines of JSON, or as CSV, each written as its rows come.
+//! A result as a table for people, as lines of JSON, as CSV or as Parquet, each written as its rows come.
 
-use quorate_sql::{Cell, Column, KeyspaceRead, Kind, QueryReceipt, Row, Rows};
+use quorate_sql::{Cell, Column, KeyspaceRead, Kind, ParquetFile, QueryReceipt, Row, Rows};
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
@@ -11,6 +11,24 @@ use crate::cli::output::{Format, Output};
 const WIDTH_MAX_CHARS: usize = 80;
 
 pub(super) async fn rows(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
+    if output.format == Format::Parquet {
+        parquet(rows, output).await?;
+    } else {
+        lines(rows, output).await?;
+    }
+    output.flush()?;
+    match rows.receipt() {
+        Some(receipt) if output.receipt && output.is_json() => {
+            output.json(&receipt_json(&receipt))?
+        }
+        Some(receipt) if output.receipt => output.remark(&receipt.to_string()),
+        Some(receipt) => warn_of_siblings(&receipt, output),
+        None => {}
+    }
+    output.flush()
+}
+
+async fn lines(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
     let columns = rows.columns().to_vec();
     let mut batch = rows.next().await?.unwrap_or_default();
     let layout = Layout::new(output.format, columns, &batch);
@@ -24,16 +42,16 @@ pub(super) async fn rows(rows: &mut Rows, output: &mut Output) -> Result<(), Cli
         output.flush()?;
         batch = rows.next().await?.unwrap_or_default();
     }
-    output.flush()?;
-    match rows.receipt() {
-        Some(receipt) if output.receipt && output.is_json() => {
-            output.json(&receipt_json(&receipt))?
-        }
-        Some(receipt) if output.receipt => output.remark(&receipt.to_string()),
-        Some(receipt) => warn_of_siblings(&receipt, output),
-        None => {}
+    Ok(())
+}
+
+async fn parquet(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
+    let named = Layout::new(Format::Json, rows.columns().to_vec(), &[]);
+    let mut file = ParquetFile::new(named.columns)?;
+    while let Some(batch) = rows.next().await? {
+        output.bytes(&file.add(batch)?)?;
     }
-    output.flush()
+    output.bytes(&file.finish()?)
 }
 
 fn warn_of_siblings(receipt: &QueryReceipt, output: &Output) {
@@ -122,7 +140,7 @@ impl Layout {
                 padded.collect::<String>().trim_end().to_owned()
             }
             Format::Csv => cells.map(csv_field).collect::<Vec<_>>().join(","),
-            Format::Json => format!(
+            Format::Json | Format::Parquet => format!(
                 "{{{}}}",
                 cells.map(json_member).collect::<Vec<_>>().join(",")
             ),

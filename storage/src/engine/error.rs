@@ -100,6 +100,9 @@ pub enum EngineError {
     /// A range was to end before all that was applied to it had been flushed.
     #[error("range {range} has writes in memory, and cannot end before their flush")]
     Unflushed { range: u64 },
+    /// The index does not have all of the range's rows yet, or no longer.
+    #[error("index {index} is not built here")]
+    Unindexed { index: u64 },
     /// The engine was closed.
     #[error("the engine is closed")]
     Closed,
@@ -124,6 +127,7 @@ impl EngineError {
             | Self::Dropped { .. }
             | Self::Ended { .. }
             | Self::Unflushed { .. }
+            | Self::Unindexed { .. }
             | Self::Closed => false,
         }
     }

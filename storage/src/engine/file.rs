@@ -20,8 +20,8 @@ use super::record;
 use super::view::{CURRENT, FileView, META, MetaKind, meta_name};
 use crate::disk::{Disk, Doorbell, FolderLock, OpenMode};
 
-/// The range number under which a file's own record stands.
-const FILE_RECORD_RANGE: u64 = u64::MAX;
+/// The range number under which a file's own records stand.
+pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
 
 /// A file and the ranges in it.
 pub(super) struct EngineFile {

@@ -16,6 +16,7 @@ use super::error::EngineError;
 use super::file::{EngineFile, Writer};
 use super::gc::{self, Collected};
 use super::history::{HISTORY, HistoryKey, RunWriter};
+use super::index::{self, Entries};
 use super::memtable::{MemTable, Slots};
 use super::range::FlushJob;
 use super::record::{self, Ending, Record};
@@ -62,7 +63,8 @@ impl Worker for Flusher {
 /// Flushes what is frozen, or does one step of tidying. Says whether there may
 /// be more to do.
 fn round(file: &EngineFile, common: &Common, tidy: bool) -> Result<bool, EngineError> {
-    if flush(file, common)? {
+    // In turns: an index is built also while flushes follow each other.
+    if flush(file, common)? | (tidy && index::step(file, common)?) {
         return Ok(true);
     }
     Ok(tidy && gc::step(file, common)?)
@@ -92,7 +94,7 @@ fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
         for job in &jobs {
             tables.flush_meta(job)?;
             let next = gc::history_step(
-                &mut tables.history,
+                &mut tables,
                 &job.range,
                 job.meta.floor,
                 common.options.history_blocks_max(),
@@ -129,6 +131,8 @@ fn flush_table(
         let mut into = Rows {
             current: &mut tables.current,
             run: RunWriter::new(&mut tables.history, job.range.id, through),
+            index: &mut tables.index,
+            range: job.range.id,
             floor: job.meta.floor,
             buffer: Vec::new(),
         };
@@ -149,14 +153,18 @@ pub(super) struct Tables<'a> {
     pub(super) current: Table<'a, &'static [u8], &'static [u8]>,
     pub(super) history: Table<'a, HistoryKey, &'static [u8]>,
     pub(super) meta: Table<'a, &'static [u8], &'static [u8]>,
+    /// Whoever changes rows or history tells it.
+    pub(super) index: Entries<'a>,
 }
 
 impl<'a> Tables<'a> {
     pub(super) fn open(transaction: &'a WriteTransaction) -> Result<Self, EngineError> {
+        let meta = transaction.open_table(META)?;
         Ok(Self {
             current: transaction.open_table(CURRENT)?,
             history: transaction.open_table(HISTORY)?,
-            meta: transaction.open_table(META)?,
+            index: Entries::open(transaction, &meta)?,
+            meta,
         })
     }
 
@@ -184,6 +192,8 @@ impl<'a> Tables<'a> {
 struct Rows<'f, 't> {
     current: &'f mut Table<'t, &'static [u8], &'static [u8]>,
     run: RunWriter<'f, 't>,
+    index: &'f mut Entries<'t>,
+    range: u64,
     floor: u64,
     buffer: Vec<u8>,
 }
@@ -199,6 +209,9 @@ impl Rows<'_, '_> {
             }
             None => self.current.remove(key)?,
         };
+        let stored = (key, old.as_ref().map(redb::AccessGuard::value));
+        self.index
+            .flushed(stored, slots, (self.range, self.floor))?;
         let slots = slots.as_slice();
         let ending = |at: usize| {
             let by_delete = slots[at].version().is_none();

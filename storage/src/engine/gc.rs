@@ -10,17 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use redb::{ReadableTable, Table};
+use redb::ReadableTable;
 
 use super::EngineOptions;
 use super::error::EngineError;
 use super::file::{EngineFile, Writer};
 use super::flush::Tables;
-use super::history::{HistoryKey, next_run, runs_through};
+use super::history::{next_run, runs_through};
 use super::range::Range;
 use super::record::RangeMeta;
 use super::store::Common;
 use super::view::{FileView, MetaKind, meta_name};
+
+/// Rows or blocks that are removed together where each has to be looked at, for its entries in indexes.
+const PIECE_RECORDS: usize = 4096;
 
 /// How far a range's history has been removed; holds once committed.
 pub(super) struct Collected {
@@ -41,14 +44,14 @@ impl Collected {
 /// Removes up to `limit` blocks of the range's runs that ended at or below
 /// `floor`.
 pub(super) fn history_step(
-    history: &mut Table<'_, HistoryKey, &'static [u8]>,
+    tables: &mut Tables<'_>,
     range: &Arc<Range>,
     floor: u64,
     limit: usize,
 ) -> Result<Collected, EngineError> {
     let collected = range.collected.load(Ordering::Relaxed);
     let blocks = if collected < floor {
-        remove_history(history, range.id, floor, limit)?
+        remove_history(tables, range.id, floor, limit)?
     } else {
         0
     };
@@ -62,19 +65,26 @@ pub(super) fn history_step(
 /// Removes up to `limit` blocks of the range's runs up to `through`. Says how
 /// many.
 fn remove_history(
-    history: &mut Table<'_, HistoryKey, &'static [u8]>,
+    tables: &mut Tables<'_>,
     range: u64,
     through: u64,
     limit: usize,
 ) -> Result<usize, EngineError> {
     let mut doomed: Vec<(u64, Bytes, u64)> = Vec::new();
-    for found in history.range(runs_through(range, through))?.take(limit) {
+    for found in tables
+        .history
+        .range(runs_through(range, through))?
+        .take(limit)
+    {
         let (name, _) = found?;
         let (_, run, key, complement) = name.value();
         doomed.push((run, Bytes::copy_from_slice(key), complement));
     }
     for (run, key, complement) in &doomed {
-        history.remove((range, *run, key.as_ref(), *complement))?;
+        let name = (range, *run, key.as_ref(), *complement);
+        if let Some(block) = tables.history.remove(name)? {
+            tables.index.remove_block((range, *run), block.value())?;
+        }
     }
     Ok(doomed.len())
 }
@@ -114,12 +124,7 @@ fn collect_range(
     };
     let transaction = writer.begin()?;
     let limit = common.options.history_blocks_max();
-    let collected = history_step(
-        &mut Tables::open(&transaction)?.history,
-        range,
-        meta.floor,
-        limit,
-    )?;
+    let collected = history_step(&mut Tables::open(&transaction)?, range, meta.floor, limit)?;
     if collected.blocks == 0 {
         transaction.abort()?;
     } else {
@@ -213,7 +218,7 @@ fn drop_piece(
             meta.has_ended || remove_current(&mut tables, &meta.interval, limit)? < limit;
         if done {
             let limit = options.history_blocks_max();
-            done = remove_history(&mut tables.history, id, u64::MAX, limit)? < limit;
+            done = remove_history(&mut tables, id, u64::MAX, limit)? < limit;
         }
         if done {
             let name = meta_name(id, MetaKind::Dropping, &[]);
@@ -238,7 +243,9 @@ fn remove_current(
         doomed.push(Bytes::copy_from_slice(key.value()));
     }
     for key in &doomed {
-        tables.current.remove(key.as_ref())?;
+        if let Some(stored) = tables.current.remove(key.as_ref())? {
+            tables.index.remove_row(key, stored.value())?;
+        }
     }
     Ok(doomed.len())
 }
@@ -247,8 +254,14 @@ fn remove_current(
 pub(super) fn remove_all(
     tables: &mut Tables<'_>,
     id: u64,
-    (start, end): &(Bytes, Bytes),
+    interval: &(Bytes, Bytes),
 ) -> Result<(), EngineError> {
+    if !tables.index.is_unused() {
+        while remove_current(tables, interval, PIECE_RECORDS)? > 0 {}
+        while remove_history(tables, id, u64::MAX, PIECE_RECORDS)? > 0 {}
+        return Ok(());
+    }
+    let (start, end) = interval;
     let behind = (!end.is_empty()).then_some(end.as_ref());
     match behind {
         Some(end) => tables

@@ -96,6 +96,7 @@ impl Intake<'_> {
                 self.check_key(key)?;
                 record::decode(key, value)?;
                 tables.current.insert(key, value)?;
+                tables.index.add_row(key, value)?;
                 self.counts.current += 1;
             }
             kind if kind == ItemKind::History as u8 => {
@@ -135,6 +136,7 @@ impl Intake<'_> {
         if let Some((key, complement)) = last {
             let name = (self.range.id, run, key.as_ref(), complement);
             tables.history.insert(name, value)?;
+            tables.index.add_block((self.range.id, run), value)?;
         }
         Ok(())
     }

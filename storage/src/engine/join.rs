@@ -186,6 +186,7 @@ fn copy_rows(from: &FileView, range: &Range, tables: &mut Tables<'_>) -> Result<
         // Damage must not travel.
         record::decode(key.value(), stored.value())?;
         tables.current.insert(key.value(), stored.value())?;
+        tables.index.add_row(key.value(), stored.value())?;
     }
     Ok(())
 }
@@ -210,6 +211,7 @@ fn copy_history(
             };
             let name = (heir, run, key.as_ref(), complement);
             tables.history.insert(name, block.as_slice())?;
+            tables.index.add_block((heir, run), &block)?;
         }
     }
     Ok(())

@@ -3,12 +3,14 @@
 //! One table is the active one of its range and takes writes; all others are
 //! immutable and wait for their flush. Plain code over values: no locks here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use quorate_types::Author;
+use quorate_types::query::{Index, IndexPlace};
+use quorate_types::{Author, KeyInterval};
 
+use super::index::Kept;
 use super::{Change, Version};
 
 /// What a key costs beside its bytes: tree node, handles, allocations. An
@@ -16,6 +18,8 @@ use super::{Change, Version};
 const ROW_OVERHEAD_BYTES: usize = 160;
 /// What one more version of a key costs beside its bytes.
 const SLOT_OVERHEAD_BYTES: usize = 96;
+/// What an entry of an index costs beside its term.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Keys and values up to this size are copied, so that they do not keep the
 /// (much larger) message alive that they arrived in.
 const COPY_BYTES_MAX: usize = 1024;
@@ -40,6 +44,13 @@ impl Slot {
             value: value.clone(),
             causal: self.causal.as_deref().cloned(),
         })
+    }
+
+    /// Under which stored terms an index has it.
+    pub(super) fn terms(&self, index: &Index, key: &[u8]) -> Vec<Bytes> {
+        let causal = self.causal.as_ref().map(|causal| &causal[..]);
+        let terms = |value: &Bytes| index.terms_of_row(key, value, causal);
+        self.value.as_ref().map_or(Vec::new(), terms)
     }
 
     fn bytes(&self) -> usize {
@@ -112,6 +123,8 @@ impl Slots {
 #[derive(Debug, Default)]
 pub(super) struct MemTable {
     rows: BTreeMap<Bytes, Slots>,
+    /// For each index that there was at its first write, the entries of all versions that it has had.
+    indexed: Vec<(Index, BTreeSet<IndexPlace>)>,
     bytes: usize,
     last_revision: u64,
 }
@@ -133,6 +146,33 @@ impl MemTable {
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Slots> {
         self.rows.get(key)
+    }
+
+    /// Has an empty table keep entries in those indexes that may be of its keys.
+    pub(super) fn keep_entries(&mut self, indexes: &[Kept], (start, end): &(Bytes, Bytes)) {
+        let own = KeyInterval::new(start.clone(), end.clone());
+        let is_near = |index: &&Index| index.row_intervals().iter().any(|it| it.overlaps(&own));
+        let indexes = indexes.iter().filter(|kept| kept.is_kept_up());
+        let indexes = indexes.map(|kept| &kept.index).filter(is_near);
+        self.indexed = indexes.map(|it| (it.clone(), BTreeSet::new())).collect();
+    }
+
+    /// Its entries in an index; none: it keeps none.
+    pub(super) fn entries(&self, id: u64) -> Option<&BTreeSet<IndexPlace>> {
+        let found = self.indexed.iter().find(|(index, _)| index.id == id);
+        found.map(|(_, entries)| entries)
+    }
+
+    /// The same, from all of its versions.
+    pub(super) fn make_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
+        let mut entries = BTreeSet::new();
+        for (key, slots) in &self.rows {
+            for term in slots.as_slice().iter().flat_map(|it| it.terms(index, key)) {
+                let key = key.clone();
+                entries.insert(IndexPlace { term, key });
+            }
+        }
+        entries
     }
 
     /// Takes a change. What ended at or below `floor` is dropped at once.
@@ -168,6 +208,15 @@ impl MemTable {
             }
         };
         self.last_revision = self.last_revision.max(slot.revision);
+        for (index, entries) in &mut self.indexed {
+            for term in slot.terms(index, &key) {
+                let bytes = ENTRY_OVERHEAD_BYTES + term.len() + key.len();
+                let key = Bytes::copy_from_slice(&key);
+                if entries.insert(IndexPlace { term, key }) {
+                    self.bytes += bytes;
+                }
+            }
+        }
         // Most writes are of keys that are here: those need no copy of the key.
         if let Some(row) = self.rows.get_mut(key.as_ref()) {
             let grown = row.push(slot, floor);

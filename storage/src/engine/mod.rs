@@ -9,7 +9,7 @@
 //! in memory, `view` one committed state of a file, `history` the
 //! superseded versions in it, `scan` the merge of all of them, `changes` what was written after a
 //! revision, `flush` the way from memory to file, `gc` the way out, `heirs` ranges that take over
-//! another one's keys, `middle` how large a range is,
+//! another one's keys, `middle` how large a range is, `index` secondary indexes,
 //! `export` and `import` the way to another node, `pages` the checksummed
 //! blocks under redb.
 
@@ -24,6 +24,7 @@ mod hash;
 mod heirs;
 mod history;
 mod import;
+mod index;
 mod join;
 mod memtable;
 mod middle;
@@ -45,6 +46,7 @@ pub use error::EngineError;
 pub use export::Export;
 pub use hash::StateHash;
 pub use heirs::Heir;
+pub use index::{IndexPage, IndexProgress, IndexRequest};
 pub use middle::Halves;
 pub use record::{Elder, RangeMeta};
 pub use scan::{ScanPage, ScanRequest};

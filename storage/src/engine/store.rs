@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
 use tokio::sync::{oneshot, watch};
 
@@ -41,6 +42,8 @@ pub(super) struct Common {
     pub(super) ticking: AtomicBool,
     /// Whether the ticker was asked for relief since memory became scarce.
     pub(super) relieving: AtomicBool,
+    /// The indexes that there are to be; none: nobody has said yet.
+    pub(super) indexes: Mutex<Option<Vec<Index>>>,
     memory_bytes: AtomicUsize,
     flushes: AtomicU64,
     flushed_rows: AtomicU64,
@@ -57,6 +60,7 @@ impl Common {
             tick: AtomicU64::new(1),
             ticking: AtomicBool::new(false),
             relieving: AtomicBool::new(false),
+            indexes: Mutex::default(),
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
             flushed_rows: AtomicU64::new(0),
@@ -165,7 +169,7 @@ impl<F: FnOnce() + Send> Worker for Errand<F> {
 /// Everything behind the handles.
 pub(super) struct Inner {
     pub(super) common: Arc<Common>,
-    files: Vec<Arc<EngineFile>>,
+    pub(super) files: Vec<Arc<EngineFile>>,
     /// Files of ranges that are not in the one that their id says: they have taken over another
     /// range's keys, and so its file.
     inherited: RwLock<HashMap<u64, Arc<EngineFile>>>,

@@ -124,6 +124,10 @@ impl RangeTable {
             u64::MAX
         };
         let before = state.active.bytes();
+        if state.active.is_empty() {
+            let view = state.view.clone();
+            state.active.keep_entries(&view.indexes, &range.interval);
+        }
         let is_over = state.has_ended || state.waits;
         let changes = if is_over { Vec::new() } else { changes };
         for change in changes {
@@ -442,7 +446,7 @@ impl RangeTable {
     }
 }
 
-fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineError> {
+pub(super) fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineError> {
     let floor = state.effective_floor();
     match at {
         Some(asked) if asked < floor => Err(EngineError::BelowFloor { asked, floor }),

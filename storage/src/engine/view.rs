@@ -9,10 +9,13 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use redb::{Range, ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableDefinition};
+use redb::{
+    Range, ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableDefinition, TableError,
+};
 
 use super::error::EngineError;
 use super::history::{self, HISTORY, HistoryKey, Past, Run, RunReader};
+use super::index::{self, ENTRIES, EntryName, Indexes};
 use super::record::{self, RangeMeta};
 use super::{HistoryEntry, Version};
 
@@ -44,6 +47,8 @@ pub(super) enum MetaKind {
     Dropping = 2,
     /// The file's own record; stands under range 2^64-1, which no range has.
     File = 3,
+    /// An index of the file; stands there too.
+    Index = 4,
 }
 
 /// The tables of a file as of one commit.
@@ -51,6 +56,9 @@ pub(super) struct FileView {
     pub(super) current: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(super) history: ReadOnlyTable<HistoryKey, &'static [u8]>,
     pub(super) meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    pub(super) indexes: Indexes,
+    /// None: there never was an index.
+    pub(super) entries: Option<ReadOnlyTable<EntryName, u64>>,
     /// Whether there is any history, which saves looking for it.
     has_history: bool,
 }
@@ -64,11 +72,19 @@ impl std::fmt::Debug for FileView {
 impl FileView {
     pub(super) fn new(transaction: &ReadTransaction) -> Result<Self, EngineError> {
         let history = transaction.open_table(HISTORY)?;
+        let meta = transaction.open_table(META)?;
+        let indexes = index::read_all(&meta)?;
+        let entries = match transaction.open_table(ENTRIES) {
+            Err(TableError::TableDoesNotExist(_)) => None,
+            entries => Some(entries?),
+        };
         Ok(Self {
+            indexes,
+            entries,
             current: transaction.open_table(CURRENT)?,
             has_history: !history.is_empty()?,
             history,
-            meta: transaction.open_table(META)?,
+            meta,
         })
     }
 

@@ -194,6 +194,32 @@ async fn fill(cluster: &Cluster, dir: &str, dice: &mut Dice) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn indexes_and_the_size_of_a_cache_come_back() {
+    let work = tempfile::tempdir().unwrap();
+    let dir = work.path().to_str().unwrap();
+    let original = empty(1).await;
+    for line in [
+        "keyspace create users --mode strong",
+        "keyspace create pages --mode eventual --evict-above 5000",
+        "put ada 1 --keyspace users",
+        "index create by-value --keyspace users --on value --unique",
+        &format!("backup create {dir}"),
+    ] {
+        run(&original, 0, line).await;
+    }
+    let restored = empty(1).await;
+    run(&restored, 0, &format!("backup restore {dir}")).await;
+    let admin = restored.client().admin();
+    let index = admin.list_indexes("users").await.unwrap().remove(0);
+    admin.await_index("users", &index, |_| {}).await.unwrap();
+    let query = "query --keyspace users --index by-value --equals 1 --keys-only";
+    assert_eq!(run(&restored, 0, query).await.text(), "ada");
+    run(&restored, 4, "put eve 1 --keyspace users").await;
+    let shown = run(&restored, 0, "keyspace show pages -o json").await;
+    assert_eq!(shown.json()["evict_above_bytes"], 5000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_restored_equals_the_original() {
     for seed in 0..rounds("QUORATE_SEEDS", 1) {
         let work = tempfile::tempdir().unwrap();

@@ -155,3 +155,21 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
         [[Cell::Integer(0)]]
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duckdb_reads_a_parquet_file_of_several_row_groups() {
+    let Some(mut python) = super::python_with("duckdb").await else {
+        return;
+    };
+    let cluster = Cluster::start(1).await;
+    let query = format!(
+        "{NUMBERS} SELECT i, i / 2.0 AS half, iif(i % 3, 'é' || i, NULL) AS text, x'00ff' AS bytes, \
+         hex(zeroblob(10000)) AS wide FROM n"
+    );
+    let written = cluster.expect(0, &["sql", &query, "-o", "parquet"]).await;
+    let file = cluster.dir().join("result.parquet");
+    std::fs::write(&file, written.stdout).unwrap();
+    python.args(["-c", include_str!("parquet.py")]).arg(file);
+    let ran = crate::harness::finish(python, b"").await;
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+}

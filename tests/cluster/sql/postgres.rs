@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
-use super::{fill, run};
+use super::{fill, run, works};
 use crate::harness::{Cluster, READY_MAX, finish, free_address, wait_until};
 
 const SCRIPT: &str = include_str!("drivers.py");
@@ -40,11 +40,6 @@ async fn start() -> (Cluster, Child, SocketAddr) {
     })
     .await;
     (cluster, port, address)
-}
-
-async fn works(program: &str, arguments: &[&str]) -> bool {
-    let output = Command::new(program).args(arguments).output().await;
-    output.is_ok_and(|output| output.status.success())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,14 +88,10 @@ async fn psql_lists_tables_and_reads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drivers_and_an_orm_reflect_and_read() {
-    let python = std::env::var("QUORATE_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    if !works(&python, &["-c", "import asyncpg, psycopg, sqlalchemy"]).await {
-        return eprintln!(
-            "SKIPPED: {python} lacks asyncpg, psycopg or sqlalchemy; QUORATE_PYTHON names another"
-        );
-    }
+    let Some(mut command) = super::python_with("asyncpg, psycopg, sqlalchemy").await else {
+        return;
+    };
     let (_cluster, _port, address) = start().await;
-    let mut command = Command::new(&python);
     command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
     let ran = finish(command, b"").await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);

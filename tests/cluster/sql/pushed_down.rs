@@ -48,6 +48,15 @@ fn condition(dice: &mut Dice, depth: u32) -> String {
     let pattern: String = (0..3)
         .map(|_| pick(dice, &["a", "A", "5", "é", "/", "%", "_", "*", "?"]))
         .collect();
+    let constant = ["5", "5.0", "0", "'5'", "'a'", "'05'", "NULL", "x'61'"];
+    if dice.percent(25) {
+        return match dice.below(4) {
+            0 => format!("t.f LIKE '{pattern}%'"),
+            1 => format!("t.n IN (3, '4', {})", pick(dice, &constant)),
+            2 => format!("t.n {operator} {}", pick(dice, &constant)),
+            _ => format!("t.f {operator} {}", pick(dice, &constant)),
+        };
+    }
     match dice.below(if depth < 2 { 12 } else { 8 }) {
         0 | 1 => format!("t.key {operator} {}", text(dice)),
         2 => format!("t.key LIKE '{pattern}%'"),
@@ -85,7 +94,21 @@ fn query(dice: &mut Dice) -> String {
             "u.key = t.key",
         ],
     );
-    match dice.below(8) {
+    let prefix = pick(dice, &["", "a", "é", "5/"]);
+    let (summed, group) = (
+        pick(dice, &["n", "f"]),
+        pick(dice, &["n % 7", "n", "typeof(f)"]),
+    );
+    match dice.below(12) {
+        8 => format!(
+            "SELECT {group}, count(*), count(f), sum({summed}), avg(n), min(n), max(n) FROM t \
+             WHERE key LIKE '{prefix}%' GROUP BY 1 ORDER BY 1"
+        ),
+        9 => format!("SELECT count(*), total(n), count(DISTINCT n) FROM t WHERE {condition}"),
+        10 => format!(
+            "SELECT substr(key, 1, 2), sum(n) FROM t WHERE key >= '{prefix}' GROUP BY 1 \
+             HAVING count(*) > 1 ORDER BY 1"
+        ),
         0 => format!(
             "SELECT count(*), min(u.key), max(u.key) FROM t JOIN t u ON {on} WHERE {condition}"
         ),
@@ -162,8 +185,13 @@ async fn random_queries_give_what_a_plain_table_gives() {
             run(&cluster, "range split a5 --keyspace t").await;
         }
         let (mut session, mut filled) = (session(&client), 0);
-        let queries = rounds("QUORATE_QUERIES", 60);
-        for _ in 0..queries {
+        let queries = rounds("QUORATE_QUERIES", 100);
+        for number in 0..queries {
+            if number == queries / 3 {
+                run(&cluster, "index create by-n --keyspace t --on $.n").await;
+                run(&cluster, "index create by-f --keyspace t --on $.f").await;
+                session = super::session(&client);
+            }
             let query = query(&mut dice);
             let found = ask(&mut session, &query).await;
             let (found, _) = found.unwrap_or_else(|error| panic!("{shape}: {query}: {error}"));
@@ -181,11 +209,15 @@ async fn a_query_reads_no_more_than_it_needs() {
     let client = cluster.client();
     fill(
         &client,
-        (0..3000).map(|n| (format!("k/{n:04}"), format!(r#"{{"n": {n}}}"#))),
+        (0..3000).map(|n| (format!("k/{n:04}"), format!(r#"{{"n": {n}, "m": {}}}"#, -n))),
     )
     .await;
+    run(&cluster, "index create by-m --on $.m").await;
     let mut session = session(&client);
     for (query, answer, rows_max, requests_max) in [
+        ("SELECT n FROM default WHERE m = -7", 7, 1, 1),
+        ("SELECT sum(n) FROM default WHERE m > -3", 3, 4, 1),
+        ("SELECT max(n) FROM default", 2999, 3, 3),
         ("SELECT n FROM default WHERE key = 'k/0007'", 7, 1, 1),
         (
             "SELECT count(*) FROM default WHERE key LIKE 'k/12%'",

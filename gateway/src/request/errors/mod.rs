@@ -74,6 +74,17 @@ pub enum GatewayError {
         /// The name that was to be made.
         name: String,
     },
+    /// No such index. No effect.
+    #[error(
+        "keyspace `{keyspace}` has no index `{name}` that serves; `quorate index list` shows all, `quorate index create` makes one"
+    )]
+    IndexNotFound { keyspace: String, name: String },
+    /// The index does not have all keys yet. No effect.
+    #[error("index `{0}` is still being built; `quorate index list` shows how far it is")]
+    IndexBuilding(String),
+    /// Another one has the name of an index, or a term of a unique one. No effect.
+    #[error("{0}")]
+    Taken(String),
     /// The mode forbids it. No effect.
     #[error("keyspace `{keyspace}`: {refusal}")]
     LevelNotServed {
@@ -127,7 +138,7 @@ pub enum GatewayError {
     },
     /// The keyspace keeps no history, and the scan needs one. No effect.
     #[error(
-        "keyspace `{keyspace}` keeps no history, so a scan of more than one page or range cannot be one snapshot; ask for fewer rows, for level stale, or give the keyspace a history"
+        "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot be one snapshot; ask for fewer rows, for level stale, or give the keyspace a history"
     )]
     NoHistory { keyspace: String },
     /// That revision has not come yet. No effect.
@@ -409,8 +420,12 @@ impl GatewayError {
             Self::Field { .. } | Self::PageToken { .. } | Self::SessionToken { .. } => {
                 Code::InvalidArgument
             }
-            Self::KeyspaceNotFound { .. } | Self::LeaseNotFound { .. } => Code::NotFound,
-            Self::KeyspaceExists { .. } | Self::LeaseExists { .. } => Code::AlreadyExists,
+            Self::KeyspaceNotFound { .. }
+            | Self::IndexNotFound { .. }
+            | Self::LeaseNotFound { .. } => Code::NotFound,
+            Self::KeyspaceExists { .. } | Self::LeaseExists { .. } | Self::Taken(_) => {
+                Code::AlreadyExists
+            }
             Self::LevelNotServed { .. }
             | Self::CompareFailed { .. }
             | Self::RangesSpanned { .. }
@@ -423,6 +438,7 @@ impl GatewayError {
             | Self::RevisionFuture { .. } => Code::OutOfRange,
             Self::CatalogUnknown
             | Self::Restoring(_)
+            | Self::IndexBuilding(_)
             | Self::NoLeader { .. }
             | Self::NoMajority { .. }
             | Self::RangeMoved { .. }
@@ -478,7 +494,9 @@ impl GatewayError {
             Self::Overloaded { .. } => Reason::Overloaded,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
-            Self::LeaseExists { .. } => Reason::AlreadyExists,
+            Self::LeaseExists { .. } | Self::Taken(_) => Reason::AlreadyExists,
+            Self::IndexNotFound { .. } => Reason::IndexNotFound,
+            Self::IndexBuilding(_) => Reason::IndexBuilding,
             Self::LeaseLimit { .. } => Reason::LeaseLimit,
             Self::ClockOffset { .. } => Reason::ClockOffset,
             Self::DataLoss { .. } => Reason::DataLoss,
@@ -510,6 +528,9 @@ impl GatewayError {
             | Self::Restoring(_)
             | Self::KeyspaceNotFound { .. }
             | Self::KeyspaceExists { .. }
+            | Self::IndexNotFound { .. }
+            | Self::IndexBuilding(_)
+            | Self::Taken(_)
             | Self::LevelNotServed { .. }
             | Self::NotImplemented { .. }
             | Self::CompareFailed { .. }
@@ -638,12 +659,16 @@ impl GatewayError {
             | Self::Closed { handle } => put("handle", handle.to_string()),
             Self::Overloaded { limit, .. } => put("limit", limit.to_string()),
             Self::LeaseNotFound { ids } => put("lease", named(ids)),
+            Self::IndexNotFound { name, .. } | Self::IndexBuilding(name) => {
+                put("index", name.clone())
+            }
             Self::LeaseExists { id } => put("lease", id.to_string()),
             Self::Eventual(error) => eventual_metadata(error, put),
             Self::Access(refusal) => access_metadata(refusal, put),
             Self::NotImplemented { .. }
             | Self::CatalogUnknown
             | Self::Restoring(_)
+            | Self::Taken(_)
             | Self::TimedOut
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }

@@ -22,13 +22,14 @@ use quorate_proto::internal::{self as wire, CloseRequest, Transaction, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
-use quorate_raft::{Group, ProposeError, Proposed};
+use quorate_raft::{Group, Proposed};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Mode, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use super::Ready;
 use crate::gateway::Gateway;
+use crate::query::unique::{Lists, is_unchecked};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
@@ -148,7 +149,7 @@ impl Gateway {
             let attempt = self.new_attempt(tries);
             let _driven = self.attempts().drive(attempt);
             // The first one is fast where nobody is in the way, the others take their turns.
-            match self.try_across(group, across, attempt, tries > 0).await {
+            match self.try_across(group, across, attempt, tries).await {
                 Ok(Some(decision)) => break decision,
                 Ok(None) => tries += 1,
                 Err(error) => return Err(error),
@@ -241,10 +242,10 @@ impl Gateway {
         group: &Group,
         across: &Across<'_>,
         attempt: Attempt,
-        queues: bool,
+        tries: u32,
     ) -> Result<Option<Decision>, Unserved> {
         let deadline = across.write.context.deadline;
-        let prepared = match self.prepare_all(across, attempt, queues, deadline).await {
+        let prepared = match self.prepare_all(across, attempt, tries > 0, deadline).await {
             Ok(prepared) => prepared,
             Err(missed) => {
                 self.finish_aside(across.others, attempt, None);
@@ -264,16 +265,26 @@ impl Gateway {
             part: Some(across.home.transaction.clone()),
         };
         let command = across.write.command(command::Operation::Decide(decide));
-        let proposed = match group.propose(command, deadline).await {
+        let proposed = if group.applied().guard == 0 {
+            let proposed = group.propose(command, deadline).await;
+            proposed.map(Some).map_err(Unserved::from)
+        } else {
+            let whole = command::Operation::Transaction(across.ready.command(across.keyspace));
+            let lists = Lists::of(Some(&whole));
+            Box::pin(self.try_checked(group, command, (&lists, Some(attempt)), deadline)).await
+        };
+        let proposed = match proposed {
             // It may be decided still: then its parts must be there.
-            Err(ProposeError::Unknown) if !is_planted(Bug::LiftUndecided) => {
+            Err(Unserved::Unknown) if !is_planted(Bug::LiftUndecided) => {
                 return Err(Unserved::Unknown);
             }
-            Err(error) => {
+            Ok(Some(proposed)) if !is_unchecked(&proposed) => proposed,
+            undecided => {
                 self.finish_aside(across.others, attempt, None);
-                return Err(error.into());
+                undecided?;
+                self.step_back(tries, deadline).await;
+                return Ok(None);
             }
-            Ok(proposed) => proposed,
         };
         let done = match &proposed.applied.outcome {
             ApplyOutcome::Transacted { succeeded, .. } => {

@@ -1,5 +1,5 @@
-//! The steps of transactions over several ranges, each taken by the leader of one of them, here or
-//! on another node. All can be taken again: who has lost an answer asks once more.
+//! The steps of transactions over several ranges, and of unique indexes, each taken by the leader of one
+//! range, here or on another node. All can be taken again: who has lost an answer asks once more.
 
 use std::time::Duration;
 
@@ -203,6 +203,15 @@ impl Gateway {
             Step::Queue(prepare) => self.reserve(&group, prepare, true, deadline).await,
             Step::Finish(finish) => {
                 let command = unnamed(command::Operation::Finish(finish));
+                group.propose(command, deadline).await?;
+                Ok(Answer::Finished(true))
+            }
+            Step::Find(question) => {
+                let holders = Box::pin(self.holders_here(&group, question, deadline));
+                holders.await.map(Answer::Holders)
+            }
+            Step::Guard(guard) => {
+                let command = unnamed(command::Operation::Guard(guard));
                 group.propose(command, deadline).await?;
                 Ok(Answer::Finished(true))
             }

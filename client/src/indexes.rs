@@ -1,0 +1,118 @@
+//! Making, listing and dropping secondary indexes. Reading by them is in `queries`.
+
+use std::time::Duration;
+
+use quorate_proto::v1::{self, index::State};
+
+use crate::admin::{Admin, Repeat};
+use crate::error::ClientError;
+
+/// Between two looks at an index that is being built.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What an index is of.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IndexOptions {
+    /// What keys are found by: `$.mail`, `split_part(key, '/', 2)`, `lower($.name)`.
+    pub on: String,
+    /// Only keys that begin with it.
+    pub prefix: String,
+    /// No two keys may have the same term. In keyspaces of mode `strong`.
+    pub unique: bool,
+}
+
+impl IndexOptions {
+    /// Of all keys, by an expression.
+    pub fn on(expression: impl Into<String>) -> Self {
+        Self {
+            on: expression.into(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Admin {
+    /// Begins to build an index, unless the same one is there. The cluster goes on by itself.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; reason `ALREADY_EXISTS` where another one has its name, `FIELD_INVALID`.
+    pub async fn create_index(
+        &self,
+        keyspace: &str,
+        name: &str,
+        options: IndexOptions,
+    ) -> Result<v1::Index, ClientError> {
+        let request = v1::CreateIndexRequest {
+            keyspace: keyspace.to_owned(),
+            index: Some(v1::Index {
+                name: name.to_owned(),
+                on: options.on,
+                prefix: options.prefix,
+                unique: options.unique,
+                ..v1::Index::default()
+            }),
+        };
+        let answer = self.ask(Repeat::Freely, request, async |mut admin, request| {
+            admin.create_index(request).await
+        });
+        let index = answer.await?.index;
+        index.ok_or_else(|| ClientError::malformed("an index"))
+    }
+
+    /// Waits, however long it takes, until an index that was made is ready or has failed, and returns it; none:
+    /// it was dropped. `progress` is shown it until then.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`].
+    pub async fn await_index(
+        &self,
+        keyspace: &str,
+        made: &v1::Index,
+        mut progress: impl FnMut(&v1::Index),
+    ) -> Result<Option<v1::Index>, ClientError> {
+        loop {
+            let all = self.list_indexes(keyspace).await?;
+            match all.into_iter().find(|index| index.id == made.id) {
+                Some(index) if matches!(index.state(), State::Building | State::Checking) => {
+                    progress(&index);
+                }
+                finished => return Ok(finished),
+            }
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// The indexes of a keyspace, and how far they are.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; reason `KEYSPACE_NOT_FOUND`.
+    pub async fn list_indexes(&self, keyspace: &str) -> Result<Vec<v1::Index>, ClientError> {
+        let request = v1::ListIndexesRequest {
+            keyspace: keyspace.to_owned(),
+        };
+        let answer = self.ask(Repeat::Freely, request, async |mut admin, request| {
+            admin.list_indexes(request).await
+        });
+        Ok(answer.await?.indexes)
+    }
+
+    /// Drops an index. The keys stay.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; reason `INDEX_NOT_FOUND`.
+    pub async fn drop_index(&self, keyspace: &str, name: &str) -> Result<(), ClientError> {
+        let request = v1::DropIndexRequest {
+            keyspace: keyspace.to_owned(),
+            name: name.to_owned(),
+        };
+        let answer = self.ask(Repeat::IfUndone, request, async |mut admin, request| {
+            admin.drop_index(request).await
+        });
+        answer.await.map(drop)
+    }
+}

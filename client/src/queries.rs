@@ -1,0 +1,209 @@
+//! Questions about values: keys by an index, and aggregates that the replicas compute.
+
+use bytes::Bytes;
+use futures::stream::{self, Stream, TryStreamExt};
+use quorate_proto::query::{span_to_wire, summary_from_wire, term_from_wire};
+use quorate_proto::v1;
+use quorate_types::query::{Summary, Term, TermSpan};
+use quorate_types::{FieldError, Revision};
+
+use crate::answer::{Entry, Receipt, receipt};
+use crate::attempts::Call;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::options::ScanOptions;
+use crate::request::{Request, Response};
+
+/// What one query of an index reads.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct QueryOptions {
+    /// The index's name.
+    pub index: String,
+    /// 64 at most; none: all terms.
+    pub terms: Vec<TermSpan>,
+    /// Of concurrent values only the one that a scan shows. Else a key is found by each of them.
+    pub first_values: bool,
+    /// Which keys, the size of a page, its token, and the level. It cannot be `reverse`.
+    pub scan: ScanOptions,
+}
+
+impl QueryOptions {
+    /// The keys that an index has under some terms.
+    pub fn new(index: impl Into<String>, terms: Vec<TermSpan>) -> Self {
+        Self {
+            index: index.into(),
+            terms,
+            ..Self::default()
+        }
+    }
+
+    /// The keys that it has under one term.
+    pub fn equal(index: impl Into<String>, term: Term) -> Self {
+        Self::new(index, vec![TermSpan::equal(term)])
+    }
+}
+
+/// A page of a query.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct QueryPage {
+    /// By term, then by key.
+    pub rows: Vec<(Term, Entry)>,
+    /// For the next page; empty: this was the last one. A page without rows may have one.
+    pub next_page_token: Bytes,
+    /// The snapshot that was read; zero: none.
+    pub at: Revision,
+    /// What was delivered.
+    pub receipt: Receipt,
+}
+
+/// What one aggregate asks of some keys.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct AggregateOptions {
+    /// Expressions, as those of indexes. Keys for which they give the same terms are one group.
+    pub group_by: Vec<String>,
+    /// Expressions whose terms are counted and summed in each group.
+    pub summarize: Vec<String>,
+    /// Which keys, the page's token, and the level.
+    pub scan: ScanOptions,
+}
+
+/// Some keys that are alike.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Group {
+    /// One for each of `group_by`.
+    pub terms: Vec<Option<Term>>,
+    /// How many they are.
+    pub keys: u64,
+    /// One for each of `summarize`.
+    pub summaries: Vec<Summary>,
+}
+
+/// What a part of an aggregate's keys comes to.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct AggregatePage {
+    /// Other pages may have more keys of the same groups: see [`Summary::join`].
+    pub groups: Vec<Group>,
+    /// Keys of which only the first of several concurrent values was counted.
+    pub keys_with_siblings: u64,
+    /// For the next page; empty: this was the last one.
+    pub next_page_token: Bytes,
+    /// The snapshot that was read; zero: none.
+    pub at: Revision,
+    /// What was delivered.
+    pub receipt: Receipt,
+}
+
+impl Client {
+    /// Reads one page of the keys that an index has under some terms.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; reason `INDEX_NOT_FOUND`, `INDEX_BUILDING`.
+    pub async fn query(&self, options: QueryOptions) -> Result<QueryPage, ClientError> {
+        let scan = options.scan;
+        if scan.reverse {
+            return Err(
+                FieldError::new("reverse", "an index is read from low terms to high ones").into(),
+            );
+        }
+        let request = Request::Query(v1::QueryRequest {
+            keyspace: self.keyspace.to_string(),
+            index: options.index,
+            terms: options.terms.into_iter().map(span_to_wire).collect(),
+            prefix: scan.prefix,
+            start: scan.start,
+            end: scan.end,
+            keys_only: scan.keys_only,
+            limit: scan.limit,
+            bytes_max: scan.bytes_max,
+            at_revision: scan.read.at.unwrap_or(Revision::ZERO).0,
+            page_token: scan.page_token,
+            consistency: scan.read.consistency()?,
+            first_values: options.first_values,
+            index_id: 0,
+        });
+        let page = match self.run(request, Call::read(scan.read.timeout)).await? {
+            Response::Query(answer) => query_page(answer),
+            _ => None,
+        };
+        page.ok_or_else(|| ClientError::malformed("that of a query"))
+    }
+
+    /// All keys of a query, over its pages, at one revision.
+    pub fn query_all(
+        &self,
+        options: QueryOptions,
+    ) -> impl Stream<Item = Result<Entry, ClientError>> + Send + 'static {
+        let pages = stream::try_unfold(Some((self.clone(), options)), async |next| {
+            let Some((client, mut options)) = next else {
+                return Ok::<_, ClientError>(None);
+            };
+            let page = client.query(options.clone()).await?;
+            options.scan.page_token = page.next_page_token;
+            let next = (!options.scan.page_token.is_empty()).then_some((client, options));
+            let entries = page.rows.into_iter().map(|(_, entry)| Ok(entry));
+            Ok(Some((stream::iter(entries), next)))
+        });
+        pages.try_flatten()
+    }
+
+    /// Has the replicas count and sum the next part of some keys.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::scan`].
+    pub async fn aggregate(&self, options: AggregateOptions) -> Result<AggregatePage, ClientError> {
+        let scan = options.scan;
+        let request = Request::Aggregate(v1::AggregateRequest {
+            keyspace: self.keyspace.to_string(),
+            group_by: options.group_by,
+            summarize: options.summarize,
+            prefix: scan.prefix,
+            start: scan.start,
+            end: scan.end,
+            at_revision: scan.read.at.unwrap_or(Revision::ZERO).0,
+            page_token: scan.page_token,
+            consistency: scan.read.consistency()?,
+        });
+        let page = match self.run(request, Call::read(scan.read.timeout)).await? {
+            Response::Aggregate(answer) => aggregate_page(answer).ok(),
+            _ => None,
+        };
+        page.ok_or_else(|| ClientError::malformed("that of an aggregate"))
+    }
+}
+
+fn query_page(wire: v1::QueryResponse) -> Option<QueryPage> {
+    let rows = wire.terms.into_iter().zip(wire.entries);
+    let rows = rows.map(|(term, entry)| Some((term_from_wire(Some(term)).ok()??, entry.into())));
+    Some(QueryPage {
+        rows: rows.collect::<Option<_>>()?,
+        next_page_token: wire.next_page_token,
+        at: Revision(wire.at_revision),
+        receipt: receipt(wire.receipt),
+    })
+}
+
+fn aggregate_page(wire: v1::AggregateResponse) -> Result<AggregatePage, FieldError> {
+    let groups = wire.groups.into_iter().map(|group| {
+        let terms = group.terms.into_iter().map(Some).map(term_from_wire);
+        let summaries = group.summaries.into_iter().map(summary_from_wire);
+        Ok(Group {
+            terms: terms.collect::<Result<_, _>>()?,
+            keys: group.keys,
+            summaries: summaries.collect::<Result<_, _>>()?,
+        })
+    });
+    Ok(AggregatePage {
+        groups: groups.collect::<Result<_, FieldError>>()?,
+        keys_with_siblings: wire.keys_with_siblings,
+        next_page_token: wire.next_page_token,
+        at: Revision(wire.at_revision),
+        receipt: receipt(wire.receipt),
+    })
+}

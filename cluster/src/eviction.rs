@@ -1,0 +1,27 @@
+//! Keyspaces that are caches: the size above which their oldest keys are deleted.
+
+use quorate_proto::internal as wire;
+use quorate_types::Mode;
+
+use crate::catalog::{CatalogError, keyspace_in};
+use crate::version::{QUERIES_VERSION, all_know};
+
+/// Sets that size, in bytes of keys and values, in a catalog that is being changed; 0: none any more.
+///
+/// # Errors
+/// [`CatalogError::Refused`]: the keyspace has a log, and so promises to keep what it has taken.
+pub fn set_eviction(
+    next: &mut wire::Catalog,
+    name: &str,
+    above_bytes: u64,
+) -> Result<(), CatalogError> {
+    all_know(next, QUERIES_VERSION, "eviction")?;
+    let keyspace = keyspace_in(next, name)?;
+    let mode = keyspace.options.as_ref().map(|options| &*options.mode);
+    if above_bytes > 0 && mode != Some(Mode::Eventual.as_str()) {
+        let why = "only keyspaces of mode eventual evict keys; others can have a quota, which refuses writes";
+        return Err(CatalogError::Refused(why.to_owned()));
+    }
+    keyspace.evict_above_bytes = above_bytes;
+    Ok(())
+}

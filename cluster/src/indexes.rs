@@ -1,0 +1,205 @@
+//! Secondary indexes in the catalog: which there are, and how far each is.
+//!
+//! An index is `building` until the nodes in reach have read all keys. A unique one is then `checking`
+//! until it is known to have no duplicates, and `failed` if it has. Not here: who takes these steps
+//! (`gateway/src/background/indexes.rs`).
+
+use bytes::Bytes;
+use quorate_proto::internal as wire;
+use quorate_proto::options::{OptionsError, from_wire};
+use quorate_proto::v1;
+pub use quorate_proto::v1::index::State;
+use quorate_types::limits::INDEXES_MAX;
+use quorate_types::query::{Expression, Index, validate_index_name};
+use quorate_types::{Api, FieldError, KeyspaceId, KeyspaceOptions, Mode};
+
+use crate::catalog::{CatalogError, CatalogView, KeyspaceView, advance, keyspace_in};
+use crate::version::{QUERIES_VERSION, all_know};
+
+/// An index's id is the epoch that has made it, and below that a count of so many bits.
+const ID_COUNT_BITS: u32 = 8;
+
+/// An index of a keyspace.
+#[derive(Clone, Debug, PartialEq)]
+pub struct IndexView {
+    /// As clients are told of it.
+    pub told: v1::Index,
+    /// As nodes keep it.
+    pub kept: Index,
+    /// The epoch from which on writes are held against it; 0: they are not.
+    pub checked_from: u64,
+}
+
+impl IndexView {
+    /// What its maker has said of it.
+    pub fn definition(&self) -> v1::Index {
+        definition(&self.told)
+    }
+
+    /// Whether the cluster has more to do for it.
+    pub fn is_unfinished(&self) -> bool {
+        matches!(self.told.state(), State::Building | State::Checking)
+    }
+}
+
+impl KeyspaceView {
+    /// An index by name.
+    pub fn index(&self, name: &str) -> Option<&IndexView> {
+        self.indexes.iter().find(|index| index.told.name == name)
+    }
+
+    /// Those that have not failed.
+    pub fn usable_indexes(&self) -> impl Iterator<Item = &IndexView> {
+        let indexes = self.indexes.iter();
+        indexes.filter(|index| index.told.state() != State::Failed)
+    }
+
+    /// Those that writes are held against.
+    pub fn unique_indexes(&self) -> impl Iterator<Item = &IndexView> {
+        self.usable_indexes().filter(|index| index.checked_from > 0)
+    }
+}
+
+impl CatalogView {
+    /// All indexes that nodes are to keep, with their keyspaces.
+    pub fn indexes(&self) -> impl Iterator<Item = (&KeyspaceView, &IndexView)> {
+        let keyspaces = self.keyspaces().iter();
+        keyspaces.flat_map(|it| it.usable_indexes().map(move |index| (it, index)))
+    }
+}
+
+fn definition(index: &v1::Index) -> v1::Index {
+    v1::Index {
+        name: index.name.clone(),
+        on: index.on.trim().to_owned(),
+        prefix: index.prefix.clone(),
+        unique: index.unique,
+        ..v1::Index::default()
+    }
+}
+
+pub(crate) fn of_keyspace(
+    keyspace: &wire::CatalogKeyspace,
+    options: &KeyspaceOptions,
+) -> Result<Vec<IndexView>, OptionsError> {
+    let view = |one: &wire::CatalogIndex| {
+        let told = one.index.clone().unwrap_or_default();
+        Ok(IndexView {
+            kept: Index {
+                id: told.id,
+                keyspace: KeyspaceId(keyspace.id),
+                partitioning: options.partitioning,
+                is_eventual: options.mode != Mode::Strong,
+                prefix: Bytes::copy_from_slice(told.prefix.as_bytes()),
+                on: told.on.parse()?,
+            },
+            told,
+            checked_from: one.checked_from,
+        })
+    };
+    keyspace.indexes.iter().map(view).collect()
+}
+
+/// Whether a keyspace with these options can have such an index.
+///
+/// # Errors
+/// The field that stands against it.
+pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), FieldError> {
+    validate_index_name(&index.name)?;
+    if let Err(error) = index.on.parse::<Expression>() {
+        return Err(FieldError::new("on", error.to_string()));
+    }
+    let (field, problem) = if options.api != Api::Quorate {
+        ("keyspace", "keyspaces of etcd's API have no indexes")
+    } else if options.conflict.is_typed() {
+        ("keyspace", "counters, sets and maps have no indexes")
+    } else if index.prefix.len() > options.key_max_bytes as usize {
+        ("prefix", "it is longer than any key")
+    } else if index.unique && options.mode != Mode::Strong {
+        let problem =
+            "only a keyspace of mode strong can refuse every duplicate: eventual writes ask nobody";
+        ("unique", problem)
+    } else if index.unique && options.history.is_zero() {
+        let problem = "duplicates are looked for in a snapshot: first give the keyspace a history";
+        ("unique", problem)
+    } else {
+        return Ok(());
+    };
+    Err(FieldError::new(field, problem))
+}
+
+/// Adds an index to a catalog that is being changed, in the place of a failed one of its name. Nothing is
+/// added where there is one of that name.
+///
+/// # Errors
+/// [`CatalogError`]: see [`check_index`]; the keyspace has as many as it can, or is gone.
+pub fn add_index(
+    next: &mut wire::Catalog,
+    keyspace: &str,
+    index: &v1::Index,
+) -> Result<(), CatalogError> {
+    all_know(next, QUERIES_VERSION, "indexes")?;
+    let epoch = next.epoch;
+    let keyspace = keyspace_in(next, keyspace)?;
+    let options = keyspace.options.clone().unwrap_or_default();
+    let options = from_wire(&options, KeyspaceOptions::default())?;
+    check_index(index, &options).map_err(OptionsError::Field)?;
+    let indexes = &mut keyspace.indexes;
+    let is_named = |it: &&v1::Index| it.name == index.name;
+    let named = |one: &wire::CatalogIndex| one.index.iter().find(is_named).map(v1::Index::state);
+    indexes.retain(|one| named(one) != Some(State::Failed));
+    if indexes.iter().any(|one| named(one).is_some()) {
+        return Ok(());
+    }
+    if indexes.len() >= INDEXES_MAX {
+        return Err(CatalogError::Refused(format!(
+            "a keyspace has at most {INDEXES_MAX} indexes: `quorate index drop` makes room"
+        )));
+    }
+    let index = v1::Index {
+        id: epoch << ID_COUNT_BITS | indexes.len() as u64,
+        state: State::Building.into(),
+        ..definition(index)
+    };
+    indexes.push(wire::CatalogIndex {
+        index: Some(index),
+        checked_from: 0,
+    });
+    Ok(())
+}
+
+/// The next catalog, without the index of this id.
+pub fn without_index(base: &wire::Catalog, id: u64) -> wire::Catalog {
+    let mut next = advance(base);
+    for keyspace in &mut next.keyspaces {
+        let is_other = |one: &wire::CatalogIndex| one.index.iter().all(|index| index.id != id);
+        keyspace.indexes.retain(is_other);
+    }
+    next
+}
+
+/// The next catalog, where an index has gone on to a state.
+///
+/// # Errors
+/// [`CatalogError::Refused`]: it is not as it was seen any more.
+pub fn with_state(
+    base: &wire::Catalog,
+    seen: &v1::Index,
+    state: State,
+    problem: &str,
+) -> Result<wire::Catalog, CatalogError> {
+    let mut next = advance(base);
+    let mut all = next.keyspaces.iter_mut().flat_map(|it| &mut it.indexes);
+    let Some(one) = all.find(|one| one.index.as_ref() == Some(seen)) else {
+        return Err(CatalogError::Refused("the index has changed".to_owned()));
+    };
+    one.index = Some(v1::Index {
+        state: state.into(),
+        problem: problem.to_owned(),
+        ..seen.clone()
+    });
+    if state == State::Checking {
+        one.checked_from = next.epoch;
+    }
+    Ok(next)
+}

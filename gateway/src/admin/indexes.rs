@@ -1,0 +1,130 @@
+//! Indexes: made and dropped by changes of the catalog, and listed with what the nodes say of them.
+//!
+//! Not here: what brings one from state to state (`background::indexes`).
+
+use quorate_cluster::catalog::{CatalogView, advance};
+use quorate_cluster::indexes::{IndexView, State, add_index, check_index, without_index};
+use quorate_proto::internal::{IndexReport, StatusRequest};
+use quorate_proto::v1;
+use tokio::time::Instant;
+
+use super::status::META_NAME;
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::key::{any_keyspace, is_open};
+
+impl Gateway {
+    /// Begins to build an index, unless it is there.
+    ///
+    /// # Errors
+    ///
+    /// `ALREADY_EXISTS`: another index has its name. Else a field, or see [`GatewayError`].
+    pub async fn create_index(
+        &self,
+        request: v1::CreateIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateIndexResponse, GatewayError> {
+        let (name, asked) = (&request.keyspace, request.index.unwrap_or_default());
+        self.learn_keyspace(name).await;
+        let catalog = self.node().catalog();
+        let keyspace = any_keyspace(&catalog, name)?;
+        is_open(keyspace)?;
+        check_index(&asked, &keyspace.options)?;
+        let changed = self.change(deadline, name, |base| {
+            let mut next = advance(base);
+            add_index(&mut next, name, &asked).map(|()| next)
+        });
+        let catalog = changed.await?;
+        let there = index(&catalog, name, &asked.name)?;
+        let told = &there.told;
+        if (&*told.on, &told.prefix, told.unique) != (asked.on.trim(), &asked.prefix, asked.unique)
+        {
+            return Err(GatewayError::Taken(format!(
+                "index `{0}` exists already, on `{1}`, and is not the same; choose another name, or `quorate index drop {0}`",
+                told.name, told.on
+            )));
+        }
+        let index = Some(told.clone());
+        Ok(v1::CreateIndexResponse { index })
+    }
+
+    /// Drops an index. Its space comes back in the background.
+    ///
+    /// # Errors
+    ///
+    /// `INDEX_NOT_FOUND`; else see [`GatewayError`].
+    pub async fn drop_index(
+        &self,
+        request: v1::DropIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::DropIndexResponse, GatewayError> {
+        let catalog = self.newest_or_own_catalog(deadline).await;
+        let id = index(&catalog, &request.keyspace, &request.name)?.kept.id;
+        let changed = self.change(deadline, &request.keyspace, |it| Ok(without_index(it, id)));
+        let epoch = changed.await?.epoch();
+        // Else the next write, at another node, might still be refused by it.
+        self.node().await_catalog_everywhere(epoch, deadline).await;
+        Ok(v1::DropIndexResponse {})
+    }
+
+    /// The indexes of a keyspace.
+    ///
+    /// # Errors
+    ///
+    /// `KEYSPACE_NOT_FOUND`.
+    pub async fn list_indexes(
+        &self,
+        request: v1::ListIndexesRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListIndexesResponse, GatewayError> {
+        let catalog = self.newest_or_own_catalog(deadline).await;
+        let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
+        let reports = if all.iter().any(IndexView::is_unfinished) {
+            self.index_reports().await
+        } else {
+            Vec::new()
+        };
+        let indexes = all.iter().map(|it| with_progress(it, &reports)).collect();
+        Ok(v1::ListIndexesResponse { indexes })
+    }
+
+    /// What each node in reach says of the indexes that are not finished.
+    pub(crate) async fn index_reports(&self) -> Vec<Vec<IndexReport>> {
+        let request = StatusRequest {
+            keyspace: META_NAME.to_owned(),
+            ..StatusRequest::default()
+        };
+        let reports = self.node().reports(&request).await.into_iter();
+        let told = reports.filter_map(|(node, report)| match report {
+            Some(report) => Some(report.indexes),
+            // It is only slow to answer.
+            None => self.node().peer_reachable(node).then(Vec::new),
+        });
+        told.collect()
+    }
+}
+
+/// An index as clients are told of it, with how far it is built.
+pub(crate) fn with_progress(index: &IndexView, reports: &[Vec<IndexReport>]) -> v1::Index {
+    let mut told = index.told.clone();
+    if told.state() == State::Building {
+        told.nodes = u32::try_from(reports.len()).unwrap_or(u32::MAX);
+        for report in reports.iter().flatten().filter(|it| it.id == index.kept.id) {
+            told.rows_read += report.rows;
+            told.nodes_done += u32::from(report.is_built);
+        }
+    }
+    told
+}
+
+fn index<'a>(
+    catalog: &'a CatalogView,
+    keyspace: &str,
+    name: &str,
+) -> Result<&'a IndexView, GatewayError> {
+    let found = any_keyspace(catalog, keyspace)?.index(name);
+    found.ok_or_else(|| GatewayError::IndexNotFound {
+        keyspace: keyspace.to_owned(),
+        name: name.to_owned(),
+    })
+}

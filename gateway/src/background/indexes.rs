@@ -1,0 +1,165 @@
+//! Brings indexes from state to state, at whichever node leads the catalog's range. All that it has to
+//! remember is in the catalog, so another node goes on where one has died.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::indexes::{IndexView, State, with_state};
+use quorate_proto::internal::transaction_step::Step;
+use quorate_proto::query::{span_to_wire, term_from_wire};
+use quorate_proto::v1;
+use quorate_types::RangeId;
+use quorate_types::limits::TERM_STORED_MAX_BYTES;
+use quorate_types::query::{Term, TermSpan};
+use tokio::time::Instant;
+
+use crate::admin::indexes::with_progress;
+use crate::gateway::{Gateway, WeakGateway};
+use crate::query::unique::{guards, shown};
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::strong::scan::RANGES_ASKED_MAX;
+
+/// Between two looks at indexes that are not finished.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// What is not done by then is tried again at the next look.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Entries of one page of the search for duplicates.
+const PAGE_ENTRIES: u32 = 2_000;
+
+/// By index, the term below which no duplicates were found.
+type Searched = BTreeMap<u64, Term>;
+
+/// Runs for as long as the gateway is there.
+pub(crate) async fn watch(gateway: WeakGateway) {
+    let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
+        return;
+    };
+    let mut searched = Searched::new();
+    loop {
+        let unfinished = catalogs.wait_for(|it| it.indexes().any(|(_, it)| it.is_unfinished()));
+        let Ok(catalog) = unfinished.await.map(|catalog| catalog.clone()) else {
+            return;
+        };
+        let Some(gateway) = gateway.upgrade() else {
+            return;
+        };
+        let meta = gateway.node().group(RangeId::META);
+        if meta.is_some_and(|meta| meta.is_leader()) {
+            let open: Vec<_> = catalog
+                .indexes()
+                .filter(|(it, _)| !it.is_closed())
+                .collect();
+            for (keyspace, index) in open {
+                if let Err(error) = gateway.carry_on(keyspace, index, &mut searched).await {
+                    tracing::debug!(index = index.told.name, %error, "an index has to wait");
+                }
+            }
+        }
+        drop(gateway);
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
+impl Gateway {
+    /// Takes an index to its next state, if it can be there.
+    async fn carry_on(
+        &self,
+        keyspace: &KeyspaceView,
+        index: &IndexView,
+        searched: &mut Searched,
+    ) -> Result<(), GatewayError> {
+        let (state, problem) = match index.told.state() {
+            State::Building => {
+                let told = with_progress(index, &self.index_reports().await);
+                match (told.nodes_done == told.nodes, told.unique) {
+                    (false, _) => return Ok(()),
+                    (true, false) => (State::Ready, String::new()),
+                    (true, true) => (State::Checking, String::new()),
+                }
+            }
+            State::Checking => {
+                for guard in guards(index.checked_from) {
+                    self.guard_all(keyspace, Step::Guard(guard)).await?;
+                }
+                let found = self.duplicate(keyspace, index, searched).await?;
+                searched.remove(&index.kept.id);
+                found.map_or((State::Ready, String::new()), |it| (State::Failed, it))
+            }
+            State::Ready | State::Failed | State::Unspecified => return Ok(()),
+        };
+        let changed = self.change(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
+            with_state(base, &index.told, state, &problem)
+        });
+        changed.await.map(drop)
+    }
+
+    async fn guard_all(&self, keyspace: &KeyspaceView, step: Step) -> Result<(), GatewayError> {
+        let mut asked = Vec::with_capacity(keyspace.ranges.len());
+        for range in &keyspace.ranges {
+            let step = &step;
+            asked.push(async move {
+                self.take_step(range, step, Instant::now() + STEP_TIMEOUT)
+                    .await
+            });
+        }
+        let answers = stream::iter(asked).buffer_unordered(RANGES_ASKED_MAX);
+        answers.try_for_each(|_| std::future::ready(Ok(()))).await
+    }
+
+    /// Two keys with one term, in words. No new ones come about any more, so a search that was broken off
+    /// goes on at a later snapshot.
+    async fn duplicate(
+        &self,
+        keyspace: &KeyspaceView,
+        index: &IndexView,
+        searched: &mut Searched,
+    ) -> Result<Option<String>, GatewayError> {
+        let from = searched.get(&index.kept.id).cloned();
+        let texts = matches!(from, Some(Term::Integer(_) | Term::Real(_))).then(|| Term::text(""));
+        let spans = [from].into_iter().chain(texts.map(Some));
+        let mut request = v1::QueryRequest {
+            terms: spans
+                .map(|from| span_to_wire(TermSpan { from, to: None }))
+                .collect(),
+            keys_only: true,
+            limit: PAGE_ENTRIES,
+            ..v1::QueryRequest::default()
+        };
+        // Keys by their terms, of those that the index stores alike.
+        let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
+        loop {
+            let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
+            let page = Box::pin(self.query_of(keyspace, index, &request, context)).await?;
+            for (row, term) in page.entries.into_iter().zip(page.terms) {
+                let Some(term) = term_from_wire(Some(term))? else {
+                    continue;
+                };
+                if std::mem::replace(&mut stored, term.stored()) != stored {
+                    keys.clear();
+                    searched.insert(index.kept.id, first_alike(&term));
+                }
+                if let Some(other) = keys.insert(term.encode(), row.key.clone()) {
+                    let (one, other, term) =
+                        (other.escape_ascii(), row.key.escape_ascii(), shown(&term));
+                    return Ok(Some(format!("keys `{one}` and `{other}` both have {term}")));
+                }
+            }
+            if page.next_page_token.is_empty() {
+                return Ok(None);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+}
+
+/// The lowest term that an index stores as it does this one.
+fn first_alike(term: &Term) -> Term {
+    match term {
+        Term::Text(text) => Term::text(&text[..text.len().min(TERM_STORED_MAX_BYTES)]),
+        Term::Integer(_) | Term::Real(_) => term.clone(),
+    }
+}

@@ -1,0 +1,123 @@
+//! Pages of a scan in the eventual store, and their receipts.
+
+use bytes::Bytes;
+use quorate_cluster::catalog::RangeView;
+use quorate_eventual::{EventualError, ScanDone};
+use quorate_proto::v1;
+use quorate_types::Copies;
+use quorate_types::causal::KeyState;
+
+use super::typed;
+use crate::gateway::Gateway;
+use crate::request::consistency;
+use crate::request::errors::GatewayError;
+use crate::request::receipt::as_micros;
+use crate::request::session_token::Seen as SessionSeen;
+use crate::strong::range_page::{Bounds, MORE, PageLimit, Scan};
+use crate::strong::session::in_words;
+
+impl Gateway {
+    /// One page of one range in the eventual store. A page of nothing but deleted keys is not
+    /// shown: the next one is read.
+    pub(crate) async fn eventual_page(
+        &self,
+        scan: &Scan<'_>,
+        range: &RangeView,
+        bounds: &Bounds,
+        copies: Copies,
+        limit: PageLimit,
+    ) -> Result<v1::ScanResponse, GatewayError> {
+        let mut keys = scan.interval(range, bounds);
+        loop {
+            let page = quorate_eventual::ScanRequest {
+                reverse: bounds.reverse,
+                ..scan.of_views(range, keys.clone(), copies, limit)
+            };
+            let done = self.eventual().scan(page).await;
+            let done = done.map_err(|error| self.or_ended(error, range.id))?;
+            let mut entries = Vec::with_capacity(done.rows.len());
+            for (key, state) in &done.rows {
+                entries.extend(self.eventual_row(scan, key, state)?);
+            }
+            // Nodes that hold different keys come to more than each was asked for.
+            let more = done.resume.is_some() || entries.len() > limit.rows;
+            entries.truncate(limit.rows);
+            if entries.is_empty()
+                && let Some(resume) = done.resume.clone()
+            {
+                if bounds.reverse {
+                    keys.end = resume;
+                } else {
+                    keys.start = resume;
+                }
+                continue;
+            }
+            let mut receipt = self.receipt_of_views(scan, range, &done);
+            receipt.siblings = entries.iter().map(|row| row.siblings).sum();
+            return Ok(v1::ScanResponse {
+                entries,
+                next_page_token: if more {
+                    Bytes::from_static(MORE)
+                } else {
+                    Bytes::new()
+                },
+                at_revision: 0,
+                receipt: Some(receipt),
+            });
+        }
+    }
+
+    /// A row of a scan: the value that a get shows first. Of a counter, its sum; of other typed keys, the key alone.
+    fn eventual_row(
+        &self,
+        scan: &Scan<'_>,
+        key: &Bytes,
+        state: &KeyState,
+    ) -> Result<Option<v1::KeyValue>, GatewayError> {
+        let options = &scan.keyspace.options;
+        let decoded = quorate_types::decode_key(&options.partitioning, key);
+        let Some((_, user_key)) = decoded else {
+            return Err(GatewayError::internal("a stored key that is none"));
+        };
+        let reading = quorate_types::causal::evaluate(options.conflict, state, self.node().now());
+        let reading = reading.map_err(EventualError::from)?;
+        let mut row = typed::values(&user_key, &reading).into_iter().next();
+        if let Some(row) = &mut row {
+            let others = reading.siblings().saturating_sub(1);
+            row.siblings = u32::try_from(others).unwrap_or(u32::MAX);
+        }
+        if row.is_none()
+            && let Some(typed) = typed::value(&reading)
+        {
+            row = Some(v1::KeyValue {
+                key: user_key,
+                value: typed::row_value(&typed),
+                ..v1::KeyValue::default()
+            });
+        }
+        if let Some(row) = row.as_mut().filter(|_| scan.keys_only) {
+            row.value = Bytes::new();
+        }
+        Ok(row)
+    }
+
+    /// What a page of views has delivered.
+    pub(crate) fn receipt_of_views(
+        &self,
+        scan: &Scan<'_>,
+        range: &RangeView,
+        done: &ScanDone,
+    ) -> v1::Receipt {
+        let rung = consistency::read_rung_to_wire(scan.level);
+        let holders = (&done.replicas[..], &[][..]);
+        let seen = SessionSeen::of_context(&done.context);
+        let group = self.node().group(range.id);
+        v1::Receipt {
+            session_token: scan.session.after(range.id, &seen, group.as_deref()),
+            tentative: done.tentative,
+            session_missing: in_words(&done.missing),
+            visible_after_us: done.visible_after.map(as_micros),
+            ..self.eventual_receipt(range, rung, holders, &scan.context)
+        }
+    }
+}

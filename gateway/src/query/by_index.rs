@@ -1,0 +1,253 @@
+//! Keys by an index. Each range has the entries of its own keys, so all ranges that the request's keys lie
+//! in are asked, and their rows are merged by term and key. All pages are of one snapshot, as those of a scan.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::indexes::{IndexView, State};
+use quorate_proto::query::{span_from_wire, term_from_wire};
+use quorate_proto::v1;
+use quorate_types::limits::QUERY_SPANS_MAX;
+use quorate_types::query::{IndexPlace, TermSpan};
+use quorate_types::{RangeId, Revision};
+
+use super::forwarded_range;
+use super::range_rows::Lookup;
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::key::keyspace;
+use crate::request::opaque::Kind;
+use crate::request::page_token::{Fingerprint, PageToken};
+use crate::request::validate;
+use crate::strong::range_page::{PageLimit, Scan};
+use crate::strong::scan::{RANGES_ASKED_MAX, bounds_of, joined, ranges_within, row_bytes};
+
+/// Ranges that one page asks again, after all have been asked once.
+const ASKED_AGAIN_MAX: usize = 32;
+
+/// What one range has told, and is not in the page yet.
+struct Source {
+    rows: VecDeque<(IndexPlace, v1::KeyValue, v1::Term)>,
+    /// Where it goes on.
+    next: Option<IndexPlace>,
+}
+
+impl Source {
+    fn of(page: v1::QueryResponse, range: RangeId) -> Result<Source, GatewayError> {
+        let broken =
+            || GatewayError::internal(format!("range {range} has told rows without terms"));
+        let rows = page.entries.into_iter().zip(page.terms).map(|(row, told)| {
+            let term = term_from_wire(Some(told.clone()))?.ok_or_else(broken)?;
+            let (term, key) = (term.stored(), row.key.clone());
+            Ok((IndexPlace { term, key }, row, told))
+        });
+        Ok(Source {
+            rows: rows.collect::<Result<_, GatewayError>>()?,
+            next: IndexPlace::decode(&page.next_page_token),
+        })
+    }
+
+    /// Nothing that it may still bring lies before this.
+    fn head(&self) -> Option<IndexPlace> {
+        let first = self.rows.front().map(|(place, ..)| place);
+        first.or(self.next.as_ref()).cloned()
+    }
+}
+
+impl Gateway {
+    /// Reads a page of the keys that an index has under some terms.
+    ///
+    /// # Errors
+    ///
+    /// `INDEX_NOT_FOUND`, `INDEX_BUILDING`; else as [`Gateway::scan`].
+    pub(crate) async fn query(
+        &self,
+        request: v1::QueryRequest,
+        context: Context,
+    ) -> Result<v1::QueryResponse, GatewayError> {
+        let mut catalog = self.node().catalog();
+        if ready_index(keyspace(&catalog, &request.keyspace)?, &request, &context).is_err() {
+            catalog = self.newest_or_own_catalog(context.deadline).await;
+        }
+        let keyspace = keyspace(&catalog, &request.keyspace)?;
+        let index = ready_index(keyspace, &request, &context)?;
+        self.query_of(keyspace, index, &request, context).await
+    }
+
+    /// The same of an index in any state.
+    pub(crate) async fn query_of(
+        &self,
+        keyspace: &KeyspaceView,
+        index: &IndexView,
+        request: &v1::QueryRequest,
+        context: Context,
+    ) -> Result<v1::QueryResponse, GatewayError> {
+        let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
+        let limit = PageLimit { rows, bytes };
+        let bounds = bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
+        let lookup = &Lookup::new(index, spans_of(request)?, bounds, request.first_values);
+        let fingerprint = fingerprint_of(request, keyspace, index);
+        let (from, token_at) = self.place_of(request, fingerprint, &context)?;
+        let moment = (Revision(request.at_revision), token_at);
+        let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
+        let (session, from) = (&session, &from);
+        self.climb(&plan, &context, |rung, context| async move {
+            let scan = Scan {
+                keyspace,
+                keys_only: request.keys_only,
+                level: rung.level,
+                session,
+                context,
+            };
+            if let Some(range) = forwarded_range(&scan)? {
+                return self
+                    .range_rows(&scan, lookup, range, (from, at), limit)
+                    .await;
+            }
+            let (mut page, next) = self.merged(&scan, lookup, (from, at), limit).await?;
+            let token = next.map(|next| PageToken {
+                fingerprint,
+                at: Revision(page.at_revision),
+                bucket: 0,
+                key: next.encode(),
+            });
+            let token = token.map(|token| token.encode(Kind::Query, self.cluster()));
+            page.next_page_token = token.unwrap_or_default();
+            Ok(page)
+        })
+        .await
+    }
+
+    /// Where a page begins, and the snapshot of those before it. Between gateways a token is the place alone.
+    fn place_of(
+        &self,
+        request: &v1::QueryRequest,
+        fingerprint: u64,
+        context: &Context,
+    ) -> Result<(IndexPlace, Revision), GatewayError> {
+        let sealed = &request.page_token;
+        if sealed.is_empty() || context.forwarded.is_some() {
+            return Ok((
+                IndexPlace::decode(sealed).unwrap_or_default(),
+                Revision::ZERO,
+            ));
+        }
+        let token = PageToken::decode(Kind::Query, self.cluster(), fingerprint, sealed)?;
+        let problem = "cannot be read";
+        let place = IndexPlace::decode(&token.key).ok_or(GatewayError::PageToken { problem })?;
+        Ok((place, token.at))
+    }
+
+    /// The rows of all ranges from a place on, and where to go on.
+    async fn merged(
+        &self,
+        scan: &Scan<'_>,
+        lookup: &Lookup<'_>,
+        (from, at): (&IndexPlace, Option<Revision>),
+        limit: PageLimit,
+    ) -> Result<(v1::QueryResponse, Option<IndexPlace>), GatewayError> {
+        let ranges = ranges_within(scan.keyspace, &lookup.bounds);
+        let mut at = self.revision_of_all(scan, &ranges, at).await?;
+        let share = limit.share(ranges.len());
+        let mut asked = Vec::with_capacity(ranges.len());
+        for range in &ranges {
+            asked.push(self.range_rows(scan, lookup, range, (from, at), share));
+        }
+        let firsts: Vec<_> = stream::iter(asked)
+            .buffered(RANGES_ASKED_MAX)
+            .try_collect()
+            .await?;
+        let (mut sources, mut receipts, mut heads) = (Vec::new(), Vec::new(), BinaryHeap::new());
+        for (number, mut first) in firsts.into_iter().enumerate() {
+            at = at.or(Some(Revision(first.at_revision)).filter(|at| !at.is_none()));
+            receipts.extend(first.receipt.take());
+            let source = Source::of(first, ranges[number].id)?;
+            heads.extend(source.head().map(|head| Reverse((head, number))));
+            sources.push(source);
+        }
+        let (mut page, mut left, mut asked_again) = (v1::QueryResponse::default(), limit, 0);
+        while !left.is_used_up()
+            && asked_again < ASKED_AGAIN_MAX
+            && let Some(Reverse((head, number))) = heads.pop()
+        {
+            if let Some((_, row, term)) = sources[number].rows.pop_front() {
+                left.take(row_bytes(&row) + super::range_rows::term_bytes(&term));
+                page.entries.push(row);
+                page.terms.push(term);
+            } else {
+                asked_again += 1;
+                let range: &RangeView = ranges[number];
+                let mut more = self
+                    .range_rows(scan, lookup, range, (&head, at), left)
+                    .await?;
+                receipts.extend(more.receipt.take());
+                sources[number] = Source::of(more, range.id)?;
+            }
+            heads.extend(sources[number].head().map(|head| Reverse((head, number))));
+        }
+        let mut receipt = joined(scan, receipts);
+        receipt.siblings = page.entries.iter().map(|row| row.siblings).sum();
+        page.receipt = Some(receipt);
+        page.at_revision = at.unwrap_or_default().0;
+        Ok((page, heads.pop().map(|Reverse((next, _))| next)))
+    }
+}
+
+/// The index that a request names, if it can answer.
+fn ready_index<'a>(
+    keyspace: &'a KeyspaceView,
+    request: &v1::QueryRequest,
+    context: &Context,
+) -> Result<&'a IndexView, GatewayError> {
+    let index = keyspace.index(&request.index);
+    let building = || GatewayError::IndexBuilding(request.index.clone());
+    // The gateway that asks has judged its state; this replica has it, or not yet.
+    if context.forwarded.is_some() {
+        return index
+            .filter(|it| it.kept.id == request.index_id)
+            .ok_or_else(building);
+    }
+    match index.map(|index| (index, index.told.state())) {
+        Some((index, State::Ready)) => Ok(index),
+        Some((_, State::Building | State::Checking | State::Unspecified)) => Err(building()),
+        Some((_, State::Failed)) | None => Err(GatewayError::IndexNotFound {
+            keyspace: keyspace.name.clone(),
+            name: request.index.clone(),
+        }),
+    }
+}
+
+fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
+    if request.terms.len() > QUERY_SPANS_MAX {
+        let problem = format!(
+            "{} spans are more than {QUERY_SPANS_MAX}",
+            request.terms.len()
+        );
+        return Err(GatewayError::field("terms", problem));
+    }
+    if request.terms.is_empty() {
+        return Ok(vec![TermSpan::default()]);
+    }
+    let spans = request.terms.iter().cloned().map(span_from_wire);
+    Ok(spans.collect::<Result<_, _>>()?)
+}
+
+/// Of all that must be the same on every page.
+fn fingerprint_of(request: &v1::QueryRequest, keyspace: &KeyspaceView, index: &IndexView) -> u64 {
+    let fixed = v1::QueryRequest {
+        limit: 0,
+        bytes_max: 0,
+        page_token: Bytes::new(),
+        consistency: None,
+        index_id: index.kept.id,
+        ..request.clone()
+    };
+    Fingerprint::new(keyspace.id)
+        .bytes(&prost::Message::encode_to_vec(&fixed))
+        .levels(request.consistency.as_ref())
+        .finish()
+}

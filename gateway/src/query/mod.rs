@@ -1,0 +1,51 @@
+//! Questions about values, answered where the replicas are: keys by an index (`by_index`, and for one range
+//! `range_rows`), aggregates (`aggregate`), and whether a write may bring a term of a unique index (`unique`).
+//!
+//! Levels and snapshots are those of scans (`strong::scan`).
+
+pub(crate) mod aggregate;
+pub(crate) mod by_index;
+pub(crate) mod range_rows;
+pub(crate) mod unique;
+
+use quorate_cluster::catalog::RangeView;
+use quorate_types::{ReadLevel, Revision};
+
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::strong::range_page::Scan;
+use crate::strong::scan::no_history;
+
+impl Gateway {
+    /// The revision at which all ranges are read, where they do not choose it themselves, or have none.
+    ///
+    /// # Errors
+    ///
+    /// The level promises a snapshot, and the keyspace has no history for one.
+    async fn revision_of_all(
+        &self,
+        scan: &Scan<'_>,
+        ranges: &[&RangeView],
+        at: Option<Revision>,
+    ) -> Result<Option<Revision>, GatewayError> {
+        if scan.is_eventual() || (!scan.keeps_history() && scan.level == ReadLevel::Stale) {
+            return Ok(at);
+        }
+        if !scan.keeps_history() {
+            return Err(no_history(scan));
+        }
+        match at {
+            None if ranges.len() > 1 => self.snapshot(scan, ranges).await.map(Some),
+            chosen => Ok(chosen),
+        }
+    }
+}
+
+/// The range that another gateway asks about.
+fn forwarded_range<'a>(scan: &Scan<'a>) -> Result<Option<&'a RangeView>, GatewayError> {
+    let Some(range) = scan.context.forwarded.map(|forwarded| forwarded.range) else {
+        return Ok(None);
+    };
+    let view = scan.keyspace.ranges.iter().find(|view| view.id == range);
+    view.map(Some).ok_or(GatewayError::RangeMoved { range })
+}

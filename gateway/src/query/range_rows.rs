@@ -1,0 +1,333 @@
+//! The rows that an index has of one range: read here, or asked of a node that holds it.
+//!
+//! An entry only says where to look. The key is read as the level reads it, and shown if one of its live
+//! values has the entry's term. So an index never names a value that a get at that level would not show.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_cluster::catalog::RangeView;
+use quorate_cluster::indexes::IndexView;
+use quorate_proto::query::{span_to_wire, term_to_wire};
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_raft::Group;
+use quorate_storage::engine::{EngineError, IndexPage, IndexRequest};
+use quorate_types::causal::KeyState;
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::query::{IndexPlace, Term, TermSpan};
+use quorate_types::{Copies, KeyInterval, Revision};
+
+use crate::eventual::key_view::KeyView;
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::errors::range::stored;
+use crate::request::key::KeyRef;
+use crate::request::receipt;
+use crate::routing::leader::Unserved;
+use crate::strong::range_page::{Bounds, PageLimit, Scan};
+use crate::strong::read_point::ReadSnapshot;
+use crate::strong::scan::row_bytes;
+use crate::strong::session::Saw;
+
+/// Entries that are looked at without a break; requests behind them wait.
+const STEP_ENTRIES: usize = 256;
+/// Steps of one answer beside those that bring rows. It may be empty after them.
+const EMPTY_STEPS_MAX: usize = 16;
+
+/// What is asked of an index, in all ranges.
+pub(crate) struct Lookup<'a> {
+    index: &'a IndexView,
+    spans: Vec<TermSpan>,
+    /// The same as encoded terms, and as stored ones: the first, and the first behind.
+    encoded: Vec<(Bytes, Bytes)>,
+    stored: Vec<(Bytes, Bytes)>,
+    pub(super) bounds: Bounds,
+    first_values: bool,
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) fn new(
+        index: &'a IndexView,
+        spans: Vec<TermSpan>,
+        bounds: Bounds,
+        first_values: bool,
+    ) -> Lookup<'a> {
+        let mut stored: Vec<_> = spans.iter().map(TermSpan::stored).collect();
+        stored.retain(|(start, end)| start < end);
+        stored.sort_unstable();
+        Lookup {
+            index,
+            encoded: spans.iter().map(TermSpan::encoded).collect(),
+            stored,
+            spans,
+            bounds,
+            first_values,
+        }
+    }
+
+    /// The first place of interest at or behind one, and the stored term at which its span ends.
+    fn next_from(&self, from: IndexPlace) -> Option<(IndexPlace, Bytes)> {
+        let (start, end) = self.stored.iter().find(|(_, end)| from.term < *end)?;
+        let first = IndexPlace {
+            term: start.clone(),
+            key: Bytes::new(),
+        };
+        Some((from.max(first), end.clone()))
+    }
+
+    /// The row of an entry, if a value that is shown of its key has its term, and that term is asked for.
+    fn row(&self, stored_term: &Bytes, key: KeyView) -> Option<(v1::KeyValue, Term)> {
+        let siblings = u32::try_from(key.beside).unwrap_or(u32::MAX);
+        let others = key.siblings.into_iter().filter(|_| !self.first_values);
+        key.entry.into_iter().chain(others).find_map(|row| {
+            let term = self.index.kept.term(&row.key, &row.value)?;
+            let encoded = term.encode();
+            let mut spans = self.encoded.iter();
+            let is_asked = spans.any(|(start, end)| (start..end).contains(&&encoded));
+            let fits = is_asked && term.stored() == *stored_term;
+            (fits || is_planted(Bug::TrustEntries))
+                .then_some((v1::KeyValue { siblings, ..row }, term))
+        })
+    }
+}
+
+/// Bytes of a term in an answer.
+pub(super) fn term_bytes(term: &v1::Term) -> usize {
+    prost::Message::encoded_len(term)
+}
+
+/// The answer of one range, in the making. Its places have encoded keys.
+struct Answering<'a> {
+    scan: &'a Scan<'a>,
+    lookup: &'a Lookup<'a>,
+    range: &'a RangeView,
+    keys: KeyInterval,
+    /// Where to go on, and the end of that span.
+    next: Option<(IndexPlace, Bytes)>,
+    left: PageLimit,
+    empty_steps: usize,
+    page: v1::QueryResponse,
+}
+
+impl<'a> Answering<'a> {
+    fn new(
+        scan: &'a Scan<'a>,
+        lookup: &'a Lookup<'a>,
+        range: &'a RangeView,
+        from: &IndexPlace,
+        left: PageLimit,
+    ) -> Answering<'a> {
+        let from = IndexPlace {
+            term: from.term.clone(),
+            key: scan.interval_from(range, &from.key).start,
+        };
+        Answering {
+            keys: scan.interval(range, &lookup.bounds),
+            next: lookup.next_from(from),
+            page: v1::QueryResponse::default(),
+            empty_steps: 0,
+            scan,
+            lookup,
+            range,
+            left,
+        }
+    }
+
+    /// What to ask of the index next; none: the answer is complete.
+    fn request(&self, at: Option<Revision>) -> Option<IndexRequest> {
+        let is_over = self.left.is_used_up() || self.empty_steps == EMPTY_STEPS_MAX;
+        let (from, end_term) = self.next.clone().filter(|_| !is_over)?;
+        Some(IndexRequest {
+            index: self.lookup.index.kept.id,
+            from,
+            end_term,
+            keys: self.keys.clone(),
+            at: at.map(|at| at.0),
+            entries_max: STEP_ENTRIES.min(self.left.rows + 1),
+        })
+    }
+
+    /// Takes the rows of some entries, as long as there is room. `show` reads a key.
+    fn take(
+        &mut self,
+        (found, end_term): (IndexPage, Bytes),
+        mut show: impl FnMut(&KeyRef<'_>) -> Result<KeyView, GatewayError>,
+    ) -> Result<(), GatewayError> {
+        let prefix_bytes = self.scan.keyspace.options.partitioning.prefix_bytes();
+        let rows_before = self.page.entries.len();
+        let mut entries = found.entries.into_iter();
+        while !self.left.is_used_up()
+            && let Some(IndexPlace { term, key }) = entries.next()
+        {
+            let place = KeyRef {
+                keyspace: self.scan.keyspace,
+                range: self.range,
+                user_key: &key.slice(prefix_bytes..),
+                key,
+            };
+            if let Some((mut row, term)) = self.lookup.row(&term, show(&place)?) {
+                if self.scan.keys_only {
+                    row.value = Bytes::new();
+                }
+                let term = term_to_wire(Some(term));
+                self.left.take(row_bytes(&row) + term_bytes(&term));
+                self.page.entries.push(row);
+                self.page.terms.push(term);
+            }
+        }
+        self.empty_steps += usize::from(self.page.entries.len() == rows_before);
+        let next = entries.next().or(found.resume).unwrap_or(IndexPlace {
+            term: end_term,
+            key: Bytes::new(),
+        });
+        self.next = self.lookup.next_from(next);
+        Ok(())
+    }
+
+    /// The answer. Its token is the place to go on from, with a user's key.
+    fn finish(mut self, at: Option<Revision>, receipt: v1::Receipt) -> v1::QueryResponse {
+        let prefix_bytes = self.scan.keyspace.options.partitioning.prefix_bytes();
+        if let Some((IndexPlace { mut term, key }, _)) = self.next {
+            // It may have come to a stop among the keys of other ranges.
+            if key >= self.keys.end {
+                term = [&term[..], &[0]].concat().into();
+            }
+            let key = Some(key).filter(|key| self.keys.contains(key));
+            let key = key.map_or(Bytes::new(), |key| key.slice(prefix_bytes..));
+            self.page.next_page_token = IndexPlace { term, key }.encode();
+        }
+        self.page.at_revision = at.unwrap_or_default().0;
+        self.page.receipt = Some(receipt);
+        self.page
+    }
+}
+
+impl Gateway {
+    /// Rows of one range from a place on: as of a revision, or else of one that the replica chooses.
+    pub(super) async fn range_rows(
+        &self,
+        scan: &Scan<'_>,
+        lookup: &Lookup<'_>,
+        range: &RangeView,
+        (from, at): (&IndexPlace, Option<Revision>),
+        limit: PageLimit,
+    ) -> Result<v1::QueryResponse, GatewayError> {
+        let answering = || Answering::new(scan, lookup, range, from, limit);
+        if let Some(copies) = scan.copies() {
+            return Box::pin(self.rows_of_views(answering(), copies)).await;
+        }
+        let here = |group: Arc<Group>| async move {
+            let standing = self.stand_for_page(scan, &group, at).await?;
+            let rows = self.rows_of_log(answering(), &group, standing).await;
+            rows.map_err(|error| match error {
+                GatewayError::IndexBuilding(_) => Unserved::NotNow(error),
+                error => Unserved::Refused(error),
+            })
+        };
+        let request = || {
+            let like = scan.wire(&lookup.bounds, at, limit);
+            Request::Query(v1::QueryRequest {
+                keyspace: like.keyspace,
+                index: lookup.index.told.name.clone(),
+                terms: lookup.spans.iter().cloned().map(span_to_wire).collect(),
+                prefix: Bytes::new(),
+                start: like.start,
+                end: like.end,
+                keys_only: like.keys_only,
+                limit: like.limit,
+                bytes_max: like.bytes_max,
+                at_revision: like.at_revision,
+                page_token: from.encode(),
+                consistency: like.consistency,
+                first_values: lookup.first_values,
+                index_id: lookup.index.kept.id,
+            })
+        };
+        self.route(&scan.errand(range, at), here, request).await
+    }
+
+    async fn rows_of_log(
+        &self,
+        mut answering: Answering<'_>,
+        group: &Group,
+        standing: ReadSnapshot,
+    ) -> Result<v1::QueryResponse, GatewayError> {
+        let (scan, lookup, table, at) =
+            (answering.scan, answering.lookup, group.table(), standing.at);
+        group.count_request(None);
+        while let Some(request) = answering.request(at) {
+            let found = table.index_page(&request).map_err(|error| match error {
+                EngineError::Unindexed { .. } => {
+                    GatewayError::IndexBuilding(lookup.index.told.name.clone())
+                }
+                error => stored(error),
+            })?;
+            let has_more = found.resume.is_some();
+            answering.take((found, request.end_term), |place| {
+                let version = match at {
+                    Some(at) => table.get_at(&place.key, at.0),
+                    None => table.get(&place.key),
+                };
+                let mut version = version.map_err(stored)?;
+                if let Some(version) = version.as_mut().filter(|_| lookup.first_values) {
+                    version.causal = None;
+                }
+                self.shown_version(place, version)
+            })?;
+            if has_more {
+                tokio::task::yield_now().await;
+            }
+        }
+        let (level, context) = (scan.level, &scan.context);
+        let receipt = self.read_receipt(scan.session, group, standing, Saw::Values, level, context);
+        Ok(answering.finish(at, receipt))
+    }
+
+    /// Any of the replicas that are asked may name a key; what it holds is what they know of it together.
+    async fn rows_of_views(
+        &self,
+        mut answering: Answering<'_>,
+        copies: Copies,
+    ) -> Result<v1::QueryResponse, GatewayError> {
+        let (scan, range) = (answering.scan, answering.range);
+        let failed = |error| self.or_ended(error, range.id);
+        let mut receipts = Vec::new();
+        while let Some(request) = answering.request(None) {
+            let limit = PageLimit {
+                rows: request.entries_max,
+                ..answering.left
+            };
+            let asked = scan.of_views(range, request.keys, copies, limit);
+            let span = (&request.from, &request.end_term);
+            let found = self.eventual().entries(&asked, request.index, span).await;
+            let found = found.map_err(failed)?;
+            let mut keys: Vec<Bytes> = found.entries.iter().map(|it| it.key.clone()).collect();
+            keys.sort_unstable();
+            keys.dedup();
+            let mut states: BTreeMap<Bytes, KeyState> = BTreeMap::new();
+            while !keys.is_empty() || receipts.is_empty() {
+                let done = self.eventual().scan_keys(&asked, keys.clone()).await;
+                let done = done.map_err(failed)?;
+                receipts.push(self.receipt_of_views(scan, range, &done));
+                keys.retain(|key| done.resume.as_ref().is_some_and(|next| key >= next));
+                states.extend(done.rows);
+            }
+            answering.take((found, request.end_term), |place| {
+                match states.get(&place.key) {
+                    Some(state) => self.shown(place, state),
+                    None => Ok(KeyView::default()),
+                }
+            })?;
+        }
+        let tokens = scan
+            .session
+            .joined(receipts.iter().map(|it| &it.session_token));
+        let receipt = receipts.into_iter().reduce(receipt::joined);
+        let receipt = v1::Receipt {
+            session_token: tokens,
+            ..receipt.unwrap_or_else(|| crate::strong::scan::joined(scan, Vec::new()))
+        };
+        Ok(answering.finish(None, receipt))
+    }
+}

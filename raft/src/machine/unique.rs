@@ -1,0 +1,142 @@
+//! Unique indexes, as one range's log sees them. It knows no terms: a leader holds a write against all
+//! ranges before it proposes it, and the entry says what was found. The log sees to it that no put is done
+//! without that, or by a finding that no longer holds.
+//!
+//! A duplicate is refused by an entry too, so that a write which was done before is answered as done.
+
+use quorate_proto::internal::command::Operation;
+use quorate_proto::internal::{
+    Transaction, TransactionOperation, UniqueCheck, transaction_operation,
+};
+use quorate_storage::engine::EngineError;
+
+use super::operations::holds;
+use super::{ApplyRefusal, Machine, Store};
+
+fn has_put(list: &[TransactionOperation]) -> bool {
+    let mut operations = list.iter().map(|one| &one.operation);
+    operations.any(|one| matches!(one, Some(transaction_operation::Operation::Put(_))))
+}
+
+fn may_put(operation: &Operation) -> bool {
+    match operation {
+        // What a decision puts may lie in other ranges.
+        Operation::Put(_) | Operation::Decide(_) => true,
+        Operation::Conditional(conditional) => !conditional.delete,
+        Operation::Batch(batch) => has_put(&batch.operations),
+        Operation::Transaction(part) => has_put(&part.then) || has_put(&part.otherwise),
+        _ => false,
+    }
+}
+
+/// Whether an operation would take its first list.
+fn takes_first(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
+    let mut all_hold = |part: &Transaction| {
+        part.compare.iter().try_fold(true, |all, compare| {
+            let current = store.get(&compare.key)?;
+            Ok(all && holds(compare.expect.as_ref(), current.as_ref()))
+        })
+    };
+    match operation {
+        Operation::Transaction(part) => all_hold(part),
+        Operation::Decide(decide) if !decide.holds => Ok(false),
+        Operation::Decide(decide) => decide.part.as_ref().map_or(Ok(true), all_hold),
+        Operation::Conditional(conditional) => {
+            let key = conditional.write.as_ref().map(|write| &write.key[..]);
+            let current = store.get(key.unwrap_or_default())?;
+            Ok(holds(conditional.expect.as_ref(), current.as_ref()))
+        }
+        _ => Ok(true),
+    }
+}
+
+impl Machine {
+    /// See [`UniqueCheck::guard`]; 0: puts need no check.
+    pub fn guard(&self) -> u64 {
+        self.guard
+    }
+
+    /// Why the puts of the entry that is applied are not done.
+    pub(super) fn refuses_puts(
+        &self,
+        operation: &Operation,
+        checked: Option<&UniqueCheck>,
+        store: &mut dyn Store,
+    ) -> Result<Option<ApplyRefusal>, EngineError> {
+        if self.guard == 0 || !may_put(operation) || self.is_reserved(operation) {
+            return Ok(None);
+        }
+        // Only so long has its leader shown its terms to other writers.
+        let is_in_time = |checked: &UniqueCheck| {
+            checked.term == 0
+                || (checked.term == store.term() && self.last_revision.0 <= checked.until)
+        };
+        let Some(checked) = checked.filter(|it| it.guard == self.guard && is_in_time(it)) else {
+            return Ok(Some(ApplyRefusal::Unchecked));
+        };
+        if checked.then.is_empty() && checked.otherwise.is_empty() {
+            return Ok(None);
+        }
+        let found = if takes_first(operation, store)? {
+            &checked.then
+        } else {
+            &checked.otherwise
+        };
+        Ok((!found.is_empty()).then(|| ApplyRefusal::Duplicate(found.clone())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_proto::internal::{Command, Write};
+
+    use super::*;
+    use crate::machine::ApplyOutcome;
+    use crate::machine::plain_store::Plain;
+
+    #[test]
+    fn a_put_needs_a_check_that_still_holds() {
+        let (mut machine, mut store) = (Machine::default(), Plain::default());
+        let mut apply = |operation, sequence, checked: Option<UniqueCheck>| {
+            let command = Command {
+                client: 1,
+                sequence,
+                operation: Some(operation),
+                checked: checked.map(Box::new),
+                ..Command::default()
+            };
+            let outcome = machine.apply(command, &mut store).unwrap().outcome;
+            // As after a start.
+            let stored = machine.clone().take_meta().into_iter();
+            let stored = stored.filter_map(|(name, value)| Some((name, value?)));
+            assert_eq!(Machine::restore(stored).unwrap().guard, machine.guard);
+            outcome
+        };
+        apply(Operation::Guard(5), 1, None);
+        apply(Operation::Guard(4), 2, None);
+        let put = || Operation::Put(Write::default());
+        let check = |guard, term, until, then: &str| UniqueCheck {
+            guard,
+            term,
+            until,
+            then: then.to_owned(),
+            otherwise: String::new(),
+        };
+        let stale = [check(4, 1, 99, ""), check(5, 2, 99, ""), check(5, 1, 1, "")];
+        for checked in stale.map(Some).into_iter().chain([None]) {
+            let unchecked = ApplyOutcome::Refused(ApplyRefusal::Unchecked);
+            assert_eq!(apply(put(), 3, checked), unchecked);
+        }
+        let done = apply(put(), 3, Some(check(5, 1, 99, "")));
+        assert!(matches!(done, ApplyOutcome::Written { .. }));
+        let again = apply(put(), 3, Some(check(5, 1, 99, "taken since")));
+        assert!(matches!(
+            again,
+            ApplyOutcome::Remembered { closed: false, .. }
+        ));
+        let duplicate = ApplyOutcome::Refused(ApplyRefusal::Duplicate("taken".to_owned()));
+        assert_eq!(apply(put(), 4, Some(check(5, 1, 99, "taken"))), duplicate);
+    }
+}

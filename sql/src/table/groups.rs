@@ -1,0 +1,313 @@
+//! What the replicas have aggregated of a keyspace, as a virtual table of SQLite: a row for each group of each page.
+
+use std::borrow::Cow;
+use std::ffi::{CStr, CString, c_int};
+use std::fmt::{self, Display};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use quorate_client::{AggregateOptions, Group};
+use quorate_types::limits::AGGREGATE_EXPRESSIONS_MAX;
+use quorate_types::query::{Expression, Term};
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+use rusqlite::vtab::{self, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor};
+
+use super::schema::{Schema, with_term};
+use crate::error::SqlError;
+use crate::reader::Reader;
+use crate::text::{GROUPS_TABLE, Grouping, KEYS_COLUMN, Operand, quote_name};
+use crate::value::{Kind, is_exact_as_real};
+
+/// The columns of each summary.
+const OF_SUMMARY: [&str; 4] = ["count", "sum", "min", "max"];
+
+/// What is asked of the replicas, and how their answers are shown.
+pub(crate) struct Groups {
+    keyspace: String,
+    grouping: Grouping,
+    group_by: Vec<Computed>,
+    summarize: Vec<Computed>,
+    reader: Arc<Reader>,
+}
+
+/// An operand as the replicas compute it.
+struct Computed {
+    expression: Expression,
+    /// Of its column.
+    kind: Option<Kind>,
+    /// SQL's `split_part` takes what is no UTF-8 for text all the same.
+    is_lossy: bool,
+}
+
+impl Groups {
+    /// None: the replicas cannot compute one of its operands.
+    pub(crate) fn new(
+        (keyspace, schema): (&str, &Schema),
+        grouping: Grouping,
+        reader: &Arc<Reader>,
+    ) -> Option<Groups> {
+        let computed = |operand: &Operand| {
+            let (expression, kind) = match operand {
+                Operand::Field(column) => schema.computed(column)?,
+                Operand::OfKey(expression) => (expression.clone(), None),
+            };
+            let is_lossy = expression
+                .to_string()
+                .to_lowercase()
+                .starts_with("split_part");
+            Some(Computed {
+                expression,
+                kind,
+                is_lossy,
+            })
+        };
+        let summarize = grouping
+            .summarize
+            .iter()
+            .map(|(operand, _)| computed(operand));
+        let fits = grouping.group_by.len() + grouping.summarize.len() <= AGGREGATE_EXPRESSIONS_MAX;
+        fits.then_some(Groups {
+            keyspace: keyspace.to_owned(),
+            group_by: grouping
+                .group_by
+                .iter()
+                .map(computed)
+                .collect::<Option<_>>()?,
+            summarize: summarize.collect::<Option<_>>()?,
+            grouping,
+            reader: Arc::clone(reader),
+        })
+    }
+
+    /// Makes the table, and returns the text of the query that reads it.
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        database: &Connection,
+        parameters: &[crate::value::Cell],
+    ) -> Result<String, SqlError> {
+        const MODULE: Module<Table> = Module::eponymous_only_module();
+        database.create_module(
+            GROUPS_TABLE,
+            &MODULE,
+            Some(AssertUnwindSafe(Arc::clone(self))),
+        )?;
+        self.grouping.finish.sql(parameters)
+    }
+
+    fn declaration(&self) -> String {
+        let mut columns = vec![quote_name(KEYS_COLUMN)];
+        for (place, (operand, computed)) in self
+            .grouping
+            .group_by
+            .iter()
+            .zip(&self.group_by)
+            .enumerate()
+        {
+            let kind = computed.kind.map_or("", Kind::declaration);
+            columns.push(match operand {
+                Operand::Field(column) => format!("{} {kind}", quote_name(column)),
+                Operand::OfKey(_) => format!("\"#by{place}\""),
+            });
+        }
+        for place in 0..self.summarize.len() {
+            columns.extend(OF_SUMMARY.map(|name| format!("\"#{name}{place}\"")));
+        }
+        format!("CREATE TABLE x({})", columns.join(", "))
+    }
+
+    fn options(&self) -> AggregateOptions {
+        let texts = |all: &[Computed]| all.iter().map(|it| it.expression.to_string()).collect();
+        let mut options = AggregateOptions::default();
+        options.group_by = texts(&self.group_by);
+        options.summarize = texts(&self.summarize);
+        options
+    }
+
+    /// Whether each sum that is used is what SQLite would have come to. It takes texts for numbers too, and
+    /// refuses a whole number beyond 64 bits.
+    fn is_exact(&self, group: &Group) -> bool {
+        let used = self
+            .grouping
+            .summarize
+            .iter()
+            .map(|(_, is_summed)| *is_summed);
+        let summaries = group.summaries.iter().zip(&self.summarize).zip(used);
+        let mut summed = summaries.filter(|(_, is_summed)| *is_summed);
+        summed.all(|((summary, computed), _)| {
+            let fits = |whole| computed.kind != Some(Kind::Real) || is_exact_as_real(whole);
+            summary.numbers == summary.count
+                && match summary.sum() {
+                    Some(Term::Integer(whole)) => i64::try_from(whole).is_ok_and(fits),
+                    sum => sum.is_some() || summary.count == 0,
+                }
+        })
+    }
+
+    fn cell<T>(&self, group: &Group, column: usize, take: impl FnOnce(ValueRef<'_>) -> T) -> T {
+        let count = |count: u64| Some(Term::Integer(count.into()));
+        let (term, computed) = match column.checked_sub(1) {
+            None => (count(group.keys), None),
+            Some(at) if at < self.group_by.len() => {
+                (group.terms[at].clone(), Some(&self.group_by[at]))
+            }
+            Some(at) => {
+                let at = at - self.group_by.len();
+                let place = at / OF_SUMMARY.len();
+                let (summary, computed) = (&group.summaries[place], Some(&self.summarize[place]));
+                match OF_SUMMARY[at % OF_SUMMARY.len()] {
+                    "count" => (count(summary.count), None),
+                    "sum" => (summary.sum(), computed),
+                    "min" => (summary.min.clone(), computed),
+                    _ => (summary.max.clone(), computed),
+                }
+            }
+        };
+        match (&term, computed) {
+            (Some(Term::Text(text)), Some(computed)) if computed.is_lossy => {
+                take(ValueRef::Text(String::from_utf8_lossy(text).as_bytes()))
+            }
+            _ => with_term(term.as_ref(), computed.and_then(|it| it.kind), take),
+        }
+    }
+}
+
+/// As `EXPLAIN` shows it.
+impl Display for Groups {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}, counted by the replicas", self.grouping.span)?;
+        let summarized = self.grouping.summarize.iter().map(|(operand, _)| operand);
+        let lists = [
+            ("for each", Vec::from_iter(&self.grouping.group_by)),
+            ("with", summarized.collect()),
+        ];
+        for (word, operands) in lists.iter().filter(|(_, operands)| !operands.is_empty()) {
+            let names = operands.iter().map(|operand| match operand {
+                Operand::Field(column) => column.clone(),
+                Operand::OfKey(expression) => expression.to_string(),
+            });
+            write!(out, ", {word} {}", names.collect::<Vec<_>>().join(" and "))?;
+        }
+        Ok(())
+    }
+}
+
+#[repr(C)]
+struct Table {
+    base: vtab::sqlite3_vtab,
+    groups: Arc<Groups>,
+}
+
+#[expect(
+    unsafe_code,
+    reason = "the pointers in `base` are SQLite's, and move only with its connection"
+)]
+unsafe impl Send for Table {}
+
+#[expect(
+    unsafe_code,
+    reason = "the trait's contract: `repr(C)`, and `base` comes first"
+)]
+unsafe impl VTab for Table {
+    type Aux = AssertUnwindSafe<Arc<Groups>>;
+    type Cursor<'a> = Cursor<'a>;
+
+    fn connect(
+        _: &mut VTabConnection,
+        groups: Option<&Self::Aux>,
+        _: &str,
+        _: &str,
+        _: &str,
+        _: &[&str],
+    ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
+        let groups = Arc::clone(&groups.expect("the module is registered with them").0);
+        let declaration = CString::new(groups.declaration())?;
+        let base = vtab::sqlite3_vtab::default();
+        Ok((Cow::Owned(declaration), Table { base, groups }))
+    }
+
+    fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
+        // No dearer with a condition than without: so it is read once, whatever `OR` there is.
+        info.set_estimated_cost(1.0);
+        Ok(true)
+    }
+
+    fn open(&self) -> rusqlite::Result<Cursor<'_>> {
+        Ok(Cursor {
+            base: vtab::sqlite3_vtab_cursor::default(),
+            groups: &self.groups,
+            next: None,
+            page: Vec::new(),
+            passed: 0,
+        })
+    }
+}
+
+#[repr(C)]
+struct Cursor<'a> {
+    base: vtab::sqlite3_vtab_cursor,
+    groups: &'a Groups,
+    /// What asks for the next page.
+    next: Option<AggregateOptions>,
+    /// The last one is the row.
+    page: Vec<Group>,
+    passed: i64,
+}
+
+impl Cursor<'_> {
+    fn fill(&mut self) -> rusqlite::Result<()> {
+        let Groups {
+            reader, keyspace, ..
+        } = self.groups;
+        while self.page.is_empty() && self.next.is_some() {
+            let page = reader.groups(keyspace, &mut self.next);
+            self.page = page.map_err(|error| reader.fail(error))?;
+            if !self.page.iter().all(|group| self.groups.is_exact(group)) {
+                return Err(reader.fail(SqlError::NeedsRows));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[expect(
+    unsafe_code,
+    reason = "the trait's contract: `repr(C)`, and `base` comes first"
+)]
+unsafe impl VTabCursor for Cursor<'_> {
+    fn filter(&mut self, _: c_int, _: Option<&CStr>, _: &Filters<'_>) -> rusqlite::Result<()> {
+        let groups = self.groups;
+        let scan = groups
+            .reader
+            .scan_options(&groups.keyspace, &groups.grouping.span);
+        self.next = scan.map(|scan| {
+            let mut options = groups.options();
+            options.scan = scan;
+            options
+        });
+        (self.page, self.passed) = (Vec::new(), 0);
+        self.fill()
+    }
+
+    fn next(&mut self) -> rusqlite::Result<()> {
+        self.page.pop();
+        self.passed += 1;
+        self.fill()
+    }
+
+    fn eof(&self) -> bool {
+        self.page.is_empty()
+    }
+
+    fn column(&self, result: &mut vtab::Context, column: c_int) -> rusqlite::Result<()> {
+        let (Some(group), Ok(column)) = (self.page.last(), usize::try_from(column)) else {
+            return Ok(());
+        };
+        self.groups
+            .cell(group, column, |cell| result.set_result(cell))
+    }
+
+    fn rowid(&self) -> rusqlite::Result<i64> {
+        Ok(self.passed)
+    }
+}

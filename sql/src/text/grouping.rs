@@ -1,0 +1,380 @@
+//! Finds the queries whose aggregates the replicas can compute in part, and writes the query that finishes them.
+//!
+//! The replicas group by every column that the query names outside of an aggregate, those of its `WHERE` too.
+//! SQLite then runs the same query over these groups in place of the rows: `count(*)` is the sum of their
+//! counts, and so on. So all conditions and expressions mean what they always do. What is not known here to be
+//! right on groups is left to be run on the rows.
+
+use quorate_types::query::Expression;
+use rusqlite::types::ValueRef;
+
+use super::tokens::{Class, Token};
+use super::{Statement, quote_name};
+use crate::table::{Comparison, Span};
+use crate::value::Cell;
+
+/// The table of groups.
+pub(crate) const GROUPS_TABLE: &str = "groups of keys";
+/// Its column with the number of keys.
+pub(crate) const KEYS_COLUMN: &str = "#keys";
+/// Words after which it is not one plain query of one table.
+const REFUSED: [&str; 12] = [
+    "with",
+    "join",
+    "over",
+    "filter",
+    "window",
+    "union",
+    "intersect",
+    "except",
+    "values",
+    "collate",
+    "indexed",
+    "rowid",
+];
+/// What may stand before a bracket: keywords, and functions that give the same for a group as for each of its
+/// rows. `min` and `max` do not care how often they see a value.
+const BEFORE_BRACKETS: &str = "select where and or not in by having when then else between like is distinct \
+     min max abs round cast coalesce ifnull nullif iif typeof length lower upper trim substr split_part \
+     date time datetime strftime unixepoch printf format";
+const CLAUSES: [&str; 5] = ["where", "group", "having", "order", "limit"];
+
+/// What the replicas compute of each key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Operand {
+    /// A field, by the name of its column.
+    Field(String),
+    /// A part of the key.
+    OfKey(Expression),
+}
+
+/// A query that is computed in two steps.
+#[derive(Debug)]
+pub(crate) struct Grouping {
+    /// The keys that its conditions on `key` hold for, exactly.
+    pub(crate) span: Span,
+    /// A field keeps its column in the table of groups; the others are `#by0`, `#by1`, … by their place.
+    pub(crate) group_by: Vec<Operand>,
+    /// Each has the columns `#count0`, `#sum0`, `#min0`, `#max0`, by its place; with whether its sum is used.
+    pub(crate) summarize: Vec<(Operand, bool)>,
+    /// The query over the table of groups.
+    pub(crate) finish: Statement,
+}
+
+/// What a name is in the query's table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Named {
+    Nothing,
+    /// A field that the replicas can read as its column shows it.
+    Field,
+    /// Any other column.
+    Other,
+}
+
+/// The grouping of a query, if it has one. `named` knows the columns of the one keyspace that it reads.
+pub(crate) fn grouping(
+    statement: &Statement,
+    (keyspace, named): (&str, &dyn Fn(&str) -> Named),
+    parameters: &[Cell],
+) -> Option<Grouping> {
+    let mut words: Vec<Token> = statement.words().cloned().collect();
+    let selects = words.iter().filter(|word| word.is("select")).count();
+    if selects != 1 || words.iter().any(|word| word.is_any(&REFUSED)) {
+        return None;
+    }
+    let from = outer(&words, 0, &["from"]);
+    let end = outer(&words, from, &CLAUSES);
+    let alias = alias_of(words.get(from + 1..end)?, keyspace)?;
+    words.splice(
+        from + 1..end,
+        [Token::new(Class::Name, quote_name(GROUPS_TABLE))],
+    );
+    let mut words = unqualified(words, &alias);
+    let span = take_key_conditions(&mut words, parameters);
+    let mut found = Grouping {
+        span,
+        group_by: Vec::new(),
+        summarize: Vec::new(),
+        finish: Statement { tokens: Vec::new() },
+    };
+    let mut is_grouped = words.iter().any(|word| word.is("group"));
+    let mut at = 0;
+    while let Some(word) = words.get(at) {
+        let before = at.checked_sub(1).map(|at| &words[at]);
+        let (text, length) = if let Some(call) = found.aggregate(&words[at..], named) {
+            is_grouped = true;
+            call
+        } else if before.is_some_and(|it| it.is_any(&["as", "::"])) {
+            (word.text.clone(), 1)
+        } else if let Some((operand, length)) = operand(&words[at..], named) {
+            (found.grouped_by(operand), length)
+        } else if is_harmless(&words[at..], before, named) {
+            (word.text.clone(), 1)
+        } else {
+            return None;
+        };
+        found
+            .finish
+            .tokens
+            .extend(Statement::own(&format!("{text} ")).tokens);
+        at += length;
+    }
+    is_grouped.then_some(found)
+}
+
+impl Grouping {
+    /// The column that has an operand.
+    fn grouped_by(&mut self, operand: Operand) -> String {
+        if !self.group_by.contains(&operand) {
+            self.group_by.push(operand.clone());
+        }
+        let place = self
+            .group_by
+            .iter()
+            .take_while(|it| **it != operand)
+            .count();
+        match operand {
+            Operand::Field(column) => quote_name(&column),
+            Operand::OfKey(_) => format!("\"#by{place}\""),
+        }
+    }
+
+    /// What finishes the aggregate that some words begin with, and how many of them it takes.
+    fn aggregate(
+        &mut self,
+        words: &[Token],
+        named: &dyn Fn(&str) -> Named,
+    ) -> Option<(String, usize)> {
+        let [function, open, rest @ ..] = words else {
+            return None;
+        };
+        let (function, closes) = (function.name(), |at: usize| {
+            rest.get(at).is_some_and(|it| it.is(")"))
+        });
+        if !open.is("(") || !["count", "sum", "total", "avg", "min", "max"].contains(&&*function) {
+            return None;
+        }
+        if function == "count" && rest.first()?.is_any(&["*", "key"]) && closes(1) {
+            return Some((format!("coalesce(sum(\"{KEYS_COLUMN}\"), 0)"), 4));
+        }
+        let (operand, length) = operand(rest, named).filter(|(_, length)| closes(*length))?;
+        let at = self
+            .summarize
+            .iter()
+            .take_while(|it| it.0 != operand)
+            .count();
+        if at == self.summarize.len() {
+            self.summarize.push((operand, false));
+        }
+        self.summarize[at].1 |= ["sum", "total", "avg"].contains(&&*function);
+        let text = match &*function {
+            "count" => format!("coalesce(sum(\"#count{at}\"), 0)"),
+            "avg" => format!("(total(\"#sum{at}\") / sum(\"#count{at}\"))"),
+            "total" => format!("total(\"#sum{at}\")"),
+            _ => format!("{function}(\"#{function}{at}\")"),
+        };
+        Some((text, length + 3))
+    }
+}
+
+/// The operand that some words begin with, and how many of them it takes.
+fn operand(words: &[Token], named: &dyn Fn(&str) -> Named) -> Option<(Operand, usize)> {
+    match words {
+        [function, open, key, _, one, _, other, close, ..]
+            if function.is_any(&["substr", "split_part"])
+                && (open.is("(") && key.is("key") && close.is(")"))
+                && (one.class == Class::Literal
+                    && one.text != "''"
+                    && other.class == Class::Literal) =>
+        {
+            let expression = super::tokens::join(&words[..8]).parse().ok()?;
+            Some((Operand::OfKey(expression), 8))
+        }
+        [_, open, ..] if open.is("(") => None,
+        [name, ..] if name.is_name() && named(&name.name()) == Named::Field => {
+            Some((Operand::Field(name.name()), 1))
+        }
+        _ => None,
+    }
+}
+
+/// Whether the first of some words means the same over groups as over rows.
+fn is_harmless(words: &[Token], before: Option<&Token>, named: &dyn Fn(&str) -> Named) -> bool {
+    match words {
+        [count, open, distinct, ..] if count.is("count") && open.is("(") => distinct.is("distinct"),
+        [name, open, ..] if name.is_name() && open.is("(") => BEFORE_BRACKETS
+            .split_whitespace()
+            .any(|known| name.is(known)),
+        [name, ..] if name.is_name() => named(&name.name()) == Named::Nothing,
+        [star, ..] if star.is("*") => {
+            !before.is_some_and(|it| it.is_any(&["select", "distinct", "all", ","]))
+        }
+        _ => true,
+    }
+}
+
+/// The place of the first of some words outside of brackets, from a place on; the end if there is none.
+fn outer(words: &[Token], from: usize, wanted: &[&str]) -> usize {
+    let mut depth = 0;
+    let rest = words.iter().skip(from).take_while(|word| {
+        depth += word.nesting();
+        depth > 0 || !word.is_any(wanted)
+    });
+    from + rest.count()
+}
+
+/// What a query calls its table, if what stands behind `FROM` is the keyspace and no more.
+fn alias_of(words: &[Token], keyspace: &str) -> Option<String> {
+    let words = match words {
+        [schema, dot, rest @ ..] if schema.name() == "public" && dot.is(".") => rest,
+        words => words,
+    };
+    let alias = match words {
+        [table] => table,
+        [_, alias] => alias,
+        [_, word, alias] if word.is("as") => alias,
+        _ => return None,
+    };
+    (words[0].name() == keyspace && alias.is_name()).then(|| alias.name())
+}
+
+/// Without the table's name before those of its columns.
+fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
+    let mut plain: Vec<Token> = Vec::with_capacity(words.len());
+    for word in words {
+        if word.is(".")
+            && plain
+                .last()
+                .is_some_and(|it| it.is_name() && it.name() == alias)
+        {
+            plain.pop();
+        } else {
+            plain.push(word);
+        }
+    }
+    plain
+}
+
+/// Takes those conditions on `key` out of `WHERE` that a span says exactly.
+fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
+    let mut span = Span::default();
+    let mut at = outer(words, 0, &["where"]) + 1;
+    let end = |words: &[Token], at: usize| outer(words, at, &CLAUSES);
+    if outer(words, at, &["or", "case"]) < end(words, at) {
+        return span;
+    }
+    while at < end(words, at) {
+        let mut next = outer(words, at, &["and"]).min(end(words, at));
+        if outer(words, at, &["between"]) < next {
+            next = outer(words, next + 1, &["and"]).min(end(words, at));
+        }
+        if let Some(conditions) = key_condition(&words[at..next], parameters) {
+            for (comparison, text) in conditions {
+                span.narrow(comparison, ValueRef::Text(text.as_bytes()));
+            }
+            words.splice(at..next, [Token::new(Class::Literal, "1")]);
+            next = at + 1;
+        }
+        if !words.get(next).is_some_and(|word| word.is("and")) {
+            break;
+        }
+        at = next + 1;
+    }
+    span
+}
+
+fn key_condition(words: &[Token], parameters: &[Cell]) -> Option<Vec<(Comparison, String)>> {
+    let text = |word: &Token| match word.class {
+        Class::Literal if word.text.starts_with('\'') => Some(word.unquoted()),
+        Class::Parameter => {
+            match parameters.get(word.text[1..].parse::<usize>().ok()?.checked_sub(1)?)? {
+                Cell::Text(text) => Some(text.clone()),
+                _ => None,
+            }
+        }
+        _ => None,
+    };
+    let (operator, operand) = match words {
+        [key, ..] if !key.is_name() || key.name() != "key" => return None,
+        [_, between, low, _, high] if between.is("between") => {
+            return Some(vec![
+                (Comparison::AtLeast, text(low)?),
+                (Comparison::AtMost, text(high)?),
+            ]);
+        }
+        [_, operator, operand] => (operator, text(operand)?),
+        _ => return None,
+    };
+    let is_prefix = |last: char, wildcards: [char; 4]| {
+        operand
+            .strip_suffix(last)
+            .is_some_and(|prefix| !prefix.contains(wildcards))
+    };
+    let comparison = match &*operator.name() {
+        ">" => Comparison::Above,
+        ">=" => Comparison::AtLeast,
+        "<" => Comparison::Below,
+        "<=" => Comparison::AtMost,
+        "like" if is_prefix('%', ['%', '_', '\0', '\0']) => Comparison::Like,
+        "glob" if is_prefix('*', ['*', '?', '[', '\0']) => Comparison::Glob,
+        _ => return None,
+    };
+    Some(vec![(comparison, operand)])
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn finish(text: &str) -> Option<String> {
+        let named = |name: &str| match name {
+            "city" | "age" => Named::Field,
+            "key" | "value" | "tags" => Named::Other,
+            _ => Named::Nothing,
+        };
+        let found = grouping(&Statement::own(text), ("users", &named), &["b".into()])?;
+        let sql = found.finish.sql(&[]).unwrap();
+        Some(format!("{}: {}", found.span, sql.replace(" (", "(").trim()))
+    }
+
+    #[test]
+    fn aggregates_are_finished_over_groups() {
+        let text = "SELECT u.city, avg(age) AS a FROM public.users u \
+                    WHERE key BETWEEN 'a' AND $1 AND age BETWEEN 1 AND 9 AND key LIKE 'a%' GROUP BY 1";
+        let expected = r##"prefix 'a': SELECT "city" ,(total("#sum0") / sum("#count0")) AS a FROM "groups of keys" WHERE 1 AND "age" BETWEEN 1 AND 9 AND 1 GROUP BY 1"##;
+        assert_eq!(finish(text).unwrap(), expected);
+        let text = "select split_part(key, '/', 1), max(age + 1), count(distinct city) from users group by 1";
+        assert!(
+            finish(text)
+                .unwrap()
+                .contains(r##""#by0" , max( "age" + 1 )"##)
+        );
+    }
+
+    #[test]
+    fn what_may_differ_over_groups_is_left_alone() {
+        for rest in [
+            "city FROM users",
+            "max(age, 1) FROM users",
+            "*, count(*) FROM users",
+            "sum(age + 1) FROM users",
+            "count(*), group_concat(city) FROM users",
+            "count(*), count(age > 1) FROM users",
+            "count(*) FROM users WHERE random() > 0",
+            "count(*) FROM users WHERE key LIKE 'a%' OR age = 1",
+            "count(*) FROM users WHERE NOT key LIKE 'a%'",
+            "count(*) FROM users WHERE key LIKE 'a%b%'",
+            "count(*) FROM users WHERE age BETWEEN 1 AND key < 'a'",
+            "count(*) FROM users WHERE key < 'a' || city",
+            "count(*) FROM users GROUP BY tags",
+            "count(*) OVER () FROM users",
+            "count(*) FROM users, users",
+            "count(*) FROM (SELECT city FROM users)",
+            "count(*) FROM others",
+        ] {
+            assert_eq!(finish(&format!("SELECT {rest}")), None, "{rest}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Makes a file's indexes those that are wanted, in steps between flushes. Each step is durable with the
+//! place that it has come to, so a start goes on from there.
+//!
+//! History is read first, then the rows. From an index's first step on flushes keep it up, so neither
+//! walk has to look back.
+
+use bytes::Bytes;
+use quorate_types::query::Index;
+use redb::{ReadableTable, Table};
+
+use super::entries::{add_block, terms_of_stored};
+use super::{EntryName, Kept, LIVE, Phase};
+use crate::engine::EngineOptions;
+use crate::engine::error::EngineError;
+use crate::engine::file::EngineFile;
+use crate::engine::flush::Tables;
+use crate::engine::store::{Common, Engine};
+
+/// A step reads so many times the rows that one removes: it writes every page of the index that one of
+/// its entries falls into.
+const STEP_ROWS_TIMES: usize = 16;
+/// It ends early after so many bytes of rows.
+const STEP_MAX_BYTES: usize = 32 << 20;
+
+/// How far a node is with an index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexProgress {
+    /// Rows that building it has read.
+    pub rows: u64,
+    /// All rows have their entries.
+    pub is_built: bool,
+}
+
+impl Engine {
+    /// Says which indexes there are to be. Others are removed and new ones built, in the background. Until
+    /// it is first called, those on disk are kept up.
+    pub fn keep_indexes(&self, wanted: Vec<Index>) {
+        let engine = self.shared();
+        let mut known = engine.common.indexes.lock();
+        let before = known.replace(wanted);
+        let mut files = engine.files.iter();
+        let has_any = files.any(|file| !file.view().indexes.is_empty());
+        if before != *known && (has_any || known.as_ref().is_some_and(|all| !all.is_empty())) {
+            engine.files.iter().for_each(|file| file.bell.ring());
+        }
+    }
+
+    /// How far an index is.
+    pub fn index_progress(&self, id: u64) -> IndexProgress {
+        let (mut rows, mut is_built) = (0, true);
+        for file in &self.shared().files {
+            let view = file.view();
+            let kept = view.indexes.iter().find(|kept| kept.index.id == id);
+            rows += kept.map_or(0, |kept| kept.rows);
+            is_built &= kept.is_some_and(|kept| kept.phase == Phase::Built);
+        }
+        IndexProgress { rows, is_built }
+    }
+
+    /// Entries of all indexes on disk, as of the last flushes.
+    ///
+    /// # Errors
+    /// A failing or damaged disk.
+    pub fn index_entries(&self) -> Result<u64, EngineError> {
+        let mut entries = 0;
+        for file in &self.shared().files {
+            if let Some(table) = &file.view().entries {
+                entries += redb::ReadableTableMetadata::len(table)?;
+            }
+        }
+        Ok(entries)
+    }
+}
+
+/// Takes one step with one index. Says whether there was one to take.
+pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
+    // Only this thread changes which indexes the file has.
+    let view = file.view();
+    let Some((mut kept, is_as_stored)) = next(&view.indexes, common.indexes.lock().as_deref())
+    else {
+        return Ok(false);
+    };
+    drop(view);
+    let writer = file.writer()?;
+    let transaction = writer.begin()?;
+    {
+        let mut tables = Tables::open(&transaction)?;
+        let name = kept.name();
+        if is_as_stored && advance(&mut tables, &mut kept, &common.options)? {
+            tables.meta.remove(name.as_slice())?;
+        } else {
+            tables
+                .meta
+                .insert(name.as_slice(), kept.encode().as_slice())?;
+        }
+    }
+    writer.commit(transaction, &[])?;
+    Ok(true)
+}
+
+/// The index to take a step with, and whether the file has it so already.
+fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
+    let is_wanted = |kept: &Kept| wanted.is_none_or(|wanted| wanted.contains(&kept.index));
+    if let Some(kept) = stored.iter().find(|it| it.is_kept_up() && !is_wanted(it)) {
+        let phase = Phase::Dropping;
+        return Some((
+            Kept {
+                phase,
+                ..kept.clone()
+            },
+            false,
+        ));
+    }
+    let is_new = |index: &&Index| stored.iter().all(|kept| kept.index.id != index.id);
+    if let Some(index) = wanted.into_iter().flatten().find(is_new) {
+        let new = Kept {
+            index: index.clone(),
+            phase: Phase::History(0, 0, Bytes::new(), 0),
+            rows: 0,
+        };
+        return Some((new, false));
+    }
+    let unfinished = stored.iter().filter(|kept| kept.phase != Phase::Built);
+    let first = unfinished.min_by_key(|kept| !kept.is_kept_up())?;
+    Some((first.clone(), true))
+}
+
+/// Says whether nothing is left of the index.
+fn advance(
+    tables: &mut Tables<'_>,
+    kept: &mut Kept,
+    options: &EngineOptions,
+) -> Result<bool, EngineError> {
+    let table = tables.index.table.as_mut();
+    let table = table.expect("a file with an index has its table");
+    let rows_max = options.collect_records_max.max(1) * STEP_ROWS_TIMES;
+    match kept.phase.clone() {
+        Phase::History(range, run, key, complement) => {
+            let mut blocks = tables.history.range((range, run, &key[..], complement)..)?;
+            for found in blocks.by_ref().take(options.history_blocks_max()) {
+                let (name, block) = found?;
+                add_block(table, kept, (name.value().0, name.value().1), block.value())?;
+            }
+            kept.phase = match blocks.next().transpose()? {
+                Some((name, _)) => {
+                    let (range, run, key, complement) = name.value();
+                    Phase::History(range, run, Bytes::copy_from_slice(key), complement)
+                }
+                None => Phase::Rows(Bytes::new()),
+            };
+        }
+        Phase::Rows(from) => {
+            let mut entries = Vec::new();
+            let next = read_rows(&tables.current, kept, (&from, rows_max), &mut entries)?;
+            kept.phase = next.map_or(Phase::Built, Phase::Rows);
+            entries.sort_unstable();
+            for (term, key) in entries {
+                table.insert((kept.index.id, &term[..], &key[..], LIVE), 0)?;
+            }
+        }
+        Phase::Built => {}
+        Phase::Dropping => return remove_entries(table, kept.index.id, rows_max),
+    }
+    Ok(false)
+}
+
+/// Gathers terms and keys of some rows. Returns where to go on.
+fn read_rows(
+    current: &Table<'_, &'static [u8], &'static [u8]>,
+    kept: &mut Kept,
+    (from, rows_max): (&Bytes, usize),
+    entries: &mut Vec<(Bytes, Bytes)>,
+) -> Result<Option<Bytes>, EngineError> {
+    let (mut rows, mut bytes) = (0, 0);
+    let intervals = kept.index.row_intervals();
+    for interval in intervals.iter().filter(|interval| *from < interval.end) {
+        for found in current.range(&from.max(&interval.start)[..]..&interval.end[..])? {
+            let (key, stored) = found?;
+            let (key, stored) = (key.value(), stored.value());
+            if rows == rows_max || bytes >= STEP_MAX_BYTES {
+                return Ok(Some(Bytes::copy_from_slice(key)));
+            }
+            rows += 1;
+            bytes += key.len() + stored.len();
+            kept.rows += u64::from(kept.index.is_of(key));
+            let terms = terms_of_stored(kept, key, stored).into_iter();
+            entries.extend(terms.map(|term| (term, Bytes::copy_from_slice(key))));
+        }
+    }
+    Ok(None)
+}
+
+/// Says whether these were the last ones.
+fn remove_entries(
+    table: &mut Table<'_, EntryName, u64>,
+    id: u64,
+    entries_max: usize,
+) -> Result<bool, EngineError> {
+    let first = |id: u64| (id, [].as_slice(), [].as_slice(), 0);
+    let mut doomed = Vec::new();
+    for found in table.range(first(id)..first(id + 1))?.take(entries_max) {
+        let (name, _) = found?;
+        let (_, term, key, owner) = name.value();
+        doomed.push((term.to_vec(), key.to_vec(), owner));
+    }
+    for (term, key, owner) in &doomed {
+        table.remove((id, &term[..], &key[..], *owner))?;
+    }
+    Ok(doomed.len() < entries_max)
+}

@@ -1,0 +1,132 @@
+//! Secondary indexes: by which terms the rows of a file are found.
+//!
+//! An index belongs to a file, not to a range, so splits and joins change nothing of it. Every
+//! transaction that changes rows or history changes their entries too, and tables in memory have entries
+//! of their own. So a built index has an entry for each term of each version that can be read. It may
+//! have more: whoever finds an entry looks at the value.
+//!
+//! The rooms: `entries` keeps the table in step, `build` makes and removes whole indexes, `lookup` reads.
+
+mod build;
+mod entries;
+mod lookup;
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use quorate_types::query::Index;
+use redb::{ReadableTable, TableDefinition};
+
+pub use self::build::IndexProgress;
+pub(super) use self::build::step;
+pub(super) use self::entries::Entries;
+pub use self::lookup::{IndexPage, IndexRequest};
+use super::error::EngineError;
+use super::file::FILE_RECORD_RANGE;
+use super::record;
+use super::view::{MetaKind, meta_name};
+
+/// Name of an entry: index, term, key, and [`LIVE`] or the range whose history has such a version.
+pub(super) type EntryName = (u64, &'static [u8], &'static [u8], u64);
+/// Entries. One of history has the revision at which the last such version there ended.
+pub(super) const ENTRIES: TableDefinition<'_, EntryName, u64> = TableDefinition::new("index");
+/// In the place of a range: the key's newest version has the term.
+const LIVE: u64 = 0;
+
+/// The indexes of a file.
+pub(super) type Indexes = Arc<[Kept]>;
+
+/// An index of a file, and how far it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Kept {
+    pub(super) index: Index,
+    phase: Phase,
+    /// Rows that building it has read.
+    rows: u64,
+}
+
+/// Changes of rows bring their entries in all but the last.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Blocks of history are read, from this name on: range, run, key, complement.
+    History(u64, u64, Bytes, u64),
+    /// Rows are read, from this key on.
+    Rows(Bytes),
+    Built,
+    /// Its entries are removed.
+    Dropping,
+}
+
+impl Kept {
+    /// Whether new versions get entries.
+    pub(super) fn is_kept_up(&self) -> bool {
+        self.phase != Phase::Dropping
+    }
+
+    /// Whether all rows below a key have their entries; empty: all rows.
+    fn is_built_below(&self, end: &[u8]) -> bool {
+        match &self.phase {
+            Phase::Built => true,
+            Phase::Rows(next) => !end.is_empty() && end <= &next[..],
+            Phase::History(..) | Phase::Dropping => false,
+        }
+    }
+
+    fn name(&self) -> Vec<u8> {
+        let id = self.index.id.to_be_bytes();
+        meta_name(FILE_RECORD_RANGE, MetaKind::Index, &id)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let none = Bytes::new();
+        let (phase, numbers, key) = match &self.phase {
+            Phase::History(range, run, key, complement) => (0, [*range, *run, *complement], key),
+            Phase::Rows(key) => (1, [0; 3], key),
+            Phase::Built => (2, [0; 3], &none),
+            Phase::Dropping => (3, [0; 3], &none),
+        };
+        let mut encoded = vec![phase];
+        for number in numbers.into_iter().chain([self.rows, key.len() as u64]) {
+            encoded.put_u64_le(number);
+        }
+        encoded.put_slice(key);
+        encoded.extend(self.index.encode());
+        record::seal_bytes(&self.name(), &encoded)
+    }
+
+    fn decode(mut encoded: &[u8]) -> Option<Kept> {
+        let phase = encoded.try_get_u8().ok()?;
+        let [range, run, complement, rows, length] =
+            [(); 5].map(|()| encoded.try_get_u64_le().ok());
+        let (key, index) = encoded.split_at_checked(usize::try_from(length?).ok()?)?;
+        let key = Bytes::copy_from_slice(key);
+        Some(Kept {
+            index: Index::decode(index)?,
+            phase: match phase {
+                0 => Phase::History(range?, run?, key, complement?),
+                1 => Phase::Rows(key),
+                2 => Phase::Built,
+                3 => Phase::Dropping,
+                _ => return None,
+            },
+            rows: rows?,
+        })
+    }
+}
+
+/// The indexes that a file's metadata names.
+pub(super) fn read_all(
+    meta: &impl ReadableTable<&'static [u8], &'static [u8]>,
+) -> Result<Indexes, EngineError> {
+    let first = meta_name(FILE_RECORD_RANGE, MetaKind::Index, &[]);
+    let mut indexes = Vec::new();
+    for found in meta.range(first.as_slice()..)? {
+        let (name, stored) = found?;
+        if !name.value().starts_with(&first) {
+            break;
+        }
+        let kept = Kept::decode(record::open_bytes(name.value(), stored.value())?);
+        indexes.push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "an unknown index"))?);
+    }
+    Ok(indexes.into())
+}

@@ -1,0 +1,321 @@
+//! An index has an entry for every version that can be read, whatever befalls its ranges; and it keeps none
+//! that nobody can need.
+
+#![allow(clippy::unwrap_used)]
+
+mod engine_kit;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use engine_kit::{DIR, Model, bytes, interval, options};
+use quorate_storage::disk::SimDisk;
+use quorate_storage::disk::sim::Dice;
+use quorate_storage::engine::{
+    Engine, EngineError, EngineOptions, Heir, IndexRequest, Position, RangeTable, ScanRequest,
+};
+use quorate_types::query::{Index, IndexPlace, Term, TermSpan};
+use quorate_types::{KeyInterval, KeyspaceId, Partitioning};
+
+const KEYS: u64 = 120;
+const TERMS: u64 = 5;
+
+/// Of all keys of the model: its first four bytes are taken for the keyspace.
+fn index() -> Index {
+    Index {
+        id: 7,
+        keyspace: KeyspaceId(u32::from_be_bytes(*b"k000")),
+        partitioning: Partitioning::Ordered,
+        is_eventual: false,
+        prefix: Bytes::new(),
+        on: "$.n".parse().unwrap(),
+    }
+}
+
+fn open_engine(disk: &SimDisk) -> Engine {
+    let options = EngineOptions {
+        // Building takes many steps.
+        collect_records_max: 1,
+        ..options()
+    };
+    Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap()
+}
+
+async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_so() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// The model's keys in one range or in two.
+struct Ranges {
+    disk: SimDisk,
+    engine: Engine,
+    tables: Vec<RangeTable>,
+    model: Model,
+    dice: Dice,
+    last_range: u64,
+}
+
+impl Ranges {
+    fn new(seed: u64) -> Ranges {
+        let disk = SimDisk::new();
+        let engine = open_engine(&disk);
+        Ranges {
+            tables: vec![engine.open_range(4, interval()).unwrap()],
+            disk,
+            engine,
+            model: Model::default(),
+            dice: Dice::new(seed),
+            last_range: 4,
+        }
+    }
+
+    fn write(&mut self) {
+        let key = self.dice.below(KEYS);
+        let change = match self.dice.below(TERMS + 2) {
+            TERMS => self.model.write(key, 1, None),
+            term if term < TERMS => self.model.put(key, bytes(&format!("{{\"n\": {term}}}"))),
+            _ => self.model.put(key, bytes("no JSON")),
+        };
+        let key = self.model.key(key);
+        let table = self.tables.iter().rfind(|table| table.interval().0 <= key);
+        let table = table.unwrap();
+        table.apply(next_position(table), vec![change]);
+    }
+
+    async fn flush(&self) {
+        for table in &self.tables {
+            table.flush_all(vec![]).await.unwrap();
+        }
+    }
+
+    fn set_floor(&mut self, floor: u64) {
+        self.model.set_floor(floor);
+        for table in &self.tables {
+            table.apply(next_position(table), vec![]);
+            table.set_floor(floor);
+        }
+    }
+
+    /// A range that has not been there, in either file.
+    fn heir(&mut self, interval: (Bytes, Bytes)) -> Heir {
+        self.last_range += 1 + self.dice.below(2);
+        Heir {
+            range: self.last_range,
+            interval,
+            meta: vec![],
+        }
+    }
+
+    fn open(&self, heir: &Heir) -> RangeTable {
+        let opened = self.engine.open_range(heir.range, heir.interval.clone());
+        opened.unwrap()
+    }
+
+    async fn split_or_join(&mut self) {
+        self.flush().await;
+        let parents = std::mem::take(&mut self.tables);
+        let heirs = if let [left, right] = &parents[..] {
+            parents.iter().for_each(RangeTable::wait_for_neighbour);
+            let whole = self.heir(interval());
+            self.engine.join(whole.clone(), left, right).await.unwrap();
+            vec![whole]
+        } else {
+            let cut = self.model.key(4 * (1 + self.dice.below(KEYS / 4 - 1)));
+            let (start, end) = interval();
+            let halves = vec![self.heir((start, cut.clone())), self.heir((cut, end))];
+            parents[0].end(halves.clone()).await.unwrap();
+            halves
+        };
+        self.tables = heirs.iter().map(|heir| self.open(heir)).collect();
+        for parent in parents {
+            self.engine.drop_range(parent.id()).unwrap();
+        }
+    }
+
+    /// The last range goes, and comes back as a replica from another node does.
+    async fn move_back(&mut self) {
+        self.flush().await;
+        let old = self.tables.pop().unwrap();
+        let chunks: Vec<_> = old.export().unwrap().collect();
+        self.engine.drop_range(old.id()).unwrap();
+        let heir = self.heir(old.interval());
+        self.tables.push(self.open(&heir));
+        let new = self.tables.last().unwrap();
+        new.import(chunks.into_iter()).unwrap();
+    }
+
+    /// What the engine does in the background is cut off at any point. It is not told of the index again.
+    async fn lose_power(&mut self) {
+        self.flush().await;
+        self.disk = self.disk.power_cut(self.dice.any());
+        self.engine = open_engine(&self.disk);
+        for table in &mut self.tables {
+            let opened = self.engine.open_range(table.id(), table.interval());
+            *table = opened.unwrap();
+        }
+    }
+
+    /// The places of the versions that are there at a revision.
+    fn expected(&self, at: Option<u64>) -> BTreeSet<IndexPlace> {
+        let request = ScanRequest {
+            at,
+            ..ScanRequest::default()
+        };
+        let rows = self.model.scan(&request).into_iter();
+        let place = |(key, version): (Bytes, quorate_storage::engine::Version)| {
+            let term = index().term(&key, &version.value)?.stored();
+            Some(IndexPlace { term, key })
+        };
+        rows.filter_map(place).collect()
+    }
+
+    fn found(&self, span: &TermSpan, at: Option<u64>) -> Result<BTreeSet<IndexPlace>, EngineError> {
+        let mut found = BTreeSet::new();
+        let (term, end_term) = span.stored();
+        for table in &self.tables {
+            let key = Bytes::new();
+            let mut next = Some(IndexPlace {
+                term: term.clone(),
+                key,
+            });
+            while let Some(from) = next {
+                let page = table.index_page(&IndexRequest {
+                    index: index().id,
+                    from,
+                    end_term: end_term.clone(),
+                    keys: KeyInterval::with_prefix(b"k"),
+                    at,
+                    entries_max: 11,
+                })?;
+                assert!(page.entries.is_sorted() && page.entries.len() <= 11 * 8);
+                for entry in page.entries {
+                    assert!(found.insert(entry), "an entry came twice");
+                }
+                next = page.resume;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Says whether the index was ready to answer.
+    fn misses_nothing(&mut self) -> bool {
+        let (floor, newest) = (self.model.floor(), self.model.revision);
+        let between = floor + self.dice.below(newest - floor + 1);
+        let term = Term::number(&self.dice.below(TERMS).to_string()).unwrap();
+        for at in [None, Some(floor), Some(between)] {
+            let request = ScanRequest {
+                at,
+                ..ScanRequest::default()
+            };
+            let tables = self.tables.iter();
+            let rows = Vec::from_iter(tables.flat_map(|it| it.scan(&request).unwrap().rows));
+            assert!(rows == self.model.scan(&request), "the rows at {at:?}");
+            let mut expected = self.expected(at);
+            let all = match self.found(&TermSpan::default(), at) {
+                Err(EngineError::Unindexed { .. }) => return false,
+                found => found.unwrap(),
+            };
+            let missed: Vec<_> = expected.difference(&all).collect();
+            assert!(missed.is_empty(), "at {at:?}: {missed:?}");
+            expected.retain(|place| place.term == term.stored());
+            let some = self.found(&TermSpan::equal(term.clone()), at).unwrap();
+            assert!(expected.is_subset(&some), "{term:?} at {at:?}");
+            assert!(some.iter().all(|place| place.term == term.stored()));
+        }
+        true
+    }
+}
+
+fn next_position(table: &RangeTable) -> Position {
+    let index = table.applied().map_or(0, |applied| applied.index) + 1;
+    Position { term: 1, index }
+}
+
+async fn live_with_an_index(seed: u64) {
+    let mut ranges = Ranges::new(seed);
+    let begins = ranges.dice.below(400);
+    for step in 0..800 {
+        if step >= begins && ranges.dice.percent(20) {
+            ranges.engine.keep_indexes(vec![index()]);
+        }
+        ranges.write();
+        match ranges.dice.below(100) {
+            0..4 => ranges.flush().await,
+            4..6 => ranges.tables[0].freeze(vec![]),
+            6 => ranges.set_floor(ranges.model.floor().midpoint(ranges.model.revision)),
+            7..9 => ranges.split_or_join().await,
+            9 => ranges.move_back().await,
+            10 => ranges.lose_power().await,
+            11..18 => drop(ranges.misses_nothing()),
+            _ => {}
+        }
+    }
+    ranges.engine.keep_indexes(vec![index()]);
+    let is_built = || ranges.engine.index_progress(index().id).is_built;
+    wait_until("the index is built", is_built).await;
+    assert!(ranges.misses_nothing());
+
+    // Once there is no past, there is one entry for each key that has a term.
+    ranges.set_floor(ranges.model.revision + 1000);
+    ranges.flush().await;
+    let (engine, live) = (&ranges.engine, ranges.expected(None));
+    let has_no_past = || engine.stored_history().unwrap().blocks == 0;
+    wait_until("the past is gone", has_no_past).await;
+    let is_bare = || engine.index_entries().unwrap() == live.len() as u64;
+    wait_until("the rows of dropped ranges are gone", is_bare).await;
+    assert_eq!(ranges.found(&TermSpan::default(), None).unwrap(), live);
+
+    engine.keep_indexes(vec![]);
+    let is_gone = || engine.index_entries().unwrap() == 0;
+    wait_until("the index is gone", is_gone).await;
+    let refused = ranges.found(&TermSpan::default(), None);
+    assert!(matches!(refused, Err(EngineError::Unindexed { .. })));
+    engine.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn no_version_lacks_its_entry_and_no_entry_outlives_its_versions() {
+    let seeds = std::env::var("QUORATE_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        live_with_an_index(seed).await;
+    }
+}
+
+#[tokio::test]
+async fn building_goes_on_after_a_power_cut_where_it_was() {
+    let mut were_halfway = 0;
+    for seed in 0..12 {
+        let mut ranges = Ranges::new(seed);
+        ranges.tables[0].set_history(false);
+        ranges.model.set_history(false);
+        (0..600).for_each(|_| ranges.write());
+        ranges.flush().await;
+        ranges.disk.fail_power_after(10 + seed * 12);
+        ranges.engine.keep_indexes(vec![index()]);
+        let progress = |ranges: &Ranges| ranges.engine.index_progress(index().id);
+        let has_ended = || ranges.disk.is_powered_off() || progress(&ranges).is_built;
+        wait_until("the power fails", has_ended).await;
+        let before = progress(&ranges);
+        ranges.disk = ranges.disk.power_cut(seed);
+        ranges.engine = open_engine(&ranges.disk);
+        ranges.tables = vec![ranges.engine.open_range(4, interval()).unwrap()];
+        assert!(progress(&ranges).rows >= before.rows);
+        were_halfway += usize::from(before.rows > 0 && !before.is_built);
+        ranges.engine.keep_indexes(vec![index()]);
+        wait_until("the index is built", || progress(&ranges).is_built).await;
+        // None was read twice.
+        let rows = ranges.model.scan(&ScanRequest::default()).len();
+        assert_eq!(progress(&ranges).rows, rows as u64);
+        let found = ranges.found(&TermSpan::default(), None).unwrap();
+        assert_eq!(found, ranges.expected(None));
+        ranges.engine.close().await.unwrap();
+    }
+    assert!(were_halfway > 0);
+}

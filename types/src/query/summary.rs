@@ -1,0 +1,139 @@
+//! What many terms come to: their number, their sum, the lowest and the highest.
+
+use super::Term;
+
+/// Of the terms that an expression gave for some rows. Summaries of other rows can be joined to it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Summary {
+    /// Rows that gave a term.
+    pub count: u64,
+    /// Those of them that gave a number.
+    pub numbers: u64,
+    /// The lowest term.
+    pub min: Option<Term>,
+    /// The highest one.
+    pub max: Option<Term>,
+    whole: i128,
+    /// The sum of the other numbers, and what rounding has taken from it (Neumaier, 1974).
+    real: Option<(f64, f64)>,
+}
+
+impl Summary {
+    /// As another one has told it.
+    pub fn told(
+        (count, numbers): (u64, u64),
+        sum: Option<Term>,
+        (min, max): (Option<Term>, Option<Term>),
+    ) -> Summary {
+        let (whole, real) = match sum {
+            Some(Term::Integer(whole)) => (whole, None),
+            Some(Term::Real(real)) => (0, Some((real, 0.0))),
+            Some(Term::Text(_)) | None => (0, (numbers > 0).then_some((f64::NAN, 0.0))),
+        };
+        Summary {
+            count,
+            numbers,
+            min,
+            max,
+            whole,
+            real,
+        }
+    }
+
+    /// The sum of the numbers: whole and exact while all are whole and fit 64 bits. None: there is no
+    /// number, or there are both infinities.
+    pub fn sum(&self) -> Option<Term> {
+        let Some((sum, lost)) = self.real else {
+            return (self.numbers > 0).then_some(Term::Integer(self.whole));
+        };
+        let sum = sum + self.whole as f64 + if lost.is_finite() { lost } else { 0.0 };
+        (!sum.is_nan()).then_some(Term::Real(sum))
+    }
+
+    /// Counts one more term.
+    pub fn add(&mut self, term: &Term) {
+        self.count += 1;
+        self.numbers += u64::from(!matches!(term, Term::Text(_)));
+        match *term {
+            Term::Integer(whole) if i64::try_from(whole).is_ok() => self.whole += whole,
+            Term::Integer(whole) => self.add_real(whole as f64),
+            Term::Real(real) => self.add_real(real),
+            Term::Text(_) => {}
+        }
+        self.bound(term);
+    }
+
+    /// Counts the terms of other rows.
+    pub fn join(&mut self, other: &Summary) {
+        self.count += other.count;
+        self.numbers += other.numbers;
+        self.whole = self.whole.saturating_add(other.whole);
+        if let Some((sum, lost)) = other.real {
+            self.add_real(sum);
+            self.add_real(if lost.is_finite() { lost } else { 0.0 });
+        }
+        for term in other.min.iter().chain(&other.max) {
+            self.bound(term);
+        }
+    }
+
+    /// About what it takes in memory, bytes.
+    pub fn size(&self) -> usize {
+        let terms = self.min.iter().chain(&self.max);
+        size_of::<Summary>() + terms.map(Term::size).sum::<usize>()
+    }
+
+    fn add_real(&mut self, real: f64) {
+        let (sum, lost) = self.real.get_or_insert((0.0, 0.0));
+        let next = *sum + real;
+        *lost += if sum.abs() >= real.abs() {
+            (*sum - next) + real
+        } else {
+            (real - next) + *sum
+        };
+        *sum = next;
+    }
+
+    fn bound(&mut self, term: &Term) {
+        if self
+            .min
+            .as_ref()
+            .is_none_or(|min| term.compare(min).is_lt())
+        {
+            self.min = Some(term.clone());
+        }
+        if self
+            .max
+            .as_ref()
+            .is_none_or(|max| term.compare(max).is_gt())
+        {
+            self.max = Some(term.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(terms: &[Term]) -> Summary {
+        let mut summary = Summary::default();
+        terms.iter().for_each(|term| summary.add(term));
+        summary
+    }
+
+    #[test]
+    fn sums_lose_nothing_in_parts() {
+        let large = Term::Integer(i64::MAX.into());
+        let mut whole = of(&[large.clone(), Term::text("x")]);
+        whole.join(&of(&[large, Term::Integer(-1)]));
+        assert_eq!(whole.sum(), Some(Term::Integer((1 << 64) - 3)));
+        assert_eq!((whole.count, whole.numbers), (4, 3));
+        assert_eq!(whole.min, Some(Term::Integer(-1)));
+        assert_eq!(whole.max, Some(Term::text("x")));
+        let mut real = of(&[Term::Real(1e100), Term::Real(0.5)]);
+        real.join(&of(&[Term::Real(-1e100), Term::Integer(1)]));
+        assert_eq!(real.sum(), Some(Term::Real(1.5)));
+        assert_eq!(of(&[Term::text("1")]).sum(), None);
+    }
+}
