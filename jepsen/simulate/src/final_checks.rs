@@ -51,8 +51,10 @@ async fn serves(world: &World, at: usize, work: Work, deadline: Instant) -> Resu
         | Work::Fences
         | Work::Sets
         | Work::Batches
+        | Work::Index
+        | Work::Unique
         | Work::Expiring => Level::Linearizable,
-        Work::Siblings => Level::Eventual {
+        Work::Siblings | Work::EventualIndex => Level::Eventual {
             copies: quorate_proto::v1::Copies::Quorum,
             strict: true,
         },

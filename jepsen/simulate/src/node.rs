@@ -176,10 +176,16 @@ impl Process {
         within: Duration,
     ) -> Option<Result<Response, GatewayError>> {
         let now = Instant::now();
-        let served = self.gateway.serve(request, Context::new(now, now + within));
+        let gateway = self.gateway.clone();
+        let served = gateway.serve(request, Context::new(now, now + within));
+        self.outlive(served).await
+    }
+
+    /// What some work of this process comes to; none: the process ended first.
+    pub async fn outlive<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            served = served => Some(served),
+            done = work => Some(done),
             _ = self.life.changed() => None,
         }
     }

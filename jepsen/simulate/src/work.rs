@@ -4,6 +4,7 @@
 mod batches;
 mod expiring;
 mod fences;
+pub(crate) mod indexes;
 mod locks;
 mod sessions;
 mod sets;
@@ -61,11 +62,17 @@ pub enum Work {
     Batches,
     /// Values that expire, and what replaces them, which stays.
     Expiring,
+    /// As `Mixed`, with an index that has to show what gets and scans do.
+    Index,
+    /// As `Siblings`, with an index that names no value which was replaced.
+    EventualIndex,
+    /// Registers whose values vie for the terms of a unique index.
+    Unique,
 }
 
 impl Work {
     /// All of them.
-    pub const ALL: [Work; 11] = [
+    pub const ALL: [Work; 14] = [
         Work::Registers,
         Work::Mixed,
         Work::Siblings,
@@ -77,6 +84,9 @@ impl Work {
         Work::Sets,
         Work::Batches,
         Work::Expiring,
+        Work::Index,
+        Work::EventualIndex,
+        Work::Unique,
     ];
 
     /// The work of a name.
@@ -104,6 +114,9 @@ impl Work {
             Work::Sets => "sets",
             Work::Batches => "batches",
             Work::Expiring => "expiring",
+            Work::Index => "index",
+            Work::EventualIndex => "eventual-index",
+            Work::Unique => "unique",
         }
     }
 
@@ -114,16 +127,24 @@ impl Work {
     pub(crate) const fn mode(self) -> &'static str {
         match self {
             Work::Registers | Work::Transactions | Work::Watches | Work::Locks => "strong",
-            Work::Sets | Work::Batches | Work::Expiring => "strong",
-            Work::Mixed | Work::Sessions | Work::Fences => "mixed",
-            Work::Siblings => "eventual",
+            Work::Sets | Work::Batches | Work::Expiring | Work::Unique => "strong",
+            Work::Mixed | Work::Sessions | Work::Fences | Work::Index => "mixed",
+            Work::Siblings | Work::EventualIndex => "eventual",
         }
     }
 
     /// How its keys are spread over so many ranges. Most keep one, which may be cut in two.
     pub(crate) fn partitioning(self, ranges: u64) -> String {
         match self {
-            Work::Transactions | Work::Locks | Work::Mixed | Work::Sessions if ranges > 1 => {
+            Work::Transactions
+            | Work::Locks
+            | Work::Mixed
+            | Work::Sessions
+            | Work::Index
+            | Work::EventualIndex
+            | Work::Unique
+                if ranges > 1 =>
+            {
                 format!("hash({ranges})")
             }
             _ => "ordered".to_owned(),
@@ -132,9 +153,9 @@ impl Work {
 
     pub(crate) fn model(self) -> (Model, Options) {
         let model = match self {
-            Work::Registers | Work::Fences => Model::CasRegister,
-            Work::Mixed => Model::Mixed,
-            Work::Siblings => Model::Causal,
+            Work::Registers | Work::Fences | Work::Unique => Model::CasRegister,
+            Work::Mixed | Work::Index => Model::Mixed,
+            Work::Siblings | Work::EventualIndex => Model::Causal,
             Work::Transactions => Model::ListAppend,
             Work::Sessions | Work::Expiring => Model::Sessions,
             Work::Watches => Model::Watch,
@@ -142,7 +163,7 @@ impl Work {
             Work::Batches => Model::RwRegister,
         };
         let options = Options {
-            independent: matches!(self, Work::Registers | Work::Fences),
+            independent: model == Model::CasRegister,
             closed: matches!(self, Work::Transactions | Work::Batches),
             consistency: (matches!(self, Work::Locks | Work::Sets))
                 .then(|| "linearizable".to_owned()),
@@ -272,6 +293,11 @@ impl Workers {
                 }
             }
             Work::Sets => sets::finish(world, tape, first).await,
+            Work::Index | Work::Unique => indexes::finish(world, tape.work()).await,
+            Work::EventualIndex => {
+                self.read_all(first).await;
+                indexes::finish(world, tape.work()).await;
+            }
             Work::Registers | Work::Mixed | Work::Transactions | Work::Sessions => {}
             Work::Fences | Work::Batches | Work::Expiring => {}
         }
@@ -328,6 +354,7 @@ impl Client {
                 Work::Sets => self.element().await,
                 Work::Batches => self.batch().await,
                 Work::Expiring => self.expiring().await,
+                Work::Index | Work::EventualIndex | Work::Unique => self.indexed(key).await,
             }
         }
     }
@@ -335,7 +362,7 @@ impl Client {
     async fn register(&mut self, key: i64) {
         match (self.dice.below(100), self.seen.remove(&key)) {
             (65.., Some(seen)) => self.compare_and_set(key, &seen).await,
-            (40..65, _) => self.write("write", key, true, Level::Linearizable).await,
+            (40..65, _) => _ = self.write("write", key, true, Level::Linearizable).await,
             (_, _) => self.read("read", key, Level::Linearizable).await,
         }
     }
@@ -351,7 +378,7 @@ impl Client {
                 };
                 self.read("read", key, level).await;
             }
-            25..45 => self.write("write", key, true, Level::Linearizable).await,
+            25..45 => _ = self.write("write", key, true, Level::Linearizable).await,
             45..65 => self.read("eventual-read", key, for_reads(eventual)).await,
             65..93 => {
                 let ends_in_one_copy = !self.world.plan.damages();
@@ -362,7 +389,7 @@ impl Client {
                 };
                 self.write("eventual-write", key, true, level).await;
             }
-            _ => self.write("eventual-delete", key, false, eventual).await,
+            _ => _ = self.write("eventual-delete", key, false, eventual).await,
         }
     }
 
@@ -370,8 +397,8 @@ impl Client {
         let level = self.eventual();
         match self.dice.below(100) {
             0..45 => self.read("read", key, for_reads(level)).await,
-            45..90 => self.write("write", key, true, level).await,
-            _ => self.write("delete", key, false, level).await,
+            45..90 => _ = self.write("write", key, true, level).await,
+            _ => _ = self.write("delete", key, false, level).await,
         }
     }
 
@@ -396,6 +423,14 @@ impl Client {
         }
     }
 
+    /// One that nobody has written.
+    fn value(&self) -> i64 {
+        match self.tape.work() {
+            Work::Unique => indexes::among_rivals(self.keys.value()),
+            _ => self.keys.value(),
+        }
+    }
+
     fn within(&mut self) -> Duration {
         Duration::from_millis(100 + self.dice.below(1_500))
     }
@@ -412,7 +447,7 @@ impl Client {
         let (at, within) = (self.node(), self.within());
         let call = self.call(f, key, Json::Null);
         let read = self.world.read(at, self.place(key), level, within).await;
-        let registers = matches!(self.tape.work(), Work::Registers | Work::Fences);
+        let registers = self.tape.work().model().0 == Model::CasRegister;
         let (end, shown) = told(&read, |seen| {
             if registers {
                 json!(seen.values.first())
@@ -426,12 +461,12 @@ impl Client {
         }
     }
 
-    async fn write(&mut self, f: &'static str, key: i64, is_put: bool, level: Level) {
+    async fn write(&mut self, f: &'static str, key: i64, is_put: bool, level: Level) -> End {
         let (at, within) = (self.node(), self.within());
-        let value = is_put.then(|| self.keys.value());
-        let registers = self.tape.work() == Work::Registers;
+        let value = is_put.then(|| self.value());
+        let registers = matches!(self.tape.work(), Work::Registers | Work::Unique);
         let mut seen = self.seen.remove(&key).unwrap_or_default();
-        let in_transaction = self.tape.work() == Work::Mixed
+        let in_transaction = matches!(self.tape.work(), Work::Mixed | Work::Index | Work::Unique)
             && level == Level::Linearizable
             && self.dice.percent(40);
         if in_transaction {
@@ -448,7 +483,8 @@ impl Client {
             let place = (key, value);
             let put = self.put_beside(at, within, place, level.wire()).await;
             let (end, _) = told(&put, |_| Json::Null);
-            return self.end(&call, end, &asked);
+            self.end(&call, end, &asked);
+            return end;
         }
         let write = Write {
             keyspace: self.tape.work().keyspace(),
@@ -463,11 +499,12 @@ impl Client {
         let written = self.world.write(at, write, within).await;
         let (end, _) = told(&written, |()| Json::Null);
         self.end(&call, end, &asked);
+        end
     }
 
     async fn compare_and_set(&mut self, key: i64, seen: &Seen) {
         let (at, within) = (self.node(), self.within());
-        let (old, new) = (seen.values.first().copied(), self.keys.value());
+        let (old, new) = (seen.values.first().copied(), self.value());
         let asked = json!([old, new]);
         let call = self.call("cas", key, asked.clone());
         let place = self.place(key);

@@ -29,6 +29,8 @@ use crate::faults::{Fault, Part, for_ever};
 use crate::node::{EPOCH, NodeSettings, Process, id_of};
 use crate::plan::Plan;
 use crate::trace::Trace;
+use crate::work::Work;
+use crate::work::indexes::await_index;
 
 /// Simulated time within which a cluster that nothing befalls is ready.
 const READY_MAX: Duration = Duration::from_secs(60);
@@ -157,6 +159,10 @@ impl World {
             world.restart(at).await;
         }
         world.make_keyspaces().await?;
+        // Others are built among writes; of this one it must be known from when on it holds.
+        if world.plan.work.contains(&Work::Unique) {
+            await_index(&world, 0, Work::Unique).await?;
+        }
         Ok(world)
     }
 

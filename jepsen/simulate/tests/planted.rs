@@ -55,3 +55,10 @@ fn keys_that_are_compared_and_not_reserved_are_noticed() {
         Bug::ReserveOnlyWrites,
     );
 }
+
+#[test]
+fn indexes_that_do_not_agree_with_their_values_are_noticed() {
+    must_be_noticed(0, Family::All, Work::Index, Bug::IndexAfterValue);
+    must_be_noticed(0, Family::All, Work::EventualIndex, Bug::TrustEntries);
+    must_be_noticed(0, Family::All, Work::Unique, Bug::IgnoreClaims);
+}

@@ -87,7 +87,9 @@ impl Workload for Mixed {
                 };
                 write(caller, "eventual-write", key, value, ladder).await;
             }
-            _ => write(caller, "eventual-delete", key, None, level.into()).await,
+            _ => {
+                write(caller, "eventual-delete", key, None, level.into()).await;
+            }
         }
     }
 

@@ -12,6 +12,7 @@ mod counter;
 mod expiring;
 mod fence;
 mod foreign;
+mod index;
 mod keys;
 mod ladders;
 mod lease_lock;
@@ -88,11 +89,15 @@ pub enum WorkloadKind {
     Watch,
     /// The same by watchers that forget where they were: the control, which is to be found guilty.
     WatchControl,
+    /// Keys that are read through an index of their values.
+    Index,
+    /// The same with entries that callers write after their values: the control, which is to be found guilty.
+    IndexControl,
 }
 
 impl WorkloadKind {
     /// All of them.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::Register,
         Self::Append,
         Self::Batch,
@@ -115,6 +120,8 @@ impl WorkloadKind {
         Self::LeaseLockControl,
         Self::Watch,
         Self::WatchControl,
+        Self::Index,
+        Self::IndexControl,
     ];
 
     /// Its name on the command line.
@@ -142,6 +149,8 @@ impl WorkloadKind {
             Self::LeaseLockControl => "lease-lock-control",
             Self::Watch => "watch",
             Self::WatchControl => "watch-control",
+            Self::Index => "index",
+            Self::IndexControl => "index-control",
         }
     }
 
@@ -153,6 +162,7 @@ impl WorkloadKind {
             | Self::LockControl
             | Self::BankControl
             | Self::LeaseLockControl
+            | Self::IndexControl
             | Self::WatchControl => true,
             Self::Register
             | Self::Append
@@ -169,6 +179,7 @@ impl WorkloadKind {
             | Self::Ladders
             | Self::Lock
             | Self::LeaseLock
+            | Self::Index
             | Self::Watch => false,
         }
     }
@@ -181,9 +192,10 @@ impl WorkloadKind {
             | Self::Batch
             | Self::Bank
             | Self::BankControl
+            | Self::IndexControl
             | Self::Expiring => "linearizable",
             Self::Bounded => "bounded:AGE",
-            Self::Set | Self::Counter => "linearizable or eventual:W",
+            Self::Set | Self::Counter | Self::Index => "linearizable or eventual:W",
             Self::Sessions | Self::SessionsControl => "session, or eventual:W beside it",
             Self::Siblings => "eventual:W",
             Self::Mixed
@@ -222,7 +234,9 @@ impl WorkloadKind {
             | Self::LeaseLock
             | Self::LeaseLockControl
             | Self::Watch
-            | Self::WatchControl => None,
+            | Self::WatchControl
+            | Self::Index
+            | Self::IndexControl => None,
         }
     }
 
@@ -233,9 +247,12 @@ impl WorkloadKind {
             | Self::Batch
             | Self::Bank
             | Self::BankControl
+            | Self::IndexControl
             | Self::Expiring => *level == Level::Linearizable,
             Self::Bounded => matches!(level, Level::Bounded(_)),
-            Self::Set | Self::Counter => *level == Level::Linearizable || level.is_eventual(),
+            Self::Set | Self::Counter | Self::Index => {
+                *level == Level::Linearizable || level.is_eventual()
+            }
             Self::Sessions | Self::SessionsControl => {
                 *level == Level::Session || level.is_eventual()
             }
@@ -269,8 +286,8 @@ impl WorkloadKind {
             // Leases are for keyspaces of this mode.
             Self::LeaseLock | Self::LeaseLockControl => &[Mode::Strong],
             Self::Watch | Self::WatchControl => &[Mode::Strong, Mode::Mixed],
-            Self::Set | Self::Counter if eventual => &[Mode::Mixed, Mode::Eventual],
-            Self::Set => &[Mode::Mixed, Mode::Strong],
+            Self::Set | Self::Counter | Self::Index if eventual => &[Mode::Mixed, Mode::Eventual],
+            Self::Set | Self::Index | Self::IndexControl => &[Mode::Mixed, Mode::Strong],
             Self::Sessions | Self::SessionsControl if eventual => &[Mode::Mixed],
             Self::Sessions | Self::SessionsControl => &[Mode::Mixed, Mode::Strong],
             Self::Siblings => &[Mode::Mixed, Mode::Eventual],
@@ -383,7 +400,9 @@ impl WorkloadKind {
                 | Self::LeaseLock
                 | Self::LeaseLockControl
                 | Self::Watch
-                | Self::WatchControl => ConflictPolicy::Siblings,
+                | Self::WatchControl
+                | Self::Index
+                | Self::IndexControl => ConflictPolicy::Siblings,
             },
             partitioning: match self {
                 // Ranges that are spread by hash are as many as they are.
@@ -415,7 +434,9 @@ impl WorkloadKind {
                 | Self::FenceControl
                 | Self::Ladders
                 | Self::Watch
-                | Self::WatchControl => Partitioning::Hash(2),
+                | Self::WatchControl
+                | Self::Index
+                | Self::IndexControl => Partitioning::Hash(2),
             },
             replication,
             ..defaults
@@ -453,6 +474,8 @@ impl WorkloadKind {
             Self::LeaseLockControl => Arc::new(lease_lock::LeaseLock::new(false)),
             Self::Watch => Arc::new(watch::Watch::new(true, divides)),
             Self::WatchControl => Arc::new(watch::Watch::new(false, divides)),
+            Self::Index => Arc::new(index::Index::new(level, false)),
+            Self::IndexControl => Arc::new(index::Index::new(level, true)),
             Self::Ladders => Arc::new(ladders::Ladders::new(self.keyspace(options)?.replication)),
         })
     }

@@ -48,14 +48,14 @@ pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOp
     }
 }
 
-/// Writes a value, or deletes, with what was last seen of the key.
+/// Writes a value, or deletes, with what was last seen of the key. Says whether it is known to be done.
 pub(super) async fn write(
     caller: &mut Caller,
     f: &str,
     key: i64,
     value: Option<i64>,
     ladder: Ladder,
-) {
+) -> bool {
     let client = caller.client(STRAYS_PERCENT);
     let seen = caller.seen.remove(&key).unwrap_or_default();
     let asked = match value {
@@ -86,7 +86,8 @@ pub(super) async fn write(
             }
             Ok(Told::Done(asked, ()))
         })
-        .await;
+        .await
+        .is_some()
 }
 
 #[async_trait]
@@ -108,7 +109,7 @@ impl Workload for Siblings {
                 let value = Some(self.keys.value());
                 write(caller, "write", key, value, self.level.into()).await;
             }
-            _ => write(caller, "delete", key, None, self.level.into()).await,
+            _ => _ = write(caller, "delete", key, None, self.level.into()).await,
         }
     }
 

@@ -177,7 +177,14 @@ impl Client {
     ) -> Asked<v1::TxnResponse> {
         let before = self.dice.percent(50);
         let beside = format!("{}-{key}", if before { "beside" } else { "other" });
-        let puts = [name(key), Bytes::from(beside)].map(|key| {
+        // Two keys with one value would be refused.
+        let is_unique = self.tape.work() == super::Work::Unique;
+        let other = if is_unique {
+            value + super::indexes::APART
+        } else {
+            value
+        };
+        let puts = [(name(key), value), (Bytes::from(beside), other)].map(|(key, value)| {
             operation(Kind::Put(v1::operation::Put {
                 key,
                 value: text(value),

@@ -1,0 +1,248 @@
+//! Keys that are written, and read through an index of their values.
+//!
+//! At `linearizable` they are registers, and at each level that has snapshots the index has to show what a
+//! scan of the same snapshot does. At an eventual level they have siblings: the last reads are by the index,
+//! and a value that a quorum has replaced is not found by a quorum.
+
+use std::sync::Mutex;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use quorate_client::{
+    Client, ClientError, Entry, IndexOptions, QueryOptions, ReadOptions, ScanOptions, WriteOptions,
+};
+use quorate_jepsen::{Model, Options};
+use quorate_types::query::Term;
+use quorate_types::{Ack, Copies, Ladder, Level};
+use serde_json::{Value as Json, json};
+
+use super::keys::{Keys, name};
+use super::{KEYSPACE, Workload, for_reads, siblings};
+use crate::caller::{Ask, Caller, Told, number};
+
+const INDEX: &str = "by-value";
+const STRAYS_PERCENT: usize = 30;
+const SNAPSHOT_LEVELS: [&str; 3] = ["linearizable", "bounded:1s", "stale"];
+/// Any two of them meet.
+const QUORUM: Level = Level::Eventual {
+    copies: Copies::Quorum,
+    strict: true,
+    ack: Ack::Disk,
+};
+const BREACHES_MAX: usize = 10;
+
+/// The workload.
+pub(super) struct Index {
+    keys: Keys,
+    level: Level,
+    /// The control: a caller keeps entries of its own, and writes each after its value.
+    is_late: bool,
+    breaches: Mutex<Vec<String>>,
+}
+
+fn reading(ladder: Ladder) -> ReadOptions {
+    ReadOptions {
+        ladder: Some(ladder),
+        ..ReadOptions::default()
+    }
+}
+
+fn own_entry(key: i64) -> String {
+    format!("entry-{key}")
+}
+
+/// The values under which the index has a key.
+async fn values_of(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, ClientError> {
+    let mut options = QueryOptions::new(INDEX, Vec::new());
+    options.scan.start = name(key).into();
+    options.scan.end = [&options.scan.start[..], b"\0"].concat().into();
+    options.scan.read = reading(for_reads(level));
+    let rows: Vec<Entry> = client.query_all(options).try_collect().await?;
+    let mut values: Vec<i64> = rows.iter().map(|row| number(&row.value)).collect();
+    values.sort_unstable();
+    Ok(values)
+}
+
+impl Index {
+    pub(super) fn new(level: Option<Level>, is_late: bool) -> Self {
+        Self {
+            keys: Keys::new(4, 100),
+            level: level.unwrap_or(Level::Linearizable),
+            is_late,
+            breaches: Mutex::default(),
+        }
+    }
+
+    fn accuse(&self, breach: String) {
+        let mut breaches = self.breaches.lock().expect("nobody panics while noting");
+        if breaches.len() < BREACHES_MAX {
+            breaches.push(breach);
+        }
+    }
+
+    async fn write_register(&self, caller: &mut Caller, key: i64) {
+        let client = caller.client(STRAYS_PERCENT);
+        let value = self.keys.value();
+        let ask = Ask {
+            f: "write",
+            key: Some(key),
+            value: json!(value),
+        };
+        let put = async |key: Bytes| {
+            let options = WriteOptions {
+                ladder: Some(Level::Linearizable.into()),
+                ..WriteOptions::default()
+            };
+            client.put_with(key, value.to_string(), options).await
+        };
+        let written = caller.call(ask, async {
+            put(name(key).into()).await?;
+            Ok(Told::Done(json!(value), ()))
+        });
+        if written.await.is_some() && self.is_late {
+            // Where it fails, the entry stays behind: that is what such an index does.
+            let _ = put(own_entry(key).into()).await;
+        }
+    }
+
+    async fn read(&self, caller: &mut Caller, f: &str, key: i64, level: Level) {
+        let client = caller.client(STRAYS_PERCENT);
+        let ask = Ask {
+            f,
+            key: Some(key),
+            value: Json::Null,
+        };
+        let read = caller.call(ask, async {
+            let values = if self.is_late {
+                let got = client.get_with(own_entry(key), reading(level.into()));
+                Vec::from_iter(got.await?.entry.map(|entry| number(&entry.value)))
+            } else {
+                values_of(&client, key, level).await?
+            };
+            if level.is_eventual() {
+                return Ok(Told::Done(json!(values), ()));
+            }
+            if values.len() > 1 {
+                self.accuse(format!("the index has key {key} under all of {values:?}"));
+            }
+            Ok(Told::Done(json!(values.first()), ()))
+        });
+        read.await;
+    }
+
+    /// Holds all of the index against a scan of the same snapshot.
+    async fn compare(&self, client: &Client, level: &str) -> Result<(), ClientError> {
+        let mut read = reading(level.parse().expect("it is a level"));
+        let mut options = QueryOptions::new(INDEX, Vec::new());
+        options.scan.read = read.clone();
+        let first = client.query(options.clone()).await?;
+        let mut indexed: Vec<Entry> = first.rows.into_iter().map(|(_, row)| row).collect();
+        options.scan.page_token = first.next_page_token;
+        if !options.scan.page_token.is_empty() {
+            indexed.extend(client.query_all(options).try_collect::<Vec<_>>().await?);
+        }
+        indexed.sort_by(|one, other| one.key.cmp(&other.key));
+        if first.at.is_none() {
+            return Ok(());
+        }
+        read.at = Some(first.at);
+        let scan = ScanOptions {
+            read,
+            ..ScanOptions::default()
+        };
+        let mut scanned: Vec<Entry> = client.scan_all(scan).try_collect().await?;
+        scanned.sort_by(|one, other| one.key.cmp(&other.key));
+        if indexed != scanned {
+            let lacking = |all: &[Entry], other: &[Entry]| {
+                Vec::from_iter(all.iter().filter(|row| !other.contains(row)).cloned())
+            };
+            let (missed, extra) = (lacking(&scanned, &indexed), lacking(&indexed, &scanned));
+            let at = first.at;
+            self.accuse(format!(
+                "at {level}, revision {at}, the index lacks {missed:?} and has {extra:?} too many"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Replaces what was seen of a key, and looks for that in the index.
+    async fn replace(&self, caller: &mut Caller, key: i64) -> Result<(), ClientError> {
+        let seen = caller.seen.get(&key).cloned().unwrap_or_default();
+        let value = Some(self.keys.value());
+        if !siblings::write(caller, "write", key, value, QUORUM.into()).await {
+            return Ok(());
+        }
+        let client = caller.client(100);
+        for dead in seen.values {
+            let mut options = QueryOptions::equal(INDEX, Term::text(dead.to_string()));
+            options.scan.read = reading(for_reads(QUORUM));
+            if !client.query(options).await?.rows.is_empty() {
+                self.accuse(format!("the index names {dead}, which was replaced"));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Workload for Index {
+    async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
+        let admin = client.admin();
+        let made = admin.create_index(KEYSPACE, INDEX, IndexOptions::on("value"));
+        admin.await_index(KEYSPACE, &made.await?, |_| {}).await?;
+        Ok(())
+    }
+
+    /// A second copy of an eventual write would come back after the first was replaced.
+    fn retries(&self) -> bool {
+        !self.level.is_eventual()
+    }
+
+    async fn step(&self, caller: &mut Caller) {
+        let key = self.keys.key(&mut caller.random);
+        // A comparison that is not answered shows nothing; the recorded calls tell how well nodes serve.
+        match (self.level.is_eventual(), caller.random.below(100)) {
+            (false, 0..45) => self.write_register(caller, key).await,
+            (false, 45..95) => self.read(caller, "read", key, self.level).await,
+            (false, _) => {
+                let level = *caller.random.pick(&SNAPSHOT_LEVELS);
+                let _ = self.compare(&caller.client(100), level).await;
+            }
+            (true, 0..40) => {
+                siblings::read(caller, "read", key, reading(for_reads(self.level))).await;
+            }
+            (true, 40..80) => {
+                let value = caller.random.percent(85).then(|| self.keys.value());
+                let f = if value.is_some() { "write" } else { "delete" };
+                siblings::write(caller, f, key, value, self.level.into()).await;
+            }
+            (true, _) => drop(self.replace(caller, key).await),
+        }
+    }
+
+    async fn finish(&self, caller: &mut Caller) {
+        if self.level.is_eventual() {
+            for key in self.keys.used() {
+                let level = Level::eventual(Copies::One);
+                self.read(caller, "final-read", key, level).await;
+            }
+        }
+    }
+
+    fn breaches(&self) -> Vec<String> {
+        let breaches = self.breaches.lock().expect("nobody panics while noting");
+        breaches.clone()
+    }
+
+    fn model(&self) -> (Model, Options) {
+        if self.level.is_eventual() {
+            return (Model::Causal, Options::default());
+        }
+        let options = Options {
+            independent: true,
+            ..Options::default()
+        };
+        (Model::CasRegister, options)
+    }
+}
