@@ -305,7 +305,7 @@ func (x OutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutcomeResponse_State.Descriptor instead.
 func (OutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{31, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39, 0}
 }
 
 // One step of a ladder: a level and the time it may take.
@@ -2040,6 +2040,710 @@ func (x *ScanResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+// What an expression gives of a key and its value; neither: nothing. Numbers stand before texts.
+type Term struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Term:
+	//
+	//	*Term_Text
+	//	*Term_Number
+	Term          isTerm_Term `protobuf_oneof:"term"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Term) Reset() {
+	*x = Term{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Term) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Term) ProtoMessage() {}
+
+func (x *Term) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Term.ProtoReflect.Descriptor instead.
+func (*Term) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Term) GetTerm() isTerm_Term {
+	if x != nil {
+		return x.Term
+	}
+	return nil
+}
+
+func (x *Term) GetText() []byte {
+	if x != nil {
+		if x, ok := x.Term.(*Term_Text); ok {
+			return x.Text
+		}
+	}
+	return nil
+}
+
+func (x *Term) GetNumber() string {
+	if x != nil {
+		if x, ok := x.Term.(*Term_Number); ok {
+			return x.Number
+		}
+	}
+	return ""
+}
+
+type isTerm_Term interface {
+	isTerm_Term()
+}
+
+type Term_Text struct {
+	Text []byte `protobuf:"bytes,1,opt,name=text,proto3,oneof"`
+}
+
+type Term_Number struct {
+	// As in JSON. True and false are 1 and 0.
+	Number string `protobuf:"bytes,2,opt,name=number,proto3,oneof"`
+}
+
+func (*Term_Text) isTerm_Term() {}
+
+func (*Term_Number) isTerm_Term() {}
+
+// The terms between two, both included. With one end left out it has only numbers, or only texts, as
+// its other end is; without both, all terms.
+type TermSpan struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          *Term                  `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	To            *Term                  `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TermSpan) Reset() {
+	*x = TermSpan{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TermSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TermSpan) ProtoMessage() {}
+
+func (x *TermSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TermSpan.ProtoReflect.Descriptor instead.
+func (*TermSpan) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *TermSpan) GetFrom() *Term {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+func (x *TermSpan) GetTo() *Term {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+type QueryRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Its name.
+	Index string `protobuf:"bytes,2,opt,name=index,proto3" json:"index,omitempty"`
+	// 64 at most; none: all terms.
+	Terms []*TermSpan `protobuf:"bytes,3,rep,name=terms,proto3" json:"terms,omitempty"`
+	// From here on as in ScanRequest.
+	Prefix      []byte       `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start       []byte       `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
+	End         []byte       `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
+	KeysOnly    bool         `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
+	Limit       uint32       `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	BytesMax    uint32       `protobuf:"varint,9,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
+	AtRevision  uint64       `protobuf:"varint,10,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	PageToken   []byte       `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Consistency *Consistency `protobuf:"bytes,12,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// Of concurrent values only the one that a scan shows. Else a key is found by each of them.
+	FirstValues bool `protobuf:"varint,13,opt,name=first_values,json=firstValues,proto3" json:"first_values,omitempty"`
+	// Between nodes: the index that the name means.
+	IndexId       uint64 `protobuf:"fixed64,14,opt,name=index_id,json=indexId,proto3" json:"index_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueryRequest) Reset() {
+	*x = QueryRequest{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueryRequest) ProtoMessage() {}
+
+func (x *QueryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
+func (*QueryRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *QueryRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetIndex() string {
+	if x != nil {
+		return x.Index
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetTerms() []*TermSpan {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetKeysOnly() bool {
+	if x != nil {
+		return x.KeysOnly
+	}
+	return false
+}
+
+func (x *QueryRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *QueryRequest) GetBytesMax() uint32 {
+	if x != nil {
+		return x.BytesMax
+	}
+	return 0
+}
+
+func (x *QueryRequest) GetAtRevision() uint64 {
+	if x != nil {
+		return x.AtRevision
+	}
+	return 0
+}
+
+func (x *QueryRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetConsistency() *Consistency {
+	if x != nil {
+		return x.Consistency
+	}
+	return nil
+}
+
+func (x *QueryRequest) GetFirstValues() bool {
+	if x != nil {
+		return x.FirstValues
+	}
+	return false
+}
+
+func (x *QueryRequest) GetIndexId() uint64 {
+	if x != nil {
+		return x.IndexId
+	}
+	return 0
+}
+
+type QueryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By term, then by key; each with a value that has its term.
+	Entries []*KeyValue `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// One for each entry.
+	Terms []*Term `protobuf:"bytes,2,rep,name=terms,proto3" json:"terms,omitempty"`
+	// Empty: this was the last page. A page may have no entries, and not be the last.
+	NextPageToken []byte `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The snapshot that was read; 0: none.
+	AtRevision    uint64   `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	Receipt       *Receipt `protobuf:"bytes,5,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueryResponse) Reset() {
+	*x = QueryResponse{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueryResponse) ProtoMessage() {}
+
+func (x *QueryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
+func (*QueryResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *QueryResponse) GetEntries() []*KeyValue {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *QueryResponse) GetTerms() []*Term {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+func (x *QueryResponse) GetNextPageToken() []byte {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return nil
+}
+
+func (x *QueryResponse) GetAtRevision() uint64 {
+	if x != nil {
+		return x.AtRevision
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetReceipt() *Receipt {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+type AggregateRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Expressions, as those of indexes. Keys for which they give the same terms are one group.
+	GroupBy []string `protobuf:"bytes,2,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
+	// Expressions whose terms are summarized in each group.
+	Summarize []string `protobuf:"bytes,3,rep,name=summarize,proto3" json:"summarize,omitempty"`
+	// From here on as in ScanRequest.
+	Prefix        []byte       `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Start         []byte       `protobuf:"bytes,5,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte       `protobuf:"bytes,6,opt,name=end,proto3" json:"end,omitempty"`
+	AtRevision    uint64       `protobuf:"varint,7,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	PageToken     []byte       `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Consistency   *Consistency `protobuf:"bytes,9,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AggregateRequest) Reset() {
+	*x = AggregateRequest{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AggregateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AggregateRequest) ProtoMessage() {}
+
+func (x *AggregateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AggregateRequest.ProtoReflect.Descriptor instead.
+func (*AggregateRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *AggregateRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *AggregateRequest) GetGroupBy() []string {
+	if x != nil {
+		return x.GroupBy
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetSummarize() []string {
+	if x != nil {
+		return x.Summarize
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetAtRevision() uint64 {
+	if x != nil {
+		return x.AtRevision
+	}
+	return 0
+}
+
+func (x *AggregateRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+func (x *AggregateRequest) GetConsistency() *Consistency {
+	if x != nil {
+		return x.Consistency
+	}
+	return nil
+}
+
+// What the terms of one expression come to.
+type Summary struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Keys that gave a term, and those of them that gave a number.
+	Count   uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	Numbers uint64 `protobuf:"varint,2,opt,name=numbers,proto3" json:"numbers,omitempty"`
+	// Of the numbers.
+	Sum           *Term `protobuf:"bytes,3,opt,name=sum,proto3" json:"sum,omitempty"`
+	Min           *Term `protobuf:"bytes,4,opt,name=min,proto3" json:"min,omitempty"`
+	Max           *Term `protobuf:"bytes,5,opt,name=max,proto3" json:"max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Summary) Reset() {
+	*x = Summary{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Summary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Summary) ProtoMessage() {}
+
+func (x *Summary) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Summary.ProtoReflect.Descriptor instead.
+func (*Summary) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Summary) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Summary) GetNumbers() uint64 {
+	if x != nil {
+		return x.Numbers
+	}
+	return 0
+}
+
+func (x *Summary) GetSum() *Term {
+	if x != nil {
+		return x.Sum
+	}
+	return nil
+}
+
+func (x *Summary) GetMin() *Term {
+	if x != nil {
+		return x.Min
+	}
+	return nil
+}
+
+func (x *Summary) GetMax() *Term {
+	if x != nil {
+		return x.Max
+	}
+	return nil
+}
+
+// Some keys that are alike.
+type Group struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each of `group_by`.
+	Terms []*Term `protobuf:"bytes,1,rep,name=terms,proto3" json:"terms,omitempty"`
+	Keys  uint64  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
+	// One for each of `summarize`.
+	Summaries     []*Summary `protobuf:"bytes,3,rep,name=summaries,proto3" json:"summaries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Group) Reset() {
+	*x = Group{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Group) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Group) ProtoMessage() {}
+
+func (x *Group) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Group.ProtoReflect.Descriptor instead.
+func (*Group) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *Group) GetTerms() []*Term {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+func (x *Group) GetKeys() uint64 {
+	if x != nil {
+		return x.Keys
+	}
+	return 0
+}
+
+func (x *Group) GetSummaries() []*Summary {
+	if x != nil {
+		return x.Summaries
+	}
+	return nil
+}
+
+type AggregateResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Of the keys that this page has read. Other pages may have more of the same groups.
+	Groups []*Group `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Empty: this was the last page.
+	NextPageToken []byte `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The snapshot that was read; 0: none.
+	AtRevision uint64   `protobuf:"varint,3,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	Receipt    *Receipt `protobuf:"bytes,4,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// Keys of which only the first of several concurrent values was counted.
+	KeysWithSiblings uint64 `protobuf:"varint,5,opt,name=keys_with_siblings,json=keysWithSiblings,proto3" json:"keys_with_siblings,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *AggregateResponse) Reset() {
+	*x = AggregateResponse{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AggregateResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AggregateResponse) ProtoMessage() {}
+
+func (x *AggregateResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AggregateResponse.ProtoReflect.Descriptor instead.
+func (*AggregateResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *AggregateResponse) GetGroups() []*Group {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *AggregateResponse) GetNextPageToken() []byte {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return nil
+}
+
+func (x *AggregateResponse) GetAtRevision() uint64 {
+	if x != nil {
+		return x.AtRevision
+	}
+	return 0
+}
+
+func (x *AggregateResponse) GetReceipt() *Receipt {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+func (x *AggregateResponse) GetKeysWithSiblings() uint64 {
+	if x != nil {
+		return x.KeysWithSiblings
+	}
+	return 0
+}
+
 // One operation of a batch or transaction.
 type Operation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2055,7 +2759,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	mi := &file_quorate_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2771,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	mi := &file_quorate_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2784,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Operation) GetOperation() isOperation_Operation {
@@ -2155,7 +2859,7 @@ type OperationResult struct {
 
 func (x *OperationResult) Reset() {
 	*x = OperationResult{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	mi := &file_quorate_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2871,7 @@ func (x *OperationResult) String() string {
 func (*OperationResult) ProtoMessage() {}
 
 func (x *OperationResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	mi := &file_quorate_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2884,7 @@ func (x *OperationResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationResult.ProtoReflect.Descriptor instead.
 func (*OperationResult) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *OperationResult) GetFound() bool {
@@ -2223,7 +2927,7 @@ type BatchRequest struct {
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	mi := &file_quorate_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2939,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	mi := &file_quorate_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2952,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BatchRequest) GetKeyspace() string {
@@ -2290,7 +2994,7 @@ type BatchResponse struct {
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	mi := &file_quorate_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +3006,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	mi := &file_quorate_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +3019,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BatchResponse) GetResults() []*OperationResult {
@@ -2348,7 +3052,7 @@ type Expect struct {
 
 func (x *Expect) Reset() {
 	*x = Expect{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	mi := &file_quorate_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +3064,7 @@ func (x *Expect) String() string {
 func (*Expect) ProtoMessage() {}
 
 func (x *Expect) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	mi := &file_quorate_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +3077,7 @@ func (x *Expect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expect.ProtoReflect.Descriptor instead.
 func (*Expect) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Expect) GetState() isExpect_State {
@@ -2468,7 +3172,7 @@ type CompareAndSetRequest struct {
 
 func (x *CompareAndSetRequest) Reset() {
 	*x = CompareAndSetRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	mi := &file_quorate_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +3184,7 @@ func (x *CompareAndSetRequest) String() string {
 func (*CompareAndSetRequest) ProtoMessage() {}
 
 func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	mi := &file_quorate_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +3197,7 @@ func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetRequest.ProtoReflect.Descriptor instead.
 func (*CompareAndSetRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CompareAndSetRequest) GetKeyspace() string {
@@ -2566,7 +3270,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	mi := &file_quorate_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +3282,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	mi := &file_quorate_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +3295,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CompareAndSetResponse) GetSucceeded() bool {
@@ -2632,7 +3336,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	mi := &file_quorate_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2644,7 +3348,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	mi := &file_quorate_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2657,7 +3361,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -2689,7 +3393,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[26]
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2701,7 +3405,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[26]
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2714,7 +3418,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TxnRequest) GetKeyspace() string {
@@ -2772,7 +3476,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[27]
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +3488,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[27]
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +3501,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TxnResponse) GetSucceeded() bool {
@@ -2841,7 +3545,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[28]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2853,7 +3557,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[28]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2866,7 +3570,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *HistoryRequest) GetKeyspace() string {
@@ -2910,7 +3614,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[29]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2922,7 +3626,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[29]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2935,7 +3639,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *HistoryResponse) GetEntries() []*HistoryResponse_Entry {
@@ -2969,7 +3673,7 @@ type OutcomeRequest struct {
 
 func (x *OutcomeRequest) Reset() {
 	*x = OutcomeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[30]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +3685,7 @@ func (x *OutcomeRequest) String() string {
 func (*OutcomeRequest) ProtoMessage() {}
 
 func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[30]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +3698,7 @@ func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeRequest.ProtoReflect.Descriptor instead.
 func (*OutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *OutcomeRequest) GetHandle() string {
@@ -3017,7 +3721,7 @@ type OutcomeResponse struct {
 
 func (x *OutcomeResponse) Reset() {
 	*x = OutcomeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[31]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3029,7 +3733,7 @@ func (x *OutcomeResponse) String() string {
 func (*OutcomeResponse) ProtoMessage() {}
 
 func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[31]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3042,7 +3746,7 @@ func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeResponse.ProtoReflect.Descriptor instead.
 func (*OutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OutcomeResponse) GetState() OutcomeResponse_State {
@@ -3087,7 +3791,7 @@ type AwaitConvergedRequest struct {
 
 func (x *AwaitConvergedRequest) Reset() {
 	*x = AwaitConvergedRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[32]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3099,7 +3803,7 @@ func (x *AwaitConvergedRequest) String() string {
 func (*AwaitConvergedRequest) ProtoMessage() {}
 
 func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[32]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3112,7 +3816,7 @@ func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AwaitConvergedRequest) GetKeyspace() string {
@@ -3154,7 +3858,7 @@ type AwaitConvergedResponse struct {
 
 func (x *AwaitConvergedResponse) Reset() {
 	*x = AwaitConvergedResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[33]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3166,7 +3870,7 @@ func (x *AwaitConvergedResponse) String() string {
 func (*AwaitConvergedResponse) ProtoMessage() {}
 
 func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[33]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3179,7 +3883,7 @@ func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AwaitConvergedResponse) GetReceipt() *Receipt {
@@ -3204,7 +3908,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3216,7 +3920,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3229,7 +3933,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseGrantRequest) GetKeyspace() string {
@@ -3272,7 +3976,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +3988,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +4001,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseGrantResponse) GetId() uint64 {
@@ -3338,7 +4042,7 @@ type LeaseKeepAliveRequest struct {
 
 func (x *LeaseKeepAliveRequest) Reset() {
 	*x = LeaseKeepAliveRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3350,7 +4054,7 @@ func (x *LeaseKeepAliveRequest) String() string {
 func (*LeaseKeepAliveRequest) ProtoMessage() {}
 
 func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3363,7 +4067,7 @@ func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseKeepAliveRequest) GetKeyspace() string {
@@ -3391,7 +4095,7 @@ type LeaseKeepAliveResponse struct {
 
 func (x *LeaseKeepAliveResponse) Reset() {
 	*x = LeaseKeepAliveResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3403,7 +4107,7 @@ func (x *LeaseKeepAliveResponse) String() string {
 func (*LeaseKeepAliveResponse) ProtoMessage() {}
 
 func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3416,7 +4120,7 @@ func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseKeepAliveResponse) GetKept() []*LeaseKept {
@@ -3444,7 +4148,7 @@ type LeaseKept struct {
 
 func (x *LeaseKept) Reset() {
 	*x = LeaseKept{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3456,7 +4160,7 @@ func (x *LeaseKept) String() string {
 func (*LeaseKept) ProtoMessage() {}
 
 func (x *LeaseKept) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3469,7 +4173,7 @@ func (x *LeaseKept) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKept.ProtoReflect.Descriptor instead.
 func (*LeaseKept) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseKept) GetId() uint64 {
@@ -3497,7 +4201,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3509,7 +4213,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3522,7 +4226,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseRevokeRequest) GetKeyspace() string {
@@ -3558,7 +4262,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3570,7 +4274,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3583,7 +4287,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseRevokeResponse) GetDeleted() uint64 {
@@ -3628,7 +4332,7 @@ type LeaseShowRequest struct {
 
 func (x *LeaseShowRequest) Reset() {
 	*x = LeaseShowRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3640,7 +4344,7 @@ func (x *LeaseShowRequest) String() string {
 func (*LeaseShowRequest) ProtoMessage() {}
 
 func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3653,7 +4357,7 @@ func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowRequest.ProtoReflect.Descriptor instead.
 func (*LeaseShowRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LeaseShowRequest) GetKeyspace() string {
@@ -3721,7 +4425,7 @@ type LeaseHeld struct {
 
 func (x *LeaseHeld) Reset() {
 	*x = LeaseHeld{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3733,7 +4437,7 @@ func (x *LeaseHeld) String() string {
 func (*LeaseHeld) ProtoMessage() {}
 
 func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3746,7 +4450,7 @@ func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseHeld.ProtoReflect.Descriptor instead.
 func (*LeaseHeld) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LeaseHeld) GetId() uint64 {
@@ -3788,7 +4492,7 @@ type LeaseNamed struct {
 
 func (x *LeaseNamed) Reset() {
 	*x = LeaseNamed{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +4504,7 @@ func (x *LeaseNamed) String() string {
 func (*LeaseNamed) ProtoMessage() {}
 
 func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +4517,7 @@ func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseNamed.ProtoReflect.Descriptor instead.
 func (*LeaseNamed) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LeaseNamed) GetId() uint64 {
@@ -3856,7 +4560,7 @@ type LeaseShowResponse struct {
 
 func (x *LeaseShowResponse) Reset() {
 	*x = LeaseShowResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3868,7 +4572,7 @@ func (x *LeaseShowResponse) String() string {
 func (*LeaseShowResponse) ProtoMessage() {}
 
 func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3881,7 +4585,7 @@ func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowResponse.ProtoReflect.Descriptor instead.
 func (*LeaseShowResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LeaseShowResponse) GetId() uint64 {
@@ -3975,6 +4679,8 @@ type PipelineRequest struct {
 	//	*PipelineRequest_LeaseKeepAlive
 	//	*PipelineRequest_LeaseRevoke
 	//	*PipelineRequest_LeaseShow
+	//	*PipelineRequest_Query
+	//	*PipelineRequest_Aggregate
 	Request isPipelineRequest_Request `protobuf_oneof:"request"`
 	// Milliseconds; 0: the server's default.
 	TimeoutMs     uint32 `protobuf:"varint,11,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
@@ -3984,7 +4690,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3996,7 +4702,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4009,7 +4715,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PipelineRequest) GetId() uint64 {
@@ -4161,6 +4867,24 @@ func (x *PipelineRequest) GetLeaseShow() *LeaseShowRequest {
 	return nil
 }
 
+func (x *PipelineRequest) GetQuery() *QueryRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineRequest_Query); ok {
+			return x.Query
+		}
+	}
+	return nil
+}
+
+func (x *PipelineRequest) GetAggregate() *AggregateRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineRequest_Aggregate); ok {
+			return x.Aggregate
+		}
+	}
+	return nil
+}
+
 func (x *PipelineRequest) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
@@ -4232,6 +4956,14 @@ type PipelineRequest_LeaseShow struct {
 	LeaseShow *LeaseShowRequest `protobuf:"bytes,23,opt,name=lease_show,json=leaseShow,proto3,oneof"`
 }
 
+type PipelineRequest_Query struct {
+	Query *QueryRequest `protobuf:"bytes,24,opt,name=query,proto3,oneof"`
+}
+
+type PipelineRequest_Aggregate struct {
+	Aggregate *AggregateRequest `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
+}
+
 func (*PipelineRequest_Get) isPipelineRequest_Request() {}
 
 func (*PipelineRequest_Put) isPipelineRequest_Request() {}
@@ -4262,6 +4994,10 @@ func (*PipelineRequest_LeaseRevoke) isPipelineRequest_Request() {}
 
 func (*PipelineRequest_LeaseShow) isPipelineRequest_Request() {}
 
+func (*PipelineRequest_Query) isPipelineRequest_Request() {}
+
+func (*PipelineRequest_Aggregate) isPipelineRequest_Request() {}
+
 type PipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -4283,6 +5019,8 @@ type PipelineResponse struct {
 	//	*PipelineResponse_LeaseKeepAlive
 	//	*PipelineResponse_LeaseRevoke
 	//	*PipelineResponse_LeaseShow
+	//	*PipelineResponse_Query
+	//	*PipelineResponse_Aggregate
 	Response      isPipelineResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4290,7 +5028,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4302,7 +5040,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4315,7 +5053,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PipelineResponse) GetId() uint64 {
@@ -4476,6 +5214,24 @@ func (x *PipelineResponse) GetLeaseShow() *LeaseShowResponse {
 	return nil
 }
 
+func (x *PipelineResponse) GetQuery() *QueryResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineResponse_Query); ok {
+			return x.Query
+		}
+	}
+	return nil
+}
+
+func (x *PipelineResponse) GetAggregate() *AggregateResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineResponse_Aggregate); ok {
+			return x.Aggregate
+		}
+	}
+	return nil
+}
+
 type isPipelineResponse_Response interface {
 	isPipelineResponse_Response()
 }
@@ -4544,6 +5300,14 @@ type PipelineResponse_LeaseShow struct {
 	LeaseShow *LeaseShowResponse `protobuf:"bytes,23,opt,name=lease_show,json=leaseShow,proto3,oneof"`
 }
 
+type PipelineResponse_Query struct {
+	Query *QueryResponse `protobuf:"bytes,24,opt,name=query,proto3,oneof"`
+}
+
+type PipelineResponse_Aggregate struct {
+	Aggregate *AggregateResponse `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
+}
+
 func (*PipelineResponse_Get) isPipelineResponse_Response() {}
 
 func (*PipelineResponse_Put) isPipelineResponse_Response() {}
@@ -4576,6 +5340,10 @@ func (*PipelineResponse_LeaseRevoke) isPipelineResponse_Response() {}
 
 func (*PipelineResponse_LeaseShow) isPipelineResponse_Response() {}
 
+func (*PipelineResponse_Query) isPipelineResponse_Response() {}
+
+func (*PipelineResponse_Aggregate) isPipelineResponse_Response() {}
+
 // An error inside an answer; on unary calls the same content is in the gRPC status.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4595,7 +5363,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4607,7 +5375,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4620,7 +5388,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Error) GetCode() uint32 {
@@ -4675,7 +5443,7 @@ type TypedValue_Set struct {
 
 func (x *TypedValue_Set) Reset() {
 	*x = TypedValue_Set{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4687,7 +5455,7 @@ func (x *TypedValue_Set) String() string {
 func (*TypedValue_Set) ProtoMessage() {}
 
 func (x *TypedValue_Set) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4720,7 +5488,7 @@ type TypedValue_Map struct {
 
 func (x *TypedValue_Map) Reset() {
 	*x = TypedValue_Map{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4732,7 +5500,7 @@ func (x *TypedValue_Map) String() string {
 func (*TypedValue_Map) ProtoMessage() {}
 
 func (x *TypedValue_Map) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4770,7 +5538,7 @@ type TypedValue_Field struct {
 
 func (x *TypedValue_Field) Reset() {
 	*x = TypedValue_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4782,7 +5550,7 @@ func (x *TypedValue_Field) String() string {
 func (*TypedValue_Field) ProtoMessage() {}
 
 func (x *TypedValue_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4842,7 +5610,7 @@ type Change_Elements struct {
 
 func (x *Change_Elements) Reset() {
 	*x = Change_Elements{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4854,7 +5622,7 @@ func (x *Change_Elements) String() string {
 func (*Change_Elements) ProtoMessage() {}
 
 func (x *Change_Elements) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4887,7 +5655,7 @@ type Change_Field struct {
 
 func (x *Change_Field) Reset() {
 	*x = Change_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4899,7 +5667,7 @@ func (x *Change_Field) String() string {
 func (*Change_Field) ProtoMessage() {}
 
 func (x *Change_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4938,7 +5706,7 @@ type Change_Fields struct {
 
 func (x *Change_Fields) Reset() {
 	*x = Change_Fields{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4950,7 +5718,7 @@ func (x *Change_Fields) String() string {
 func (*Change_Fields) ProtoMessage() {}
 
 func (x *Change_Fields) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4986,7 +5754,7 @@ type Operation_Put struct {
 
 func (x *Operation_Put) Reset() {
 	*x = Operation_Put{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4998,7 +5766,7 @@ func (x *Operation_Put) String() string {
 func (*Operation_Put) ProtoMessage() {}
 
 func (x *Operation_Put) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5011,7 +5779,7 @@ func (x *Operation_Put) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Put.ProtoReflect.Descriptor instead.
 func (*Operation_Put) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 0}
 }
 
 func (x *Operation_Put) GetKey() []byte {
@@ -5051,7 +5819,7 @@ type Operation_Delete struct {
 
 func (x *Operation_Delete) Reset() {
 	*x = Operation_Delete{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5063,7 +5831,7 @@ func (x *Operation_Delete) String() string {
 func (*Operation_Delete) ProtoMessage() {}
 
 func (x *Operation_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5076,7 +5844,7 @@ func (x *Operation_Delete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Delete.ProtoReflect.Descriptor instead.
 func (*Operation_Delete) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18, 1}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 1}
 }
 
 func (x *Operation_Delete) GetKey() []byte {
@@ -5095,7 +5863,7 @@ type Operation_Get struct {
 
 func (x *Operation_Get) Reset() {
 	*x = Operation_Get{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5107,7 +5875,7 @@ func (x *Operation_Get) String() string {
 func (*Operation_Get) ProtoMessage() {}
 
 func (x *Operation_Get) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5120,7 +5888,7 @@ func (x *Operation_Get) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Get.ProtoReflect.Descriptor instead.
 func (*Operation_Get) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18, 2}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 2}
 }
 
 func (x *Operation_Get) GetKey() []byte {
@@ -5143,7 +5911,7 @@ type HistoryResponse_Entry struct {
 
 func (x *HistoryResponse_Entry) Reset() {
 	*x = HistoryResponse_Entry{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5155,7 +5923,7 @@ func (x *HistoryResponse_Entry) String() string {
 func (*HistoryResponse_Entry) ProtoMessage() {}
 
 func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5168,7 +5936,7 @@ func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse_Entry.ProtoReflect.Descriptor instead.
 func (*HistoryResponse_Entry) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{29, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37, 0}
 }
 
 func (x *HistoryResponse_Entry) GetVersion() *KeyValue {
@@ -5372,7 +6140,68 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12\x1f\n" +
 	"\vat_revision\x18\x03 \x01(\x04R\n" +
 	"atRevision\x12-\n" +
-	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"\xbf\x02\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\">\n" +
+	"\x04Term\x12\x14\n" +
+	"\x04text\x18\x01 \x01(\fH\x00R\x04text\x12\x18\n" +
+	"\x06number\x18\x02 \x01(\tH\x00R\x06numberB\x06\n" +
+	"\x04term\"R\n" +
+	"\bTermSpan\x12$\n" +
+	"\x04from\x18\x01 \x01(\v2\x10.quorate.v1.TermR\x04from\x12 \n" +
+	"\x02to\x18\x02 \x01(\v2\x10.quorate.v1.TermR\x02to\"\xb5\x03\n" +
+	"\fQueryRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\tR\x05index\x12*\n" +
+	"\x05terms\x18\x03 \x03(\v2\x14.quorate.v1.TermSpanR\x05terms\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x05 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x06 \x01(\fR\x03end\x12\x1b\n" +
+	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x14\n" +
+	"\x05limit\x18\b \x01(\rR\x05limit\x12\x1b\n" +
+	"\tbytes_max\x18\t \x01(\rR\bbytesMax\x12\x1f\n" +
+	"\vat_revision\x18\n" +
+	" \x01(\x04R\n" +
+	"atRevision\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\v \x01(\fR\tpageToken\x129\n" +
+	"\vconsistency\x18\f \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12!\n" +
+	"\ffirst_values\x18\r \x01(\bR\vfirstValues\x12\x19\n" +
+	"\bindex_id\x18\x0e \x01(\x06R\aindexId\"\xdf\x01\n" +
+	"\rQueryResponse\x12.\n" +
+	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
+	"\x05terms\x18\x02 \x03(\v2\x10.quorate.v1.TermR\x05terms\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\fR\rnextPageToken\x12\x1f\n" +
+	"\vat_revision\x18\x04 \x01(\x04R\n" +
+	"atRevision\x12-\n" +
+	"\areceipt\x18\x05 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"\xa2\x02\n" +
+	"\x10AggregateRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x19\n" +
+	"\bgroup_by\x18\x02 \x03(\tR\agroupBy\x12\x1c\n" +
+	"\tsummarize\x18\x03 \x03(\tR\tsummarize\x12\x16\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05start\x18\x05 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x06 \x01(\fR\x03end\x12\x1f\n" +
+	"\vat_revision\x18\a \x01(\x04R\n" +
+	"atRevision\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\b \x01(\fR\tpageToken\x129\n" +
+	"\vconsistency\x18\t \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\"\xa5\x01\n" +
+	"\aSummary\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x18\n" +
+	"\anumbers\x18\x02 \x01(\x04R\anumbers\x12\"\n" +
+	"\x03sum\x18\x03 \x01(\v2\x10.quorate.v1.TermR\x03sum\x12\"\n" +
+	"\x03min\x18\x04 \x01(\v2\x10.quorate.v1.TermR\x03min\x12\"\n" +
+	"\x03max\x18\x05 \x01(\v2\x10.quorate.v1.TermR\x03max\"v\n" +
+	"\x05Group\x12&\n" +
+	"\x05terms\x18\x01 \x03(\v2\x10.quorate.v1.TermR\x05terms\x12\x12\n" +
+	"\x04keys\x18\x02 \x01(\x04R\x04keys\x121\n" +
+	"\tsummaries\x18\x03 \x03(\v2\x13.quorate.v1.SummaryR\tsummaries\"\xe4\x01\n" +
+	"\x11AggregateResponse\x12)\n" +
+	"\x06groups\x18\x01 \x03(\v2\x11.quorate.v1.GroupR\x06groups\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12\x1f\n" +
+	"\vat_revision\x18\x03 \x01(\x04R\n" +
+	"atRevision\x12-\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12,\n" +
+	"\x12keys_with_siblings\x18\x05 \x01(\x04R\x10keysWithSiblings\"\xbf\x02\n" +
 	"\tOperation\x12-\n" +
 	"\x03put\x18\x01 \x01(\v2\x19.quorate.v1.Operation.PutH\x00R\x03put\x126\n" +
 	"\x06delete\x18\x02 \x01(\v2\x1c.quorate.v1.Operation.DeleteH\x00R\x06delete\x12-\n" +
@@ -5530,7 +6359,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x04held\x18\b \x03(\v2\x15.quorate.v1.LeaseHeldR\x04held\x12\x12\n" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x10\n" +
 	"\x03all\x18\n" +
-	" \x01(\bR\x03all\"\xb9\a\n" +
+	" \x01(\bR\x03all\"\xa9\b\n" +
 	"\x0fPipelineRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x03get\x18\x02 \x01(\v2\x16.quorate.v1.GetRequestH\x00R\x03get\x12*\n" +
@@ -5550,10 +6379,12 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x10lease_keep_alive\x18\x15 \x01(\v2!.quorate.v1.LeaseKeepAliveRequestH\x00R\x0eleaseKeepAlive\x12C\n" +
 	"\flease_revoke\x18\x16 \x01(\v2\x1e.quorate.v1.LeaseRevokeRequestH\x00R\vleaseRevoke\x12=\n" +
 	"\n" +
-	"lease_show\x18\x17 \x01(\v2\x1c.quorate.v1.LeaseShowRequestH\x00R\tleaseShow\x12\x1d\n" +
+	"lease_show\x18\x17 \x01(\v2\x1c.quorate.v1.LeaseShowRequestH\x00R\tleaseShow\x120\n" +
+	"\x05query\x18\x18 \x01(\v2\x18.quorate.v1.QueryRequestH\x00R\x05query\x12<\n" +
+	"\taggregate\x18\x19 \x01(\v2\x1c.quorate.v1.AggregateRequestH\x00R\taggregate\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\v \x01(\rR\ttimeoutMsB\t\n" +
-	"\arequest\"\xd6\a\n" +
+	"\arequest\"\xc8\b\n" +
 	"\x10PipelineResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\x03get\x18\x02 \x01(\v2\x17.quorate.v1.GetResponseH\x00R\x03get\x12+\n" +
@@ -5574,7 +6405,9 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x10lease_keep_alive\x18\x15 \x01(\v2\".quorate.v1.LeaseKeepAliveResponseH\x00R\x0eleaseKeepAlive\x12D\n" +
 	"\flease_revoke\x18\x16 \x01(\v2\x1f.quorate.v1.LeaseRevokeResponseH\x00R\vleaseRevoke\x12>\n" +
 	"\n" +
-	"lease_show\x18\x17 \x01(\v2\x1d.quorate.v1.LeaseShowResponseH\x00R\tleaseShowB\n" +
+	"lease_show\x18\x17 \x01(\v2\x1d.quorate.v1.LeaseShowResponseH\x00R\tleaseShow\x121\n" +
+	"\x05query\x18\x18 \x01(\v2\x19.quorate.v1.QueryResponseH\x00R\x05query\x12=\n" +
+	"\taggregate\x18\x19 \x01(\v2\x1d.quorate.v1.AggregateResponseH\x00R\taggregateB\n" +
 	"\n" +
 	"\bresponse\"\x85\x02\n" +
 	"\x05Error\x12\x12\n" +
@@ -5612,12 +6445,14 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\vROLE_LEADER\x10\x01\x12\x11\n" +
 	"\rROLE_FOLLOWER\x10\x02\x12\x10\n" +
 	"\fROLE_PRIMARY\x10\x03\x12\x11\n" +
-	"\rROLE_STAND_IN\x10\x042\xa9\x06\n" +
+	"\rROLE_STAND_IN\x10\x042\xb1\a\n" +
 	"\x02Kv\x126\n" +
 	"\x03Get\x12\x16.quorate.v1.GetRequest\x1a\x17.quorate.v1.GetResponse\x126\n" +
 	"\x03Put\x12\x16.quorate.v1.PutRequest\x1a\x17.quorate.v1.PutResponse\x12?\n" +
 	"\x06Delete\x12\x19.quorate.v1.DeleteRequest\x1a\x1a.quorate.v1.DeleteResponse\x129\n" +
 	"\x04Scan\x12\x17.quorate.v1.ScanRequest\x1a\x18.quorate.v1.ScanResponse\x12<\n" +
+	"\x05Query\x12\x18.quorate.v1.QueryRequest\x1a\x19.quorate.v1.QueryResponse\x12H\n" +
+	"\tAggregate\x12\x1c.quorate.v1.AggregateRequest\x1a\x1d.quorate.v1.AggregateResponse\x12<\n" +
 	"\x05Batch\x12\x18.quorate.v1.BatchRequest\x1a\x19.quorate.v1.BatchResponse\x12T\n" +
 	"\rCompareAndSet\x12 .quorate.v1.CompareAndSetRequest\x1a!.quorate.v1.CompareAndSetResponse\x12?\n" +
 	"\x06Update\x12\x19.quorate.v1.UpdateRequest\x1a\x1a.quorate.v1.UpdateResponse\x126\n" +
@@ -5640,7 +6475,7 @@ func file_quorate_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_quorate_v1_kv_proto_goTypes = []any{
 	(Level)(0),                     // 0: quorate.v1.Level
 	(Copies)(0),                    // 1: quorate.v1.Copies
@@ -5665,47 +6500,55 @@ var file_quorate_v1_kv_proto_goTypes = []any{
 	(*UpdateResponse)(nil),         // 20: quorate.v1.UpdateResponse
 	(*ScanRequest)(nil),            // 21: quorate.v1.ScanRequest
 	(*ScanResponse)(nil),           // 22: quorate.v1.ScanResponse
-	(*Operation)(nil),              // 23: quorate.v1.Operation
-	(*OperationResult)(nil),        // 24: quorate.v1.OperationResult
-	(*BatchRequest)(nil),           // 25: quorate.v1.BatchRequest
-	(*BatchResponse)(nil),          // 26: quorate.v1.BatchResponse
-	(*Expect)(nil),                 // 27: quorate.v1.Expect
-	(*CompareAndSetRequest)(nil),   // 28: quorate.v1.CompareAndSetRequest
-	(*CompareAndSetResponse)(nil),  // 29: quorate.v1.CompareAndSetResponse
-	(*Compare)(nil),                // 30: quorate.v1.Compare
-	(*TxnRequest)(nil),             // 31: quorate.v1.TxnRequest
-	(*TxnResponse)(nil),            // 32: quorate.v1.TxnResponse
-	(*HistoryRequest)(nil),         // 33: quorate.v1.HistoryRequest
-	(*HistoryResponse)(nil),        // 34: quorate.v1.HistoryResponse
-	(*OutcomeRequest)(nil),         // 35: quorate.v1.OutcomeRequest
-	(*OutcomeResponse)(nil),        // 36: quorate.v1.OutcomeResponse
-	(*AwaitConvergedRequest)(nil),  // 37: quorate.v1.AwaitConvergedRequest
-	(*AwaitConvergedResponse)(nil), // 38: quorate.v1.AwaitConvergedResponse
-	(*LeaseGrantRequest)(nil),      // 39: quorate.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),     // 40: quorate.v1.LeaseGrantResponse
-	(*LeaseKeepAliveRequest)(nil),  // 41: quorate.v1.LeaseKeepAliveRequest
-	(*LeaseKeepAliveResponse)(nil), // 42: quorate.v1.LeaseKeepAliveResponse
-	(*LeaseKept)(nil),              // 43: quorate.v1.LeaseKept
-	(*LeaseRevokeRequest)(nil),     // 44: quorate.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),    // 45: quorate.v1.LeaseRevokeResponse
-	(*LeaseShowRequest)(nil),       // 46: quorate.v1.LeaseShowRequest
-	(*LeaseHeld)(nil),              // 47: quorate.v1.LeaseHeld
-	(*LeaseNamed)(nil),             // 48: quorate.v1.LeaseNamed
-	(*LeaseShowResponse)(nil),      // 49: quorate.v1.LeaseShowResponse
-	(*PipelineRequest)(nil),        // 50: quorate.v1.PipelineRequest
-	(*PipelineResponse)(nil),       // 51: quorate.v1.PipelineResponse
-	(*Error)(nil),                  // 52: quorate.v1.Error
-	(*TypedValue_Set)(nil),         // 53: quorate.v1.TypedValue.Set
-	(*TypedValue_Map)(nil),         // 54: quorate.v1.TypedValue.Map
-	(*TypedValue_Field)(nil),       // 55: quorate.v1.TypedValue.Field
-	(*Change_Elements)(nil),        // 56: quorate.v1.Change.Elements
-	(*Change_Field)(nil),           // 57: quorate.v1.Change.Field
-	(*Change_Fields)(nil),          // 58: quorate.v1.Change.Fields
-	(*Operation_Put)(nil),          // 59: quorate.v1.Operation.Put
-	(*Operation_Delete)(nil),       // 60: quorate.v1.Operation.Delete
-	(*Operation_Get)(nil),          // 61: quorate.v1.Operation.Get
-	(*HistoryResponse_Entry)(nil),  // 62: quorate.v1.HistoryResponse.Entry
-	nil,                            // 63: quorate.v1.Error.MetadataEntry
+	(*Term)(nil),                   // 23: quorate.v1.Term
+	(*TermSpan)(nil),               // 24: quorate.v1.TermSpan
+	(*QueryRequest)(nil),           // 25: quorate.v1.QueryRequest
+	(*QueryResponse)(nil),          // 26: quorate.v1.QueryResponse
+	(*AggregateRequest)(nil),       // 27: quorate.v1.AggregateRequest
+	(*Summary)(nil),                // 28: quorate.v1.Summary
+	(*Group)(nil),                  // 29: quorate.v1.Group
+	(*AggregateResponse)(nil),      // 30: quorate.v1.AggregateResponse
+	(*Operation)(nil),              // 31: quorate.v1.Operation
+	(*OperationResult)(nil),        // 32: quorate.v1.OperationResult
+	(*BatchRequest)(nil),           // 33: quorate.v1.BatchRequest
+	(*BatchResponse)(nil),          // 34: quorate.v1.BatchResponse
+	(*Expect)(nil),                 // 35: quorate.v1.Expect
+	(*CompareAndSetRequest)(nil),   // 36: quorate.v1.CompareAndSetRequest
+	(*CompareAndSetResponse)(nil),  // 37: quorate.v1.CompareAndSetResponse
+	(*Compare)(nil),                // 38: quorate.v1.Compare
+	(*TxnRequest)(nil),             // 39: quorate.v1.TxnRequest
+	(*TxnResponse)(nil),            // 40: quorate.v1.TxnResponse
+	(*HistoryRequest)(nil),         // 41: quorate.v1.HistoryRequest
+	(*HistoryResponse)(nil),        // 42: quorate.v1.HistoryResponse
+	(*OutcomeRequest)(nil),         // 43: quorate.v1.OutcomeRequest
+	(*OutcomeResponse)(nil),        // 44: quorate.v1.OutcomeResponse
+	(*AwaitConvergedRequest)(nil),  // 45: quorate.v1.AwaitConvergedRequest
+	(*AwaitConvergedResponse)(nil), // 46: quorate.v1.AwaitConvergedResponse
+	(*LeaseGrantRequest)(nil),      // 47: quorate.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),     // 48: quorate.v1.LeaseGrantResponse
+	(*LeaseKeepAliveRequest)(nil),  // 49: quorate.v1.LeaseKeepAliveRequest
+	(*LeaseKeepAliveResponse)(nil), // 50: quorate.v1.LeaseKeepAliveResponse
+	(*LeaseKept)(nil),              // 51: quorate.v1.LeaseKept
+	(*LeaseRevokeRequest)(nil),     // 52: quorate.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),    // 53: quorate.v1.LeaseRevokeResponse
+	(*LeaseShowRequest)(nil),       // 54: quorate.v1.LeaseShowRequest
+	(*LeaseHeld)(nil),              // 55: quorate.v1.LeaseHeld
+	(*LeaseNamed)(nil),             // 56: quorate.v1.LeaseNamed
+	(*LeaseShowResponse)(nil),      // 57: quorate.v1.LeaseShowResponse
+	(*PipelineRequest)(nil),        // 58: quorate.v1.PipelineRequest
+	(*PipelineResponse)(nil),       // 59: quorate.v1.PipelineResponse
+	(*Error)(nil),                  // 60: quorate.v1.Error
+	(*TypedValue_Set)(nil),         // 61: quorate.v1.TypedValue.Set
+	(*TypedValue_Map)(nil),         // 62: quorate.v1.TypedValue.Map
+	(*TypedValue_Field)(nil),       // 63: quorate.v1.TypedValue.Field
+	(*Change_Elements)(nil),        // 64: quorate.v1.Change.Elements
+	(*Change_Field)(nil),           // 65: quorate.v1.Change.Field
+	(*Change_Fields)(nil),          // 66: quorate.v1.Change.Fields
+	(*Operation_Put)(nil),          // 67: quorate.v1.Operation.Put
+	(*Operation_Delete)(nil),       // 68: quorate.v1.Operation.Delete
+	(*Operation_Get)(nil),          // 69: quorate.v1.Operation.Get
+	(*HistoryResponse_Entry)(nil),  // 70: quorate.v1.HistoryResponse.Entry
+	nil,                            // 71: quorate.v1.Error.MetadataEntry
 }
 var file_quorate_v1_kv_proto_depIdxs = []int32{
 	0,   // 0: quorate.v1.Rung.level:type_name -> quorate.v1.Level
@@ -5720,17 +6563,17 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	10,  // 9: quorate.v1.GetResponse.siblings:type_name -> quorate.v1.KeyValue
 	9,   // 10: quorate.v1.GetResponse.receipt:type_name -> quorate.v1.Receipt
 	13,  // 11: quorate.v1.GetResponse.typed:type_name -> quorate.v1.TypedValue
-	53,  // 12: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
-	54,  // 13: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
+	61,  // 12: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
+	62,  // 13: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
 	6,   // 14: quorate.v1.PutRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 15: quorate.v1.PutRequest.request_id:type_name -> quorate.v1.RequestId
 	9,   // 16: quorate.v1.PutResponse.receipt:type_name -> quorate.v1.Receipt
 	6,   // 17: quorate.v1.DeleteRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 18: quorate.v1.DeleteRequest.request_id:type_name -> quorate.v1.RequestId
 	9,   // 19: quorate.v1.DeleteResponse.receipt:type_name -> quorate.v1.Receipt
-	56,  // 20: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
-	56,  // 21: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
-	58,  // 22: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
+	64,  // 20: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
+	64,  // 21: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
+	66,  // 22: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
 	18,  // 23: quorate.v1.UpdateRequest.change:type_name -> quorate.v1.Change
 	6,   // 24: quorate.v1.UpdateRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 25: quorate.v1.UpdateRequest.request_id:type_name -> quorate.v1.RequestId
@@ -5739,111 +6582,134 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	6,   // 28: quorate.v1.ScanRequest.consistency:type_name -> quorate.v1.Consistency
 	10,  // 29: quorate.v1.ScanResponse.entries:type_name -> quorate.v1.KeyValue
 	9,   // 30: quorate.v1.ScanResponse.receipt:type_name -> quorate.v1.Receipt
-	59,  // 31: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
-	60,  // 32: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
-	61,  // 33: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
-	10,  // 34: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
-	52,  // 35: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
-	23,  // 36: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
-	6,   // 37: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 38: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
-	24,  // 39: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
-	9,   // 40: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
-	27,  // 41: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
-	6,   // 42: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 43: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 44: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
-	9,   // 45: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
-	27,  // 46: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
-	30,  // 47: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
-	23,  // 48: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
-	23,  // 49: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
-	6,   // 50: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 51: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
-	24,  // 52: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
-	9,   // 53: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
-	6,   // 54: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
-	62,  // 55: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
-	9,   // 56: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
-	4,   // 57: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
-	9,   // 58: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
-	9,   // 59: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 60: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
-	9,   // 61: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
-	43,  // 62: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
-	9,   // 63: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 64: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
-	9,   // 65: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
-	48,  // 66: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
-	9,   // 67: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
-	48,  // 68: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
-	47,  // 69: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
-	11,  // 70: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
-	14,  // 71: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
-	16,  // 72: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
-	21,  // 73: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
-	25,  // 74: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
-	28,  // 75: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
-	31,  // 76: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
-	33,  // 77: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
-	35,  // 78: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
-	19,  // 79: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
-	37,  // 80: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
-	39,  // 81: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
-	41,  // 82: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
-	44,  // 83: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
-	46,  // 84: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
-	12,  // 85: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
-	15,  // 86: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
-	17,  // 87: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
-	22,  // 88: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
-	26,  // 89: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
-	29,  // 90: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
-	32,  // 91: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
-	34,  // 92: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
-	36,  // 93: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
-	52,  // 94: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
-	20,  // 95: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
-	38,  // 96: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
-	40,  // 97: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
-	42,  // 98: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
-	45,  // 99: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
-	49,  // 100: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
-	63,  // 101: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
-	55,  // 102: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
-	55,  // 103: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
-	18,  // 104: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
-	57,  // 105: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
-	10,  // 106: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
-	11,  // 107: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
-	14,  // 108: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
-	16,  // 109: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
-	21,  // 110: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
-	25,  // 111: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
-	28,  // 112: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
-	19,  // 113: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
-	31,  // 114: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
-	33,  // 115: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
-	35,  // 116: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
-	37,  // 117: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
-	50,  // 118: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
-	12,  // 119: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
-	15,  // 120: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
-	17,  // 121: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
-	22,  // 122: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
-	26,  // 123: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
-	29,  // 124: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
-	20,  // 125: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
-	32,  // 126: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
-	34,  // 127: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
-	36,  // 128: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
-	38,  // 129: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
-	51,  // 130: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
-	119, // [119:131] is the sub-list for method output_type
-	107, // [107:119] is the sub-list for method input_type
-	107, // [107:107] is the sub-list for extension type_name
-	107, // [107:107] is the sub-list for extension extendee
-	0,   // [0:107] is the sub-list for field type_name
+	23,  // 31: quorate.v1.TermSpan.from:type_name -> quorate.v1.Term
+	23,  // 32: quorate.v1.TermSpan.to:type_name -> quorate.v1.Term
+	24,  // 33: quorate.v1.QueryRequest.terms:type_name -> quorate.v1.TermSpan
+	6,   // 34: quorate.v1.QueryRequest.consistency:type_name -> quorate.v1.Consistency
+	10,  // 35: quorate.v1.QueryResponse.entries:type_name -> quorate.v1.KeyValue
+	23,  // 36: quorate.v1.QueryResponse.terms:type_name -> quorate.v1.Term
+	9,   // 37: quorate.v1.QueryResponse.receipt:type_name -> quorate.v1.Receipt
+	6,   // 38: quorate.v1.AggregateRequest.consistency:type_name -> quorate.v1.Consistency
+	23,  // 39: quorate.v1.Summary.sum:type_name -> quorate.v1.Term
+	23,  // 40: quorate.v1.Summary.min:type_name -> quorate.v1.Term
+	23,  // 41: quorate.v1.Summary.max:type_name -> quorate.v1.Term
+	23,  // 42: quorate.v1.Group.terms:type_name -> quorate.v1.Term
+	28,  // 43: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
+	29,  // 44: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
+	9,   // 45: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
+	67,  // 46: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
+	68,  // 47: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
+	69,  // 48: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
+	10,  // 49: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
+	60,  // 50: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
+	31,  // 51: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
+	6,   // 52: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 53: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
+	32,  // 54: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
+	9,   // 55: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
+	35,  // 56: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
+	6,   // 57: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 58: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 59: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
+	9,   // 60: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
+	35,  // 61: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
+	38,  // 62: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
+	31,  // 63: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
+	31,  // 64: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
+	6,   // 65: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 66: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
+	32,  // 67: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
+	9,   // 68: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
+	6,   // 69: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
+	70,  // 70: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
+	9,   // 71: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
+	4,   // 72: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
+	9,   // 73: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
+	9,   // 74: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 75: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
+	9,   // 76: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
+	51,  // 77: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
+	9,   // 78: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 79: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
+	9,   // 80: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
+	56,  // 81: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
+	9,   // 82: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
+	56,  // 83: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
+	55,  // 84: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
+	11,  // 85: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
+	14,  // 86: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
+	16,  // 87: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
+	21,  // 88: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
+	33,  // 89: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
+	36,  // 90: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
+	39,  // 91: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
+	41,  // 92: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
+	43,  // 93: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
+	19,  // 94: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
+	45,  // 95: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
+	47,  // 96: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
+	49,  // 97: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
+	52,  // 98: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
+	54,  // 99: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
+	25,  // 100: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
+	27,  // 101: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
+	12,  // 102: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
+	15,  // 103: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
+	17,  // 104: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
+	22,  // 105: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
+	34,  // 106: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
+	37,  // 107: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
+	40,  // 108: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
+	42,  // 109: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
+	44,  // 110: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
+	60,  // 111: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
+	20,  // 112: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
+	46,  // 113: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
+	48,  // 114: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
+	50,  // 115: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
+	53,  // 116: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
+	57,  // 117: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
+	26,  // 118: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
+	30,  // 119: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
+	71,  // 120: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
+	63,  // 121: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
+	63,  // 122: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
+	18,  // 123: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
+	65,  // 124: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
+	10,  // 125: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
+	11,  // 126: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
+	14,  // 127: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
+	16,  // 128: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
+	21,  // 129: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
+	25,  // 130: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
+	27,  // 131: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
+	33,  // 132: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
+	36,  // 133: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
+	19,  // 134: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
+	39,  // 135: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
+	41,  // 136: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
+	43,  // 137: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
+	45,  // 138: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
+	58,  // 139: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
+	12,  // 140: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
+	15,  // 141: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
+	17,  // 142: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
+	22,  // 143: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
+	26,  // 144: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
+	30,  // 145: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
+	34,  // 146: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
+	37,  // 147: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
+	20,  // 148: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
+	40,  // 149: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
+	42,  // 150: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
+	44,  // 151: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
+	46,  // 152: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
+	59,  // 153: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
+	140, // [140:154] is the sub-list for method output_type
+	126, // [126:140] is the sub-list for method input_type
+	126, // [126:126] is the sub-list for extension type_name
+	126, // [126:126] is the sub-list for extension extendee
+	0,   // [0:126] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_kv_proto_init() }
@@ -5870,17 +6736,21 @@ func file_quorate_v1_kv_proto_init() {
 	}
 	file_quorate_v1_kv_proto_msgTypes[14].OneofWrappers = []any{}
 	file_quorate_v1_kv_proto_msgTypes[18].OneofWrappers = []any{
+		(*Term_Text)(nil),
+		(*Term_Number)(nil),
+	}
+	file_quorate_v1_kv_proto_msgTypes[26].OneofWrappers = []any{
 		(*Operation_Put_)(nil),
 		(*Operation_Delete_)(nil),
 		(*Operation_Get_)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[22].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
 		(*Expect_Revision)(nil),
 		(*Expect_Value)(nil),
 		(*Expect_Absent)(nil),
 		(*Expect_Present)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[45].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[53].OneofWrappers = []any{
 		(*PipelineRequest_Get)(nil),
 		(*PipelineRequest_Put)(nil),
 		(*PipelineRequest_Delete)(nil),
@@ -5896,8 +6766,10 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineRequest_LeaseKeepAlive)(nil),
 		(*PipelineRequest_LeaseRevoke)(nil),
 		(*PipelineRequest_LeaseShow)(nil),
+		(*PipelineRequest_Query)(nil),
+		(*PipelineRequest_Aggregate)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[46].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[54].OneofWrappers = []any{
 		(*PipelineResponse_Get)(nil),
 		(*PipelineResponse_Put)(nil),
 		(*PipelineResponse_Delete)(nil),
@@ -5914,15 +6786,17 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineResponse_LeaseKeepAlive)(nil),
 		(*PipelineResponse_LeaseRevoke)(nil),
 		(*PipelineResponse_LeaseShow)(nil),
+		(*PipelineResponse_Query)(nil),
+		(*PipelineResponse_Aggregate)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[50].OneofWrappers = []any{}
+	file_quorate_v1_kv_proto_msgTypes[58].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_kv_proto_rawDesc), len(file_quorate_v1_kv_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   59,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

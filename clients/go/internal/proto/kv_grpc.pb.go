@@ -25,6 +25,8 @@ const (
 	Kv_Put_FullMethodName            = "/quorate.v1.Kv/Put"
 	Kv_Delete_FullMethodName         = "/quorate.v1.Kv/Delete"
 	Kv_Scan_FullMethodName           = "/quorate.v1.Kv/Scan"
+	Kv_Query_FullMethodName          = "/quorate.v1.Kv/Query"
+	Kv_Aggregate_FullMethodName      = "/quorate.v1.Kv/Aggregate"
 	Kv_Batch_FullMethodName          = "/quorate.v1.Kv/Batch"
 	Kv_CompareAndSet_FullMethodName  = "/quorate.v1.Kv/CompareAndSet"
 	Kv_Update_FullMethodName         = "/quorate.v1.Kv/Update"
@@ -49,6 +51,10 @@ type KvClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// Reads a page of a prefix or an interval, in key order (or against it).
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
+	// Reads a page of the keys that an index has under some terms, in the order of the terms.
+	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryResponse, error)
+	// Counts and sums some of the keys of a prefix or an interval, where their replicas are.
+	Aggregate(ctx context.Context, in *AggregateRequest, opts ...grpc.CallOption) (*AggregateResponse, error)
 	// Many independent operations with a result each. Not atomic: a Txn without compares is.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
 	// Writes one key if its present state is the expected one.
@@ -110,6 +116,26 @@ func (c *kvClient) Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallO
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ScanResponse)
 	err := c.cc.Invoke(ctx, Kv_Scan_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(QueryResponse)
+	err := c.cc.Invoke(ctx, Kv_Query_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *kvClient) Aggregate(ctx context.Context, in *AggregateRequest, opts ...grpc.CallOption) (*AggregateResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AggregateResponse)
+	err := c.cc.Invoke(ctx, Kv_Aggregate_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -213,6 +239,10 @@ type KvServer interface {
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// Reads a page of a prefix or an interval, in key order (or against it).
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
+	// Reads a page of the keys that an index has under some terms, in the order of the terms.
+	Query(context.Context, *QueryRequest) (*QueryResponse, error)
+	// Counts and sums some of the keys of a prefix or an interval, where their replicas are.
+	Aggregate(context.Context, *AggregateRequest) (*AggregateResponse, error)
 	// Many independent operations with a result each. Not atomic: a Txn without compares is.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
 	// Writes one key if its present state is the expected one.
@@ -251,6 +281,12 @@ func (UnimplementedKvServer) Delete(context.Context, *DeleteRequest) (*DeleteRes
 }
 func (UnimplementedKvServer) Scan(context.Context, *ScanRequest) (*ScanResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scan not implemented")
+}
+func (UnimplementedKvServer) Query(context.Context, *QueryRequest) (*QueryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Query not implemented")
+}
+func (UnimplementedKvServer) Aggregate(context.Context, *AggregateRequest) (*AggregateResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Aggregate not implemented")
 }
 func (UnimplementedKvServer) Batch(context.Context, *BatchRequest) (*BatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Batch not implemented")
@@ -365,6 +401,42 @@ func _Kv_Scan_Handler(srv interface{}, ctx context.Context, dec func(interface{}
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KvServer).Scan(ctx, req.(*ScanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_Query_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QueryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).Query(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_Query_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).Query(ctx, req.(*QueryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Kv_Aggregate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AggregateRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KvServer).Aggregate(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Kv_Aggregate_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KvServer).Aggregate(ctx, req.(*AggregateRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -524,6 +596,14 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Scan",
 			Handler:    _Kv_Scan_Handler,
+		},
+		{
+			MethodName: "Query",
+			Handler:    _Kv_Query_Handler,
+		},
+		{
+			MethodName: "Aggregate",
+			Handler:    _Kv_Aggregate_Handler,
 		},
 		{
 			MethodName: "Batch",

@@ -390,6 +390,127 @@ class ScanResponse(_message.Message):
     receipt: Receipt
     def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
 
+class Term(_message.Message):
+    __slots__ = ("text", "number")
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    text: bytes
+    number: str
+    def __init__(self, text: _Optional[bytes] = ..., number: _Optional[str] = ...) -> None: ...
+
+class TermSpan(_message.Message):
+    __slots__ = ("to",)
+    FROM_FIELD_NUMBER: _ClassVar[int]
+    TO_FIELD_NUMBER: _ClassVar[int]
+    to: Term
+    def __init__(self, to: _Optional[_Union[Term, _Mapping]] = ..., **kwargs) -> None: ...
+
+class QueryRequest(_message.Message):
+    __slots__ = ("keyspace", "index", "terms", "prefix", "start", "end", "keys_only", "limit", "bytes_max", "at_revision", "page_token", "consistency", "first_values", "index_id")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    AT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    FIRST_VALUES_FIELD_NUMBER: _ClassVar[int]
+    INDEX_ID_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    index: str
+    terms: _containers.RepeatedCompositeFieldContainer[TermSpan]
+    prefix: bytes
+    start: bytes
+    end: bytes
+    keys_only: bool
+    limit: int
+    bytes_max: int
+    at_revision: int
+    page_token: bytes
+    consistency: Consistency
+    first_values: bool
+    index_id: int
+    def __init__(self, keyspace: _Optional[str] = ..., index: _Optional[str] = ..., terms: _Optional[_Iterable[_Union[TermSpan, _Mapping]]] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., keys_only: bool = ..., limit: _Optional[int] = ..., bytes_max: _Optional[int] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., first_values: bool = ..., index_id: _Optional[int] = ...) -> None: ...
+
+class QueryResponse(_message.Message):
+    __slots__ = ("entries", "terms", "next_page_token", "at_revision", "receipt")
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    AT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
+    terms: _containers.RepeatedCompositeFieldContainer[Term]
+    next_page_token: bytes
+    at_revision: int
+    receipt: Receipt
+    def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., terms: _Optional[_Iterable[_Union[Term, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+
+class AggregateRequest(_message.Message):
+    __slots__ = ("keyspace", "group_by", "summarize", "prefix", "start", "end", "at_revision", "page_token", "consistency")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    GROUP_BY_FIELD_NUMBER: _ClassVar[int]
+    SUMMARIZE_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    AT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    group_by: _containers.RepeatedScalarFieldContainer[str]
+    summarize: _containers.RepeatedScalarFieldContainer[str]
+    prefix: bytes
+    start: bytes
+    end: bytes
+    at_revision: int
+    page_token: bytes
+    consistency: Consistency
+    def __init__(self, keyspace: _Optional[str] = ..., group_by: _Optional[_Iterable[str]] = ..., summarize: _Optional[_Iterable[str]] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ...) -> None: ...
+
+class Summary(_message.Message):
+    __slots__ = ("count", "numbers", "sum", "min", "max")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    SUM_FIELD_NUMBER: _ClassVar[int]
+    MIN_FIELD_NUMBER: _ClassVar[int]
+    MAX_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    numbers: int
+    sum: Term
+    min: Term
+    max: Term
+    def __init__(self, count: _Optional[int] = ..., numbers: _Optional[int] = ..., sum: _Optional[_Union[Term, _Mapping]] = ..., min: _Optional[_Union[Term, _Mapping]] = ..., max: _Optional[_Union[Term, _Mapping]] = ...) -> None: ...
+
+class Group(_message.Message):
+    __slots__ = ("terms", "keys", "summaries")
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    SUMMARIES_FIELD_NUMBER: _ClassVar[int]
+    terms: _containers.RepeatedCompositeFieldContainer[Term]
+    keys: int
+    summaries: _containers.RepeatedCompositeFieldContainer[Summary]
+    def __init__(self, terms: _Optional[_Iterable[_Union[Term, _Mapping]]] = ..., keys: _Optional[int] = ..., summaries: _Optional[_Iterable[_Union[Summary, _Mapping]]] = ...) -> None: ...
+
+class AggregateResponse(_message.Message):
+    __slots__ = ("groups", "next_page_token", "at_revision", "receipt", "keys_with_siblings")
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    AT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    KEYS_WITH_SIBLINGS_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedCompositeFieldContainer[Group]
+    next_page_token: bytes
+    at_revision: int
+    receipt: Receipt
+    keys_with_siblings: int
+    def __init__(self, groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., keys_with_siblings: _Optional[int] = ...) -> None: ...
+
 class Operation(_message.Message):
     __slots__ = ("put", "delete", "get")
     class Put(_message.Message):
@@ -741,7 +862,7 @@ class LeaseShowResponse(_message.Message):
     def __init__(self, id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., granted: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., over: _Optional[_Iterable[_Union[LeaseNamed, _Mapping]]] = ..., held: _Optional[_Iterable[_Union[LeaseHeld, _Mapping]]] = ..., next: _Optional[int] = ..., all: bool = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "timeout_ms")
+    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "timeout_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -758,6 +879,8 @@ class PipelineRequest(_message.Message):
     LEASE_KEEP_ALIVE_FIELD_NUMBER: _ClassVar[int]
     LEASE_REVOKE_FIELD_NUMBER: _ClassVar[int]
     LEASE_SHOW_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    AGGREGATE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetRequest
@@ -775,11 +898,13 @@ class PipelineRequest(_message.Message):
     lease_keep_alive: LeaseKeepAliveRequest
     lease_revoke: LeaseRevokeRequest
     lease_show: LeaseShowRequest
+    query: QueryRequest
+    aggregate: AggregateRequest
     timeout_ms: int
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., batch: _Optional[_Union[BatchRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., history: _Optional[_Union[HistoryRequest, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeRequest, _Mapping]] = ..., update: _Optional[_Union[UpdateRequest, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeRequest, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., batch: _Optional[_Union[BatchRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., history: _Optional[_Union[HistoryRequest, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeRequest, _Mapping]] = ..., update: _Optional[_Union[UpdateRequest, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeRequest, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowRequest, _Mapping]] = ..., query: _Optional[_Union[QueryRequest, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class PipelineResponse(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show")
+    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -797,6 +922,8 @@ class PipelineResponse(_message.Message):
     LEASE_KEEP_ALIVE_FIELD_NUMBER: _ClassVar[int]
     LEASE_REVOKE_FIELD_NUMBER: _ClassVar[int]
     LEASE_SHOW_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    AGGREGATE_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -814,7 +941,9 @@ class PipelineResponse(_message.Message):
     lease_keep_alive: LeaseKeepAliveResponse
     lease_revoke: LeaseRevokeResponse
     lease_show: LeaseShowResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ...) -> None: ...
+    query: QueryResponse
+    aggregate: AggregateResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ..., query: _Optional[_Union[QueryResponse, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateResponse, _Mapping]] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "effect", "retry_after_ms", "metadata")

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file quorate/v1/kv.proto.
  */
 export const file_quorate_v1_kv: GenFile = /*@__PURE__*/
-  fileDesc("ChNxdW9yYXRlL3YxL2t2LnByb3RvEgpxdW9yYXRlLnYxIr0BCgRSdW5nEiAKBWxldmVsGAEgASgOMhEucXVvcmF0ZS52MS5MZXZlbBIYChBzdGFsZW5lc3NfbWF4X21zGAIgASgNEiIKBmNvcGllcxgDIAEoDjISLnF1b3JhdGUudjEuQ29waWVzEhQKDGNvcGllc19jb3VudBgEIAEoDRIOCgZzdHJpY3QYBSABKAgSHAoDYWNrGAYgASgOMg8ucXVvcmF0ZS52MS5BY2sSEQoJYnVkZ2V0X21zGAcgASgNImwKC0NvbnNpc3RlbmN5Eh8KBXJ1bmdzGAEgAygLMhAucXVvcmF0ZS52MS5SdW5nEhUKDXNlc3Npb25fdG9rZW4YAiABKAwSDQoFZmVuY2UYAyABKAgSFgoOYmVzdF9hdmFpbGFibGUYBCABKAgiQgoJUmVxdWVzdElkEg4KBmNsaWVudBgBIAEoBhIQCghzZXF1ZW5jZRgCIAEoBBITCgtmaXJzdF90cmllZBgDIAEoBCJHCgZNaWNyb3MSDQoFcXVldWUYASABKAQSEQoJY29uc2Vuc3VzGAIgASgEEgwKBGRpc2sYAyABKAQSDQoFdG90YWwYBCABKAQi0QMKB1JlY2VpcHQSHwoFbGV2ZWwYASABKAsyEC5xdW9yYXRlLnYxLlJ1bmcSDAoEcnVuZxgCIAEoDRIMCgRub2RlGAMgASgEEh4KBHJvbGUYBCABKA4yEC5xdW9yYXRlLnYxLlJvbGUSEAoIcmVwbGljYXMYBSADKAQSEQoJc3RhbmRfaW5zGAYgAygEEhAKCHJldmlzaW9uGAcgASgEEg8KB2NvbnRleHQYCCABKAwSGQoMc3RhbGVuZXNzX21zGAkgASgESACIAQESEQoJdGVudGF0aXZlGAogASgIEhAKCHNpYmxpbmdzGAsgASgNEhcKD3JlcGxhY2VkX3Vuc2VlbhgMIAEoDRIQCghyZXBsYXllZBgNIAEoCBIiCgZtaWNyb3MYDiABKAsyEi5xdW9yYXRlLnYxLk1pY3JvcxINCgVyYW5nZRgPIAEoBBIVCg1zZXNzaW9uX3Rva2VuGBAgASgMEg4KBmZhaWxlZBgRIAMoCRIXCg9zZXNzaW9uX21pc3NpbmcYEiABKAkSHQoQdmlzaWJsZV9hZnRlcl91cxgTIAEoBEgBiAEBQg8KDV9zdGFsZW5lc3NfbXNCEwoRX3Zpc2libGVfYWZ0ZXJfdXMiawoIS2V5VmFsdWUSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEhAKCHJldmlzaW9uGAMgASgEEhIKCmV4cGlyZXNfYXQYBCABKAQSCwoDZG90GAUgASgJEhAKCHNpYmxpbmdzGAYgASgNIm4KCkdldFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEiwKC2NvbnNpc3RlbmN5GAMgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRITCgthdF9yZXZpc2lvbhgEIAEoBCLHAQoLR2V0UmVzcG9uc2USDQoFZm91bmQYASABKAgSIwoFZW50cnkYAiABKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEiYKCHNpYmxpbmdzGAMgAygLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EiUKBXR5cGVkGAUgASgLMhYucXVvcmF0ZS52MS5UeXBlZFZhbHVlEg8KB3BhcnRpYWwYBiABKAgi1gIKClR5cGVkVmFsdWUSEQoHY291bnRlchgBIAEoEkgAEikKA3NldBgCIAEoCzIaLnF1b3JhdGUudjEuVHlwZWRWYWx1ZS5TZXRIABIpCgNtYXAYAyABKAsyGi5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuTWFwSAAaFwoDU2V0EhAKCGVsZW1lbnRzGAEgAygMGjMKA01hcBIsCgZmaWVsZHMYASADKAsyHC5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuRmllbGQahwEKBUZpZWxkEgwKBG5hbWUYASABKAwSDgoGdmFsdWVzGAIgAygMEhQKB2NvdW50ZXIYAyABKBJIAIgBARIQCghlbGVtZW50cxgEIAMoDBIsCgZmaWVsZHMYBSADKAsyHC5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuRmllbGRCCgoIX2NvdW50ZXJCBwoFdmFsdWUi1AEKClB1dFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEg0KBXZhbHVlGAMgASgMEiwKC2NvbnNpc3RlbmN5GAQgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRIOCgZ0dGxfbXMYBSABKAQSKQoKcmVxdWVzdF9pZBgGIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkEhQKB2NvbnRleHQYByABKAxIAIgBARINCgVsZWFzZRgIIAEoBEIKCghfY29udGV4dCJSCgtQdXRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoBBIkCgdyZWNlaXB0GAIgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EgsKA2RvdBgDIAEoCSLiAQoNRGVsZXRlUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSLAoLY29uc2lzdGVuY3kYAyABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EhMKC2lmX3JldmlzaW9uGAQgASgEEg4KBnByZWZpeBgFIAEoCBISCgpwYWdlX3Rva2VuGAYgASgMEikKCnJlcXVlc3RfaWQYByABKAsyFS5xdW9yYXRlLnYxLlJlcXVlc3RJZBIUCgdjb250ZXh0GAggASgMSACIAQFCCgoIX2NvbnRleHQifwoORGVsZXRlUmVzcG9uc2USDwoHZGVsZXRlZBgBIAEoBBIQCghyZXZpc2lvbhgCIAEoBBIXCg9uZXh0X3BhZ2VfdG9rZW4YAyABKAwSJAoHcmVjZWlwdBgEIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBILCgNkb3QYBSABKAki8wIKBkNoYW5nZRINCgNwdXQYASABKAxIABIUCgpwdXRfbGF0ZXN0GAIgASgMSAASEAoGZGVsZXRlGAMgASgISAASEwoJaW5jcmVtZW50GAQgASgSSAASKgoDYWRkGAUgASgLMhsucXVvcmF0ZS52MS5DaGFuZ2UuRWxlbWVudHNIABItCgZyZW1vdmUYBiABKAsyGy5xdW9yYXRlLnYxLkNoYW5nZS5FbGVtZW50c0gAEisKBmZpZWxkcxgHIAEoCzIZLnF1b3JhdGUudjEuQ2hhbmdlLkZpZWxkc0gAGhwKCEVsZW1lbnRzEhAKCGVsZW1lbnRzGAEgAygMGjkKBUZpZWxkEgwKBG5hbWUYASABKAwSIgoGY2hhbmdlGAIgASgLMhIucXVvcmF0ZS52MS5DaGFuZ2UaMgoGRmllbGRzEigKBmZpZWxkcxgBIAMoCzIYLnF1b3JhdGUudjEuQ2hhbmdlLkZpZWxkQggKBmNoYW5nZSLNAQoNVXBkYXRlUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSIgoGY2hhbmdlGAMgASgLMhIucXVvcmF0ZS52MS5DaGFuZ2USLAoLY29uc2lzdGVuY3kYBCABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EhQKB2NvbnRleHQYBSABKAxIAIgBARIpCgpyZXF1ZXN0X2lkGAYgASgLMhUucXVvcmF0ZS52MS5SZXF1ZXN0SWRCCgoIX2NvbnRleHQiagoOVXBkYXRlUmVzcG9uc2USJQoFdHlwZWQYASABKAsyFi5xdW9yYXRlLnYxLlR5cGVkVmFsdWUSJAoHcmVjZWlwdBgCIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBILCgNkb3QYAyABKAki6AEKC1NjYW5SZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEg4KBnByZWZpeBgCIAEoDBINCgVzdGFydBgDIAEoDBILCgNlbmQYBCABKAwSDwoHcmV2ZXJzZRgFIAEoCBIRCglrZXlzX29ubHkYBiABKAgSDQoFbGltaXQYByABKA0SEQoJYnl0ZXNfbWF4GAggASgNEhMKC2F0X3JldmlzaW9uGAkgASgEEhIKCnBhZ2VfdG9rZW4YCiABKAwSLAoLY29uc2lzdGVuY3kYCyABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5IokBCgxTY2FuUmVzcG9uc2USJQoHZW50cmllcxgBIAMoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgMEhMKC2F0X3JldmlzaW9uGAMgASgEEiQKB3JlY2VpcHQYBCABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiiQIKCU9wZXJhdGlvbhIoCgNwdXQYASABKAsyGS5xdW9yYXRlLnYxLk9wZXJhdGlvbi5QdXRIABIuCgZkZWxldGUYAiABKAsyHC5xdW9yYXRlLnYxLk9wZXJhdGlvbi5EZWxldGVIABIoCgNnZXQYAyABKAsyGS5xdW9yYXRlLnYxLk9wZXJhdGlvbi5HZXRIABpACgNQdXQSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEg4KBnR0bF9tcxgDIAEoBBINCgVsZWFzZRgEIAEoBBoVCgZEZWxldGUSCwoDa2V5GAEgASgMGhIKA0dldBILCgNrZXkYASABKAxCCwoJb3BlcmF0aW9uInkKD09wZXJhdGlvblJlc3VsdBINCgVmb3VuZBgBIAEoCBIjCgVlbnRyeRgCIAEoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSEAoIcmV2aXNpb24YAyABKAQSIAoFZXJyb3IYBCABKAsyES5xdW9yYXRlLnYxLkVycm9yIqQBCgxCYXRjaFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSKQoKb3BlcmF0aW9ucxgCIAMoCzIVLnF1b3JhdGUudjEuT3BlcmF0aW9uEiwKC2NvbnNpc3RlbmN5GAMgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRIpCgpyZXF1ZXN0X2lkGAQgASgLMhUucXVvcmF0ZS52MS5SZXF1ZXN0SWQiYwoNQmF0Y2hSZXNwb25zZRIsCgdyZXN1bHRzGAEgAygLMhsucXVvcmF0ZS52MS5PcGVyYXRpb25SZXN1bHQSJAoHcmVjZWlwdBgCIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCJbCgZFeHBlY3QSEgoIcmV2aXNpb24YASABKARIABIPCgV2YWx1ZRgCIAEoDEgAEhAKBmFic2VudBgDIAEoCEgAEhEKB3ByZXNlbnQYBCABKAhIAEIHCgVzdGF0ZSLgAQoUQ29tcGFyZUFuZFNldFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEiIKBmV4cGVjdBgDIAEoCzISLnF1b3JhdGUudjEuRXhwZWN0Eg0KBXZhbHVlGAQgASgMEg4KBnR0bF9tcxgFIAEoBBIsCgtjb25zaXN0ZW5jeRgGIAEoCzIXLnF1b3JhdGUudjEuQ29uc2lzdGVuY3kSKQoKcmVxdWVzdF9pZBgHIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkEg0KBWxlYXNlGAggASgEIokBChVDb21wYXJlQW5kU2V0UmVzcG9uc2USEQoJc3VjY2VlZGVkGAEgASgIEhAKCHJldmlzaW9uGAIgASgEEiUKB2N1cnJlbnQYAyABKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEiQKB3JlY2VpcHQYBCABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiOgoHQ29tcGFyZRILCgNrZXkYASABKAwSIgoGZXhwZWN0GAIgASgLMhIucXVvcmF0ZS52MS5FeHBlY3Qi7AEKClR4blJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSJAoHY29tcGFyZRgCIAMoCzITLnF1b3JhdGUudjEuQ29tcGFyZRIjCgR0aGVuGAMgAygLMhUucXVvcmF0ZS52MS5PcGVyYXRpb24SKAoJb3RoZXJ3aXNlGAQgAygLMhUucXVvcmF0ZS52MS5PcGVyYXRpb24SLAoLY29uc2lzdGVuY3kYBSABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EikKCnJlcXVlc3RfaWQYBiABKAsyFS5xdW9yYXRlLnYxLlJlcXVlc3RJZCKGAQoLVHhuUmVzcG9uc2USEQoJc3VjY2VlZGVkGAEgASgIEiwKB3Jlc3VsdHMYAiADKAsyGy5xdW9yYXRlLnYxLk9wZXJhdGlvblJlc3VsdBIQCghyZXZpc2lvbhgDIAEoBBIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0ImwKDkhpc3RvcnlSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBINCgVsaW1pdBgDIAEoDRIsCgtjb25zaXN0ZW5jeRgEIAEoCzIXLnF1b3JhdGUudjEuQ29uc2lzdGVuY3kiywEKD0hpc3RvcnlSZXNwb25zZRIyCgdlbnRyaWVzGAEgAygLMiEucXVvcmF0ZS52MS5IaXN0b3J5UmVzcG9uc2UuRW50cnkSDQoFZmxvb3IYAiABKAQSJAoHcmVjZWlwdBgDIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBpPCgVFbnRyeRIlCgd2ZXJzaW9uGAEgASgLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRIPCgdkZWxldGVkGAIgASgIEg4KBmF1dGhvchgDIAEoCSIgCg5PdXRjb21lUmVxdWVzdBIOCgZoYW5kbGUYASABKAki6wEKD091dGNvbWVSZXNwb25zZRIwCgVzdGF0ZRgBIAEoDjIhLnF1b3JhdGUudjEuT3V0Y29tZVJlc3BvbnNlLlN0YXRlEhAKCHJldmlzaW9uGAIgASgEEhEKCXN1Y2NlZWRlZBgDIAEoCBIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0IlsKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASEQoNU1RBVEVfQVBQTElFRBABEhUKEVNUQVRFX05PVF9BUFBMSUVEEAISEQoNU1RBVEVfVE9PX09MRBADIl4KFUF3YWl0Q29udmVyZ2VkUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRIVCg1zZXNzaW9uX3Rva2VuGAIgASgMEgsKA2tleRgDIAEoDBIPCgdjb250ZXh0GAQgASgMIj4KFkF3YWl0Q29udmVyZ2VkUmVzcG9uc2USJAoHcmVjZWlwdBgBIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCJsChFMZWFzZUdyYW50UmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRIKCgJpZBgCIAEoBBIOCgZ0dGxfbXMYAyABKAQSKQoKcmVxdWVzdF9pZBgEIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkImgKEkxlYXNlR3JhbnRSZXNwb25zZRIKCgJpZBgBIAEoBBIOCgZ0dGxfbXMYAiABKAQSEAoIcmV2aXNpb24YAyABKAQSJAoHcmVjZWlwdBgEIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCI2ChVMZWFzZUtlZXBBbGl2ZVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDaWRzGAIgAygEImMKFkxlYXNlS2VlcEFsaXZlUmVzcG9uc2USIwoEa2VwdBgBIAMoCzIVLnF1b3JhdGUudjEuTGVhc2VLZXB0EiQKB3JlY2VpcHQYAiABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiJwoJTGVhc2VLZXB0EgoKAmlkGAEgASgEEg4KBnR0bF9tcxgCIAEoBCJdChJMZWFzZVJldm9rZVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCgoCaWQYAiABKAQSKQoKcmVxdWVzdF9pZBgDIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkIl4KE0xlYXNlUmV2b2tlUmVzcG9uc2USDwoHZGVsZXRlZBgBIAEoBBIQCghyZXZpc2lvbhgCIAEoBBIkCgdyZWNlaXB0GAMgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0IpIBChBMZWFzZVNob3dSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgoKAmlkGAIgASgEEgwKBGtleXMYAyABKAgSDQoFcmFuZ2UYBCABKAQSDwoHZ3JhbnRlZBgFIAEoBBIlCgVuYW1lZBgGIAMoCzIWLnF1b3JhdGUudjEuTGVhc2VOYW1lZBILCgNhbGwYByABKAgiRgoJTGVhc2VIZWxkEgoKAmlkGAEgASgEEg8KB2dyYW50ZWQYAiABKAQSDgoGdHRsX21zGAMgASgEEgwKBGtleXMYBCADKAwiKQoKTGVhc2VOYW1lZBIKCgJpZBgBIAEoBBIPCgdncmFudGVkGAIgASgEIvABChFMZWFzZVNob3dSZXNwb25zZRIKCgJpZBgBIAEoBBIOCgZ0dGxfbXMYAiABKAQSFAoMcmVtYWluaW5nX21zGAMgASgEEg8KB2dyYW50ZWQYBCABKAQSDAoEa2V5cxgFIAMoDBIkCgdyZWNlaXB0GAYgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EiQKBG92ZXIYByADKAsyFi5xdW9yYXRlLnYxLkxlYXNlTmFtZWQSIwoEaGVsZBgIIAMoCzIVLnF1b3JhdGUudjEuTGVhc2VIZWxkEgwKBG5leHQYCSABKAQSCwoDYWxsGAogASgIIpkGCg9QaXBlbGluZVJlcXVlc3QSCgoCaWQYASABKAQSJQoDZ2V0GAIgASgLMhYucXVvcmF0ZS52MS5HZXRSZXF1ZXN0SAASJQoDcHV0GAMgASgLMhYucXVvcmF0ZS52MS5QdXRSZXF1ZXN0SAASKwoGZGVsZXRlGAQgASgLMhkucXVvcmF0ZS52MS5EZWxldGVSZXF1ZXN0SAASJwoEc2NhbhgFIAEoCzIXLnF1b3JhdGUudjEuU2NhblJlcXVlc3RIABIpCgViYXRjaBgGIAEoCzIYLnF1b3JhdGUudjEuQmF0Y2hSZXF1ZXN0SAASOwoPY29tcGFyZV9hbmRfc2V0GAcgASgLMiAucXVvcmF0ZS52MS5Db21wYXJlQW5kU2V0UmVxdWVzdEgAEiUKA3R4bhgIIAEoCzIWLnF1b3JhdGUudjEuVHhuUmVxdWVzdEgAEi0KB2hpc3RvcnkYCSABKAsyGi5xdW9yYXRlLnYxLkhpc3RvcnlSZXF1ZXN0SAASLQoHb3V0Y29tZRgKIAEoCzIaLnF1b3JhdGUudjEuT3V0Y29tZVJlcXVlc3RIABIrCgZ1cGRhdGUYDCABKAsyGS5xdW9yYXRlLnYxLlVwZGF0ZVJlcXVlc3RIABI8Cg9hd2FpdF9jb252ZXJnZWQYDSABKAsyIS5xdW9yYXRlLnYxLkF3YWl0Q29udmVyZ2VkUmVxdWVzdEgAEjQKC2xlYXNlX2dyYW50GBQgASgLMh0ucXVvcmF0ZS52MS5MZWFzZUdyYW50UmVxdWVzdEgAEj0KEGxlYXNlX2tlZXBfYWxpdmUYFSABKAsyIS5xdW9yYXRlLnYxLkxlYXNlS2VlcEFsaXZlUmVxdWVzdEgAEjYKDGxlYXNlX3Jldm9rZRgWIAEoCzIeLnF1b3JhdGUudjEuTGVhc2VSZXZva2VSZXF1ZXN0SAASMgoKbGVhc2Vfc2hvdxgXIAEoCzIcLnF1b3JhdGUudjEuTGVhc2VTaG93UmVxdWVzdEgAEhIKCnRpbWVvdXRfbXMYCyABKA1CCQoHcmVxdWVzdCK6BgoQUGlwZWxpbmVSZXNwb25zZRIKCgJpZBgBIAEoBBImCgNnZXQYAiABKAsyFy5xdW9yYXRlLnYxLkdldFJlc3BvbnNlSAASJgoDcHV0GAMgASgLMhcucXVvcmF0ZS52MS5QdXRSZXNwb25zZUgAEiwKBmRlbGV0ZRgEIAEoCzIaLnF1b3JhdGUudjEuRGVsZXRlUmVzcG9uc2VIABIoCgRzY2FuGAUgASgLMhgucXVvcmF0ZS52MS5TY2FuUmVzcG9uc2VIABIqCgViYXRjaBgGIAEoCzIZLnF1b3JhdGUudjEuQmF0Y2hSZXNwb25zZUgAEjwKD2NvbXBhcmVfYW5kX3NldBgHIAEoCzIhLnF1b3JhdGUudjEuQ29tcGFyZUFuZFNldFJlc3BvbnNlSAASJgoDdHhuGAggASgLMhcucXVvcmF0ZS52MS5UeG5SZXNwb25zZUgAEi4KB2hpc3RvcnkYCSABKAsyGy5xdW9yYXRlLnYxLkhpc3RvcnlSZXNwb25zZUgAEi4KB291dGNvbWUYCiABKAsyGy5xdW9yYXRlLnYxLk91dGNvbWVSZXNwb25zZUgAEiIKBWVycm9yGAsgASgLMhEucXVvcmF0ZS52MS5FcnJvckgAEiwKBnVwZGF0ZRgMIAEoCzIaLnF1b3JhdGUudjEuVXBkYXRlUmVzcG9uc2VIABI9Cg9hd2FpdF9jb252ZXJnZWQYDSABKAsyIi5xdW9yYXRlLnYxLkF3YWl0Q29udmVyZ2VkUmVzcG9uc2VIABI1CgtsZWFzZV9ncmFudBgUIAEoCzIeLnF1b3JhdGUudjEuTGVhc2VHcmFudFJlc3BvbnNlSAASPgoQbGVhc2Vfa2VlcF9hbGl2ZRgVIAEoCzIiLnF1b3JhdGUudjEuTGVhc2VLZWVwQWxpdmVSZXNwb25zZUgAEjcKDGxlYXNlX3Jldm9rZRgWIAEoCzIfLnF1b3JhdGUudjEuTGVhc2VSZXZva2VSZXNwb25zZUgAEjMKCmxlYXNlX3Nob3cYFyABKAsyHS5xdW9yYXRlLnYxLkxlYXNlU2hvd1Jlc3BvbnNlSABCCgoIcmVzcG9uc2UiwgEKBUVycm9yEgwKBGNvZGUYASABKA0SDwoHbWVzc2FnZRgCIAEoCRIOCgZyZWFzb24YAyABKAkSDgoGZWZmZWN0GAQgASgJEhYKDnJldHJ5X2FmdGVyX21zGAUgASgNEjEKCG1ldGFkYXRhGAYgAygLMh8ucXVvcmF0ZS52MS5FcnJvci5NZXRhZGF0YUVudHJ5Gi8KDU1ldGFkYXRhRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASqBAQoFTGV2ZWwSFQoRTEVWRUxfVU5TUEVDSUZJRUQQABIWChJMRVZFTF9MSU5FQVJJWkFCTEUQARIRCg1MRVZFTF9CT1VOREVEEAISEQoNTEVWRUxfU0VTU0lPThADEg8KC0xFVkVMX1NUQUxFEAQSEgoOTEVWRUxfRVZFTlRVQUwQBSp+CgZDb3BpZXMSFgoSQ09QSUVTX1VOU1BFQ0lGSUVEEAASDgoKQ09QSUVTX09ORRABEhEKDUNPUElFU19RVU9SVU0QAhIXChNDT1BJRVNfTE9DQUxfUVVPUlVNEAMSDgoKQ09QSUVTX0FMTBAEEhAKDENPUElFU19DT1VOVBAFKiMKA0FjaxIMCghBQ0tfRElTSxAAEg4KCkFDS19NRU1PUlkQASplCgRSb2xlEhQKEFJPTEVfVU5TUEVDSUZJRUQQABIPCgtST0xFX0xFQURFUhABEhEKDVJPTEVfRk9MTE9XRVIQAhIQCgxST0xFX1BSSU1BUlkQAxIRCg1ST0xFX1NUQU5EX0lOEAQyqQYKAkt2EjYKA0dldBIWLnF1b3JhdGUudjEuR2V0UmVxdWVzdBoXLnF1b3JhdGUudjEuR2V0UmVzcG9uc2USNgoDUHV0EhYucXVvcmF0ZS52MS5QdXRSZXF1ZXN0GhcucXVvcmF0ZS52MS5QdXRSZXNwb25zZRI/CgZEZWxldGUSGS5xdW9yYXRlLnYxLkRlbGV0ZVJlcXVlc3QaGi5xdW9yYXRlLnYxLkRlbGV0ZVJlc3BvbnNlEjkKBFNjYW4SFy5xdW9yYXRlLnYxLlNjYW5SZXF1ZXN0GhgucXVvcmF0ZS52MS5TY2FuUmVzcG9uc2USPAoFQmF0Y2gSGC5xdW9yYXRlLnYxLkJhdGNoUmVxdWVzdBoZLnF1b3JhdGUudjEuQmF0Y2hSZXNwb25zZRJUCg1Db21wYXJlQW5kU2V0EiAucXVvcmF0ZS52MS5Db21wYXJlQW5kU2V0UmVxdWVzdBohLnF1b3JhdGUudjEuQ29tcGFyZUFuZFNldFJlc3BvbnNlEj8KBlVwZGF0ZRIZLnF1b3JhdGUudjEuVXBkYXRlUmVxdWVzdBoaLnF1b3JhdGUudjEuVXBkYXRlUmVzcG9uc2USNgoDVHhuEhYucXVvcmF0ZS52MS5UeG5SZXF1ZXN0GhcucXVvcmF0ZS52MS5UeG5SZXNwb25zZRJCCgdIaXN0b3J5EhoucXVvcmF0ZS52MS5IaXN0b3J5UmVxdWVzdBobLnF1b3JhdGUudjEuSGlzdG9yeVJlc3BvbnNlEkIKB091dGNvbWUSGi5xdW9yYXRlLnYxLk91dGNvbWVSZXF1ZXN0GhsucXVvcmF0ZS52MS5PdXRjb21lUmVzcG9uc2USVwoOQXdhaXRDb252ZXJnZWQSIS5xdW9yYXRlLnYxLkF3YWl0Q29udmVyZ2VkUmVxdWVzdBoiLnF1b3JhdGUudjEuQXdhaXRDb252ZXJnZWRSZXNwb25zZRJJCghQaXBlbGluZRIbLnF1b3JhdGUudjEuUGlwZWxpbmVSZXF1ZXN0GhwucXVvcmF0ZS52MS5QaXBlbGluZVJlc3BvbnNlKAEwAUIWWhRxdW9yYXRlL3YxO3F1b3JhdGV2MWIGcHJvdG8z");
+  fileDesc("ChNxdW9yYXRlL3YxL2t2LnByb3RvEgpxdW9yYXRlLnYxIr0BCgRSdW5nEiAKBWxldmVsGAEgASgOMhEucXVvcmF0ZS52MS5MZXZlbBIYChBzdGFsZW5lc3NfbWF4X21zGAIgASgNEiIKBmNvcGllcxgDIAEoDjISLnF1b3JhdGUudjEuQ29waWVzEhQKDGNvcGllc19jb3VudBgEIAEoDRIOCgZzdHJpY3QYBSABKAgSHAoDYWNrGAYgASgOMg8ucXVvcmF0ZS52MS5BY2sSEQoJYnVkZ2V0X21zGAcgASgNImwKC0NvbnNpc3RlbmN5Eh8KBXJ1bmdzGAEgAygLMhAucXVvcmF0ZS52MS5SdW5nEhUKDXNlc3Npb25fdG9rZW4YAiABKAwSDQoFZmVuY2UYAyABKAgSFgoOYmVzdF9hdmFpbGFibGUYBCABKAgiQgoJUmVxdWVzdElkEg4KBmNsaWVudBgBIAEoBhIQCghzZXF1ZW5jZRgCIAEoBBITCgtmaXJzdF90cmllZBgDIAEoBCJHCgZNaWNyb3MSDQoFcXVldWUYASABKAQSEQoJY29uc2Vuc3VzGAIgASgEEgwKBGRpc2sYAyABKAQSDQoFdG90YWwYBCABKAQi0QMKB1JlY2VpcHQSHwoFbGV2ZWwYASABKAsyEC5xdW9yYXRlLnYxLlJ1bmcSDAoEcnVuZxgCIAEoDRIMCgRub2RlGAMgASgEEh4KBHJvbGUYBCABKA4yEC5xdW9yYXRlLnYxLlJvbGUSEAoIcmVwbGljYXMYBSADKAQSEQoJc3RhbmRfaW5zGAYgAygEEhAKCHJldmlzaW9uGAcgASgEEg8KB2NvbnRleHQYCCABKAwSGQoMc3RhbGVuZXNzX21zGAkgASgESACIAQESEQoJdGVudGF0aXZlGAogASgIEhAKCHNpYmxpbmdzGAsgASgNEhcKD3JlcGxhY2VkX3Vuc2VlbhgMIAEoDRIQCghyZXBsYXllZBgNIAEoCBIiCgZtaWNyb3MYDiABKAsyEi5xdW9yYXRlLnYxLk1pY3JvcxINCgVyYW5nZRgPIAEoBBIVCg1zZXNzaW9uX3Rva2VuGBAgASgMEg4KBmZhaWxlZBgRIAMoCRIXCg9zZXNzaW9uX21pc3NpbmcYEiABKAkSHQoQdmlzaWJsZV9hZnRlcl91cxgTIAEoBEgBiAEBQg8KDV9zdGFsZW5lc3NfbXNCEwoRX3Zpc2libGVfYWZ0ZXJfdXMiawoIS2V5VmFsdWUSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEhAKCHJldmlzaW9uGAMgASgEEhIKCmV4cGlyZXNfYXQYBCABKAQSCwoDZG90GAUgASgJEhAKCHNpYmxpbmdzGAYgASgNIm4KCkdldFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEiwKC2NvbnNpc3RlbmN5GAMgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRITCgthdF9yZXZpc2lvbhgEIAEoBCLHAQoLR2V0UmVzcG9uc2USDQoFZm91bmQYASABKAgSIwoFZW50cnkYAiABKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEiYKCHNpYmxpbmdzGAMgAygLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EiUKBXR5cGVkGAUgASgLMhYucXVvcmF0ZS52MS5UeXBlZFZhbHVlEg8KB3BhcnRpYWwYBiABKAgi1gIKClR5cGVkVmFsdWUSEQoHY291bnRlchgBIAEoEkgAEikKA3NldBgCIAEoCzIaLnF1b3JhdGUudjEuVHlwZWRWYWx1ZS5TZXRIABIpCgNtYXAYAyABKAsyGi5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuTWFwSAAaFwoDU2V0EhAKCGVsZW1lbnRzGAEgAygMGjMKA01hcBIsCgZmaWVsZHMYASADKAsyHC5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuRmllbGQahwEKBUZpZWxkEgwKBG5hbWUYASABKAwSDgoGdmFsdWVzGAIgAygMEhQKB2NvdW50ZXIYAyABKBJIAIgBARIQCghlbGVtZW50cxgEIAMoDBIsCgZmaWVsZHMYBSADKAsyHC5xdW9yYXRlLnYxLlR5cGVkVmFsdWUuRmllbGRCCgoIX2NvdW50ZXJCBwoFdmFsdWUi1AEKClB1dFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEg0KBXZhbHVlGAMgASgMEiwKC2NvbnNpc3RlbmN5GAQgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRIOCgZ0dGxfbXMYBSABKAQSKQoKcmVxdWVzdF9pZBgGIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkEhQKB2NvbnRleHQYByABKAxIAIgBARINCgVsZWFzZRgIIAEoBEIKCghfY29udGV4dCJSCgtQdXRSZXNwb25zZRIQCghyZXZpc2lvbhgBIAEoBBIkCgdyZWNlaXB0GAIgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EgsKA2RvdBgDIAEoCSLiAQoNRGVsZXRlUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSLAoLY29uc2lzdGVuY3kYAyABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EhMKC2lmX3JldmlzaW9uGAQgASgEEg4KBnByZWZpeBgFIAEoCBISCgpwYWdlX3Rva2VuGAYgASgMEikKCnJlcXVlc3RfaWQYByABKAsyFS5xdW9yYXRlLnYxLlJlcXVlc3RJZBIUCgdjb250ZXh0GAggASgMSACIAQFCCgoIX2NvbnRleHQifwoORGVsZXRlUmVzcG9uc2USDwoHZGVsZXRlZBgBIAEoBBIQCghyZXZpc2lvbhgCIAEoBBIXCg9uZXh0X3BhZ2VfdG9rZW4YAyABKAwSJAoHcmVjZWlwdBgEIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBILCgNkb3QYBSABKAki8wIKBkNoYW5nZRINCgNwdXQYASABKAxIABIUCgpwdXRfbGF0ZXN0GAIgASgMSAASEAoGZGVsZXRlGAMgASgISAASEwoJaW5jcmVtZW50GAQgASgSSAASKgoDYWRkGAUgASgLMhsucXVvcmF0ZS52MS5DaGFuZ2UuRWxlbWVudHNIABItCgZyZW1vdmUYBiABKAsyGy5xdW9yYXRlLnYxLkNoYW5nZS5FbGVtZW50c0gAEisKBmZpZWxkcxgHIAEoCzIZLnF1b3JhdGUudjEuQ2hhbmdlLkZpZWxkc0gAGhwKCEVsZW1lbnRzEhAKCGVsZW1lbnRzGAEgAygMGjkKBUZpZWxkEgwKBG5hbWUYASABKAwSIgoGY2hhbmdlGAIgASgLMhIucXVvcmF0ZS52MS5DaGFuZ2UaMgoGRmllbGRzEigKBmZpZWxkcxgBIAMoCzIYLnF1b3JhdGUudjEuQ2hhbmdlLkZpZWxkQggKBmNoYW5nZSLNAQoNVXBkYXRlUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSIgoGY2hhbmdlGAMgASgLMhIucXVvcmF0ZS52MS5DaGFuZ2USLAoLY29uc2lzdGVuY3kYBCABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EhQKB2NvbnRleHQYBSABKAxIAIgBARIpCgpyZXF1ZXN0X2lkGAYgASgLMhUucXVvcmF0ZS52MS5SZXF1ZXN0SWRCCgoIX2NvbnRleHQiagoOVXBkYXRlUmVzcG9uc2USJQoFdHlwZWQYASABKAsyFi5xdW9yYXRlLnYxLlR5cGVkVmFsdWUSJAoHcmVjZWlwdBgCIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBILCgNkb3QYAyABKAki6AEKC1NjYW5SZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEg4KBnByZWZpeBgCIAEoDBINCgVzdGFydBgDIAEoDBILCgNlbmQYBCABKAwSDwoHcmV2ZXJzZRgFIAEoCBIRCglrZXlzX29ubHkYBiABKAgSDQoFbGltaXQYByABKA0SEQoJYnl0ZXNfbWF4GAggASgNEhMKC2F0X3JldmlzaW9uGAkgASgEEhIKCnBhZ2VfdG9rZW4YCiABKAwSLAoLY29uc2lzdGVuY3kYCyABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5IokBCgxTY2FuUmVzcG9uc2USJQoHZW50cmllcxgBIAMoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgMEhMKC2F0X3JldmlzaW9uGAMgASgEEiQKB3JlY2VpcHQYBCABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiMAoEVGVybRIOCgR0ZXh0GAEgASgMSAASEAoGbnVtYmVyGAIgASgJSABCBgoEdGVybSJICghUZXJtU3BhbhIeCgRmcm9tGAEgASgLMhAucXVvcmF0ZS52MS5UZXJtEhwKAnRvGAIgASgLMhAucXVvcmF0ZS52MS5UZXJtIrQCCgxRdWVyeVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSDQoFaW5kZXgYAiABKAkSIwoFdGVybXMYAyADKAsyFC5xdW9yYXRlLnYxLlRlcm1TcGFuEg4KBnByZWZpeBgEIAEoDBINCgVzdGFydBgFIAEoDBILCgNlbmQYBiABKAwSEQoJa2V5c19vbmx5GAcgASgIEg0KBWxpbWl0GAggASgNEhEKCWJ5dGVzX21heBgJIAEoDRITCgthdF9yZXZpc2lvbhgKIAEoBBISCgpwYWdlX3Rva2VuGAsgASgMEiwKC2NvbnNpc3RlbmN5GAwgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRIUCgxmaXJzdF92YWx1ZXMYDSABKAgSEAoIaW5kZXhfaWQYDiABKAYiqwEKDVF1ZXJ5UmVzcG9uc2USJQoHZW50cmllcxgBIAMoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSHwoFdGVybXMYAiADKAsyEC5xdW9yYXRlLnYxLlRlcm0SFwoPbmV4dF9wYWdlX3Rva2VuGAMgASgMEhMKC2F0X3JldmlzaW9uGAQgASgEEiQKB3JlY2VpcHQYBSABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQizAEKEEFnZ3JlZ2F0ZVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSEAoIZ3JvdXBfYnkYAiADKAkSEQoJc3VtbWFyaXplGAMgAygJEg4KBnByZWZpeBgEIAEoDBINCgVzdGFydBgFIAEoDBILCgNlbmQYBiABKAwSEwoLYXRfcmV2aXNpb24YByABKAQSEgoKcGFnZV90b2tlbhgIIAEoDBIsCgtjb25zaXN0ZW5jeRgJIAEoCzIXLnF1b3JhdGUudjEuQ29uc2lzdGVuY3kihgEKB1N1bW1hcnkSDQoFY291bnQYASABKAQSDwoHbnVtYmVycxgCIAEoBBIdCgNzdW0YAyABKAsyEC5xdW9yYXRlLnYxLlRlcm0SHQoDbWluGAQgASgLMhAucXVvcmF0ZS52MS5UZXJtEh0KA21heBgFIAEoCzIQLnF1b3JhdGUudjEuVGVybSJeCgVHcm91cBIfCgV0ZXJtcxgBIAMoCzIQLnF1b3JhdGUudjEuVGVybRIMCgRrZXlzGAIgASgEEiYKCXN1bW1hcmllcxgDIAMoCzITLnF1b3JhdGUudjEuU3VtbWFyeSKmAQoRQWdncmVnYXRlUmVzcG9uc2USIQoGZ3JvdXBzGAEgAygLMhEucXVvcmF0ZS52MS5Hcm91cBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAwSEwoLYXRfcmV2aXNpb24YAyABKAQSJAoHcmVjZWlwdBgEIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBIaChJrZXlzX3dpdGhfc2libGluZ3MYBSABKAQiiQIKCU9wZXJhdGlvbhIoCgNwdXQYASABKAsyGS5xdW9yYXRlLnYxLk9wZXJhdGlvbi5QdXRIABIuCgZkZWxldGUYAiABKAsyHC5xdW9yYXRlLnYxLk9wZXJhdGlvbi5EZWxldGVIABIoCgNnZXQYAyABKAsyGS5xdW9yYXRlLnYxLk9wZXJhdGlvbi5HZXRIABpACgNQdXQSCwoDa2V5GAEgASgMEg0KBXZhbHVlGAIgASgMEg4KBnR0bF9tcxgDIAEoBBINCgVsZWFzZRgEIAEoBBoVCgZEZWxldGUSCwoDa2V5GAEgASgMGhIKA0dldBILCgNrZXkYASABKAxCCwoJb3BlcmF0aW9uInkKD09wZXJhdGlvblJlc3VsdBINCgVmb3VuZBgBIAEoCBIjCgVlbnRyeRgCIAEoCzIULnF1b3JhdGUudjEuS2V5VmFsdWUSEAoIcmV2aXNpb24YAyABKAQSIAoFZXJyb3IYBCABKAsyES5xdW9yYXRlLnYxLkVycm9yIqQBCgxCYXRjaFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSKQoKb3BlcmF0aW9ucxgCIAMoCzIVLnF1b3JhdGUudjEuT3BlcmF0aW9uEiwKC2NvbnNpc3RlbmN5GAMgASgLMhcucXVvcmF0ZS52MS5Db25zaXN0ZW5jeRIpCgpyZXF1ZXN0X2lkGAQgASgLMhUucXVvcmF0ZS52MS5SZXF1ZXN0SWQiYwoNQmF0Y2hSZXNwb25zZRIsCgdyZXN1bHRzGAEgAygLMhsucXVvcmF0ZS52MS5PcGVyYXRpb25SZXN1bHQSJAoHcmVjZWlwdBgCIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCJbCgZFeHBlY3QSEgoIcmV2aXNpb24YASABKARIABIPCgV2YWx1ZRgCIAEoDEgAEhAKBmFic2VudBgDIAEoCEgAEhEKB3ByZXNlbnQYBCABKAhIAEIHCgVzdGF0ZSLgAQoUQ29tcGFyZUFuZFNldFJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDa2V5GAIgASgMEiIKBmV4cGVjdBgDIAEoCzISLnF1b3JhdGUudjEuRXhwZWN0Eg0KBXZhbHVlGAQgASgMEg4KBnR0bF9tcxgFIAEoBBIsCgtjb25zaXN0ZW5jeRgGIAEoCzIXLnF1b3JhdGUudjEuQ29uc2lzdGVuY3kSKQoKcmVxdWVzdF9pZBgHIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkEg0KBWxlYXNlGAggASgEIokBChVDb21wYXJlQW5kU2V0UmVzcG9uc2USEQoJc3VjY2VlZGVkGAEgASgIEhAKCHJldmlzaW9uGAIgASgEEiUKB2N1cnJlbnQYAyABKAsyFC5xdW9yYXRlLnYxLktleVZhbHVlEiQKB3JlY2VpcHQYBCABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiOgoHQ29tcGFyZRILCgNrZXkYASABKAwSIgoGZXhwZWN0GAIgASgLMhIucXVvcmF0ZS52MS5FeHBlY3Qi7AEKClR4blJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSJAoHY29tcGFyZRgCIAMoCzITLnF1b3JhdGUudjEuQ29tcGFyZRIjCgR0aGVuGAMgAygLMhUucXVvcmF0ZS52MS5PcGVyYXRpb24SKAoJb3RoZXJ3aXNlGAQgAygLMhUucXVvcmF0ZS52MS5PcGVyYXRpb24SLAoLY29uc2lzdGVuY3kYBSABKAsyFy5xdW9yYXRlLnYxLkNvbnNpc3RlbmN5EikKCnJlcXVlc3RfaWQYBiABKAsyFS5xdW9yYXRlLnYxLlJlcXVlc3RJZCKGAQoLVHhuUmVzcG9uc2USEQoJc3VjY2VlZGVkGAEgASgIEiwKB3Jlc3VsdHMYAiADKAsyGy5xdW9yYXRlLnYxLk9wZXJhdGlvblJlc3VsdBIQCghyZXZpc2lvbhgDIAEoBBIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0ImwKDkhpc3RvcnlSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBINCgVsaW1pdBgDIAEoDRIsCgtjb25zaXN0ZW5jeRgEIAEoCzIXLnF1b3JhdGUudjEuQ29uc2lzdGVuY3kiywEKD0hpc3RvcnlSZXNwb25zZRIyCgdlbnRyaWVzGAEgAygLMiEucXVvcmF0ZS52MS5IaXN0b3J5UmVzcG9uc2UuRW50cnkSDQoFZmxvb3IYAiABKAQSJAoHcmVjZWlwdBgDIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdBpPCgVFbnRyeRIlCgd2ZXJzaW9uGAEgASgLMhQucXVvcmF0ZS52MS5LZXlWYWx1ZRIPCgdkZWxldGVkGAIgASgIEg4KBmF1dGhvchgDIAEoCSIgCg5PdXRjb21lUmVxdWVzdBIOCgZoYW5kbGUYASABKAki6wEKD091dGNvbWVSZXNwb25zZRIwCgVzdGF0ZRgBIAEoDjIhLnF1b3JhdGUudjEuT3V0Y29tZVJlc3BvbnNlLlN0YXRlEhAKCHJldmlzaW9uGAIgASgEEhEKCXN1Y2NlZWRlZBgDIAEoCBIkCgdyZWNlaXB0GAQgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0IlsKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASEQoNU1RBVEVfQVBQTElFRBABEhUKEVNUQVRFX05PVF9BUFBMSUVEEAISEQoNU1RBVEVfVE9PX09MRBADIl4KFUF3YWl0Q29udmVyZ2VkUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRIVCg1zZXNzaW9uX3Rva2VuGAIgASgMEgsKA2tleRgDIAEoDBIPCgdjb250ZXh0GAQgASgMIj4KFkF3YWl0Q29udmVyZ2VkUmVzcG9uc2USJAoHcmVjZWlwdBgBIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCJsChFMZWFzZUdyYW50UmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRIKCgJpZBgCIAEoBBIOCgZ0dGxfbXMYAyABKAQSKQoKcmVxdWVzdF9pZBgEIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkImgKEkxlYXNlR3JhbnRSZXNwb25zZRIKCgJpZBgBIAEoBBIOCgZ0dGxfbXMYAiABKAQSEAoIcmV2aXNpb24YAyABKAQSJAoHcmVjZWlwdBgEIAEoCzITLnF1b3JhdGUudjEuUmVjZWlwdCI2ChVMZWFzZUtlZXBBbGl2ZVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCwoDaWRzGAIgAygEImMKFkxlYXNlS2VlcEFsaXZlUmVzcG9uc2USIwoEa2VwdBgBIAMoCzIVLnF1b3JhdGUudjEuTGVhc2VLZXB0EiQKB3JlY2VpcHQYAiABKAsyEy5xdW9yYXRlLnYxLlJlY2VpcHQiJwoJTGVhc2VLZXB0EgoKAmlkGAEgASgEEg4KBnR0bF9tcxgCIAEoBCJdChJMZWFzZVJldm9rZVJlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSCgoCaWQYAiABKAQSKQoKcmVxdWVzdF9pZBgDIAEoCzIVLnF1b3JhdGUudjEuUmVxdWVzdElkIl4KE0xlYXNlUmV2b2tlUmVzcG9uc2USDwoHZGVsZXRlZBgBIAEoBBIQCghyZXZpc2lvbhgCIAEoBBIkCgdyZWNlaXB0GAMgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0IpIBChBMZWFzZVNob3dSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgoKAmlkGAIgASgEEgwKBGtleXMYAyABKAgSDQoFcmFuZ2UYBCABKAQSDwoHZ3JhbnRlZBgFIAEoBBIlCgVuYW1lZBgGIAMoCzIWLnF1b3JhdGUudjEuTGVhc2VOYW1lZBILCgNhbGwYByABKAgiRgoJTGVhc2VIZWxkEgoKAmlkGAEgASgEEg8KB2dyYW50ZWQYAiABKAQSDgoGdHRsX21zGAMgASgEEgwKBGtleXMYBCADKAwiKQoKTGVhc2VOYW1lZBIKCgJpZBgBIAEoBBIPCgdncmFudGVkGAIgASgEIvABChFMZWFzZVNob3dSZXNwb25zZRIKCgJpZBgBIAEoBBIOCgZ0dGxfbXMYAiABKAQSFAoMcmVtYWluaW5nX21zGAMgASgEEg8KB2dyYW50ZWQYBCABKAQSDAoEa2V5cxgFIAMoDBIkCgdyZWNlaXB0GAYgASgLMhMucXVvcmF0ZS52MS5SZWNlaXB0EiQKBG92ZXIYByADKAsyFi5xdW9yYXRlLnYxLkxlYXNlTmFtZWQSIwoEaGVsZBgIIAMoCzIVLnF1b3JhdGUudjEuTGVhc2VIZWxkEgwKBG5leHQYCSABKAQSCwoDYWxsGAogASgIIvcGCg9QaXBlbGluZVJlcXVlc3QSCgoCaWQYASABKAQSJQoDZ2V0GAIgASgLMhYucXVvcmF0ZS52MS5HZXRSZXF1ZXN0SAASJQoDcHV0GAMgASgLMhYucXVvcmF0ZS52MS5QdXRSZXF1ZXN0SAASKwoGZGVsZXRlGAQgASgLMhkucXVvcmF0ZS52MS5EZWxldGVSZXF1ZXN0SAASJwoEc2NhbhgFIAEoCzIXLnF1b3JhdGUudjEuU2NhblJlcXVlc3RIABIpCgViYXRjaBgGIAEoCzIYLnF1b3JhdGUudjEuQmF0Y2hSZXF1ZXN0SAASOwoPY29tcGFyZV9hbmRfc2V0GAcgASgLMiAucXVvcmF0ZS52MS5Db21wYXJlQW5kU2V0UmVxdWVzdEgAEiUKA3R4bhgIIAEoCzIWLnF1b3JhdGUudjEuVHhuUmVxdWVzdEgAEi0KB2hpc3RvcnkYCSABKAsyGi5xdW9yYXRlLnYxLkhpc3RvcnlSZXF1ZXN0SAASLQoHb3V0Y29tZRgKIAEoCzIaLnF1b3JhdGUudjEuT3V0Y29tZVJlcXVlc3RIABIrCgZ1cGRhdGUYDCABKAsyGS5xdW9yYXRlLnYxLlVwZGF0ZVJlcXVlc3RIABI8Cg9hd2FpdF9jb252ZXJnZWQYDSABKAsyIS5xdW9yYXRlLnYxLkF3YWl0Q29udmVyZ2VkUmVxdWVzdEgAEjQKC2xlYXNlX2dyYW50GBQgASgLMh0ucXVvcmF0ZS52MS5MZWFzZUdyYW50UmVxdWVzdEgAEj0KEGxlYXNlX2tlZXBfYWxpdmUYFSABKAsyIS5xdW9yYXRlLnYxLkxlYXNlS2VlcEFsaXZlUmVxdWVzdEgAEjYKDGxlYXNlX3Jldm9rZRgWIAEoCzIeLnF1b3JhdGUudjEuTGVhc2VSZXZva2VSZXF1ZXN0SAASMgoKbGVhc2Vfc2hvdxgXIAEoCzIcLnF1b3JhdGUudjEuTGVhc2VTaG93UmVxdWVzdEgAEikKBXF1ZXJ5GBggASgLMhgucXVvcmF0ZS52MS5RdWVyeVJlcXVlc3RIABIxCglhZ2dyZWdhdGUYGSABKAsyHC5xdW9yYXRlLnYxLkFnZ3JlZ2F0ZVJlcXVlc3RIABISCgp0aW1lb3V0X21zGAsgASgNQgkKB3JlcXVlc3QimgcKEFBpcGVsaW5lUmVzcG9uc2USCgoCaWQYASABKAQSJgoDZ2V0GAIgASgLMhcucXVvcmF0ZS52MS5HZXRSZXNwb25zZUgAEiYKA3B1dBgDIAEoCzIXLnF1b3JhdGUudjEuUHV0UmVzcG9uc2VIABIsCgZkZWxldGUYBCABKAsyGi5xdW9yYXRlLnYxLkRlbGV0ZVJlc3BvbnNlSAASKAoEc2NhbhgFIAEoCzIYLnF1b3JhdGUudjEuU2NhblJlc3BvbnNlSAASKgoFYmF0Y2gYBiABKAsyGS5xdW9yYXRlLnYxLkJhdGNoUmVzcG9uc2VIABI8Cg9jb21wYXJlX2FuZF9zZXQYByABKAsyIS5xdW9yYXRlLnYxLkNvbXBhcmVBbmRTZXRSZXNwb25zZUgAEiYKA3R4bhgIIAEoCzIXLnF1b3JhdGUudjEuVHhuUmVzcG9uc2VIABIuCgdoaXN0b3J5GAkgASgLMhsucXVvcmF0ZS52MS5IaXN0b3J5UmVzcG9uc2VIABIuCgdvdXRjb21lGAogASgLMhsucXVvcmF0ZS52MS5PdXRjb21lUmVzcG9uc2VIABIiCgVlcnJvchgLIAEoCzIRLnF1b3JhdGUudjEuRXJyb3JIABIsCgZ1cGRhdGUYDCABKAsyGi5xdW9yYXRlLnYxLlVwZGF0ZVJlc3BvbnNlSAASPQoPYXdhaXRfY29udmVyZ2VkGA0gASgLMiIucXVvcmF0ZS52MS5Bd2FpdENvbnZlcmdlZFJlc3BvbnNlSAASNQoLbGVhc2VfZ3JhbnQYFCABKAsyHi5xdW9yYXRlLnYxLkxlYXNlR3JhbnRSZXNwb25zZUgAEj4KEGxlYXNlX2tlZXBfYWxpdmUYFSABKAsyIi5xdW9yYXRlLnYxLkxlYXNlS2VlcEFsaXZlUmVzcG9uc2VIABI3CgxsZWFzZV9yZXZva2UYFiABKAsyHy5xdW9yYXRlLnYxLkxlYXNlUmV2b2tlUmVzcG9uc2VIABIzCgpsZWFzZV9zaG93GBcgASgLMh0ucXVvcmF0ZS52MS5MZWFzZVNob3dSZXNwb25zZUgAEioKBXF1ZXJ5GBggASgLMhkucXVvcmF0ZS52MS5RdWVyeVJlc3BvbnNlSAASMgoJYWdncmVnYXRlGBkgASgLMh0ucXVvcmF0ZS52MS5BZ2dyZWdhdGVSZXNwb25zZUgAQgoKCHJlc3BvbnNlIsIBCgVFcnJvchIMCgRjb2RlGAEgASgNEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEg4KBmVmZmVjdBgEIAEoCRIWCg5yZXRyeV9hZnRlcl9tcxgFIAEoDRIxCghtZXRhZGF0YRgGIAMoCzIfLnF1b3JhdGUudjEuRXJyb3IuTWV0YWRhdGFFbnRyeRovCg1NZXRhZGF0YUVudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEqgQEKBUxldmVsEhUKEUxFVkVMX1VOU1BFQ0lGSUVEEAASFgoSTEVWRUxfTElORUFSSVpBQkxFEAESEQoNTEVWRUxfQk9VTkRFRBACEhEKDUxFVkVMX1NFU1NJT04QAxIPCgtMRVZFTF9TVEFMRRAEEhIKDkxFVkVMX0VWRU5UVUFMEAUqfgoGQ29waWVzEhYKEkNPUElFU19VTlNQRUNJRklFRBAAEg4KCkNPUElFU19PTkUQARIRCg1DT1BJRVNfUVVPUlVNEAISFwoTQ09QSUVTX0xPQ0FMX1FVT1JVTRADEg4KCkNPUElFU19BTEwQBBIQCgxDT1BJRVNfQ09VTlQQBSojCgNBY2sSDAoIQUNLX0RJU0sQABIOCgpBQ0tfTUVNT1JZEAEqZQoEUm9sZRIUChBST0xFX1VOU1BFQ0lGSUVEEAASDwoLUk9MRV9MRUFERVIQARIRCg1ST0xFX0ZPTExPV0VSEAISEAoMUk9MRV9QUklNQVJZEAMSEQoNUk9MRV9TVEFORF9JThAEMrEHCgJLdhI2CgNHZXQSFi5xdW9yYXRlLnYxLkdldFJlcXVlc3QaFy5xdW9yYXRlLnYxLkdldFJlc3BvbnNlEjYKA1B1dBIWLnF1b3JhdGUudjEuUHV0UmVxdWVzdBoXLnF1b3JhdGUudjEuUHV0UmVzcG9uc2USPwoGRGVsZXRlEhkucXVvcmF0ZS52MS5EZWxldGVSZXF1ZXN0GhoucXVvcmF0ZS52MS5EZWxldGVSZXNwb25zZRI5CgRTY2FuEhcucXVvcmF0ZS52MS5TY2FuUmVxdWVzdBoYLnF1b3JhdGUudjEuU2NhblJlc3BvbnNlEjwKBVF1ZXJ5EhgucXVvcmF0ZS52MS5RdWVyeVJlcXVlc3QaGS5xdW9yYXRlLnYxLlF1ZXJ5UmVzcG9uc2USSAoJQWdncmVnYXRlEhwucXVvcmF0ZS52MS5BZ2dyZWdhdGVSZXF1ZXN0Gh0ucXVvcmF0ZS52MS5BZ2dyZWdhdGVSZXNwb25zZRI8CgVCYXRjaBIYLnF1b3JhdGUudjEuQmF0Y2hSZXF1ZXN0GhkucXVvcmF0ZS52MS5CYXRjaFJlc3BvbnNlElQKDUNvbXBhcmVBbmRTZXQSIC5xdW9yYXRlLnYxLkNvbXBhcmVBbmRTZXRSZXF1ZXN0GiEucXVvcmF0ZS52MS5Db21wYXJlQW5kU2V0UmVzcG9uc2USPwoGVXBkYXRlEhkucXVvcmF0ZS52MS5VcGRhdGVSZXF1ZXN0GhoucXVvcmF0ZS52MS5VcGRhdGVSZXNwb25zZRI2CgNUeG4SFi5xdW9yYXRlLnYxLlR4blJlcXVlc3QaFy5xdW9yYXRlLnYxLlR4blJlc3BvbnNlEkIKB0hpc3RvcnkSGi5xdW9yYXRlLnYxLkhpc3RvcnlSZXF1ZXN0GhsucXVvcmF0ZS52MS5IaXN0b3J5UmVzcG9uc2USQgoHT3V0Y29tZRIaLnF1b3JhdGUudjEuT3V0Y29tZVJlcXVlc3QaGy5xdW9yYXRlLnYxLk91dGNvbWVSZXNwb25zZRJXCg5Bd2FpdENvbnZlcmdlZBIhLnF1b3JhdGUudjEuQXdhaXRDb252ZXJnZWRSZXF1ZXN0GiIucXVvcmF0ZS52MS5Bd2FpdENvbnZlcmdlZFJlc3BvbnNlEkkKCFBpcGVsaW5lEhsucXVvcmF0ZS52MS5QaXBlbGluZVJlcXVlc3QaHC5xdW9yYXRlLnYxLlBpcGVsaW5lUmVzcG9uc2UoATABQhZaFHF1b3JhdGUvdjE7cXVvcmF0ZXYxYgZwcm90bzM");
 
 /**
  * One step of a ladder: a level and the time it may take.
@@ -1106,6 +1106,385 @@ export const ScanResponseSchema: GenMessage<ScanResponse> = /*@__PURE__*/
   messageDesc(file_quorate_v1_kv, 17);
 
 /**
+ * What an expression gives of a key and its value; neither: nothing. Numbers stand before texts.
+ *
+ * @generated from message quorate.v1.Term
+ */
+export type Term = Message<"quorate.v1.Term"> & {
+  /**
+   * @generated from oneof quorate.v1.Term.term
+   */
+  term: {
+    /**
+     * @generated from field: bytes text = 1;
+     */
+    value: Uint8Array;
+    case: "text";
+  } | {
+    /**
+     * As in JSON. True and false are 1 and 0.
+     *
+     * @generated from field: string number = 2;
+     */
+    value: string;
+    case: "number";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message quorate.v1.Term.
+ * Use `create(TermSchema)` to create a new message.
+ */
+export const TermSchema: GenMessage<Term> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 18);
+
+/**
+ * The terms between two, both included. With one end left out it has only numbers, or only texts, as
+ * its other end is; without both, all terms.
+ *
+ * @generated from message quorate.v1.TermSpan
+ */
+export type TermSpan = Message<"quorate.v1.TermSpan"> & {
+  /**
+   * @generated from field: quorate.v1.Term from = 1;
+   */
+  from?: Term | undefined;
+
+  /**
+   * @generated from field: quorate.v1.Term to = 2;
+   */
+  to?: Term | undefined;
+};
+
+/**
+ * Describes the message quorate.v1.TermSpan.
+ * Use `create(TermSpanSchema)` to create a new message.
+ */
+export const TermSpanSchema: GenMessage<TermSpan> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 19);
+
+/**
+ * @generated from message quorate.v1.QueryRequest
+ */
+export type QueryRequest = Message<"quorate.v1.QueryRequest"> & {
+  /**
+   * @generated from field: string keyspace = 1;
+   */
+  keyspace: string;
+
+  /**
+   * Its name.
+   *
+   * @generated from field: string index = 2;
+   */
+  index: string;
+
+  /**
+   * 64 at most; none: all terms.
+   *
+   * @generated from field: repeated quorate.v1.TermSpan terms = 3;
+   */
+  terms: TermSpan[];
+
+  /**
+   * From here on as in ScanRequest.
+   *
+   * @generated from field: bytes prefix = 4;
+   */
+  prefix: Uint8Array;
+
+  /**
+   * @generated from field: bytes start = 5;
+   */
+  start: Uint8Array;
+
+  /**
+   * @generated from field: bytes end = 6;
+   */
+  end: Uint8Array;
+
+  /**
+   * @generated from field: bool keys_only = 7;
+   */
+  keysOnly: boolean;
+
+  /**
+   * @generated from field: uint32 limit = 8;
+   */
+  limit: number;
+
+  /**
+   * @generated from field: uint32 bytes_max = 9;
+   */
+  bytesMax: number;
+
+  /**
+   * @generated from field: uint64 at_revision = 10;
+   */
+  atRevision: bigint;
+
+  /**
+   * @generated from field: bytes page_token = 11;
+   */
+  pageToken: Uint8Array;
+
+  /**
+   * @generated from field: quorate.v1.Consistency consistency = 12;
+   */
+  consistency?: Consistency | undefined;
+
+  /**
+   * Of concurrent values only the one that a scan shows. Else a key is found by each of them.
+   *
+   * @generated from field: bool first_values = 13;
+   */
+  firstValues: boolean;
+
+  /**
+   * Between nodes: the index that the name means.
+   *
+   * @generated from field: fixed64 index_id = 14;
+   */
+  indexId: bigint;
+};
+
+/**
+ * Describes the message quorate.v1.QueryRequest.
+ * Use `create(QueryRequestSchema)` to create a new message.
+ */
+export const QueryRequestSchema: GenMessage<QueryRequest> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 20);
+
+/**
+ * @generated from message quorate.v1.QueryResponse
+ */
+export type QueryResponse = Message<"quorate.v1.QueryResponse"> & {
+  /**
+   * By term, then by key; each with a value that has its term.
+   *
+   * @generated from field: repeated quorate.v1.KeyValue entries = 1;
+   */
+  entries: KeyValue[];
+
+  /**
+   * One for each entry.
+   *
+   * @generated from field: repeated quorate.v1.Term terms = 2;
+   */
+  terms: Term[];
+
+  /**
+   * Empty: this was the last page. A page may have no entries, and not be the last.
+   *
+   * @generated from field: bytes next_page_token = 3;
+   */
+  nextPageToken: Uint8Array;
+
+  /**
+   * The snapshot that was read; 0: none.
+   *
+   * @generated from field: uint64 at_revision = 4;
+   */
+  atRevision: bigint;
+
+  /**
+   * @generated from field: quorate.v1.Receipt receipt = 5;
+   */
+  receipt?: Receipt | undefined;
+};
+
+/**
+ * Describes the message quorate.v1.QueryResponse.
+ * Use `create(QueryResponseSchema)` to create a new message.
+ */
+export const QueryResponseSchema: GenMessage<QueryResponse> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 21);
+
+/**
+ * @generated from message quorate.v1.AggregateRequest
+ */
+export type AggregateRequest = Message<"quorate.v1.AggregateRequest"> & {
+  /**
+   * @generated from field: string keyspace = 1;
+   */
+  keyspace: string;
+
+  /**
+   * Expressions, as those of indexes. Keys for which they give the same terms are one group.
+   *
+   * @generated from field: repeated string group_by = 2;
+   */
+  groupBy: string[];
+
+  /**
+   * Expressions whose terms are summarized in each group.
+   *
+   * @generated from field: repeated string summarize = 3;
+   */
+  summarize: string[];
+
+  /**
+   * From here on as in ScanRequest.
+   *
+   * @generated from field: bytes prefix = 4;
+   */
+  prefix: Uint8Array;
+
+  /**
+   * @generated from field: bytes start = 5;
+   */
+  start: Uint8Array;
+
+  /**
+   * @generated from field: bytes end = 6;
+   */
+  end: Uint8Array;
+
+  /**
+   * @generated from field: uint64 at_revision = 7;
+   */
+  atRevision: bigint;
+
+  /**
+   * @generated from field: bytes page_token = 8;
+   */
+  pageToken: Uint8Array;
+
+  /**
+   * @generated from field: quorate.v1.Consistency consistency = 9;
+   */
+  consistency?: Consistency | undefined;
+};
+
+/**
+ * Describes the message quorate.v1.AggregateRequest.
+ * Use `create(AggregateRequestSchema)` to create a new message.
+ */
+export const AggregateRequestSchema: GenMessage<AggregateRequest> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 22);
+
+/**
+ * What the terms of one expression come to.
+ *
+ * @generated from message quorate.v1.Summary
+ */
+export type Summary = Message<"quorate.v1.Summary"> & {
+  /**
+   * Keys that gave a term, and those of them that gave a number.
+   *
+   * @generated from field: uint64 count = 1;
+   */
+  count: bigint;
+
+  /**
+   * @generated from field: uint64 numbers = 2;
+   */
+  numbers: bigint;
+
+  /**
+   * Of the numbers.
+   *
+   * @generated from field: quorate.v1.Term sum = 3;
+   */
+  sum?: Term | undefined;
+
+  /**
+   * @generated from field: quorate.v1.Term min = 4;
+   */
+  min?: Term | undefined;
+
+  /**
+   * @generated from field: quorate.v1.Term max = 5;
+   */
+  max?: Term | undefined;
+};
+
+/**
+ * Describes the message quorate.v1.Summary.
+ * Use `create(SummarySchema)` to create a new message.
+ */
+export const SummarySchema: GenMessage<Summary> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 23);
+
+/**
+ * Some keys that are alike.
+ *
+ * @generated from message quorate.v1.Group
+ */
+export type Group = Message<"quorate.v1.Group"> & {
+  /**
+   * One for each of `group_by`.
+   *
+   * @generated from field: repeated quorate.v1.Term terms = 1;
+   */
+  terms: Term[];
+
+  /**
+   * @generated from field: uint64 keys = 2;
+   */
+  keys: bigint;
+
+  /**
+   * One for each of `summarize`.
+   *
+   * @generated from field: repeated quorate.v1.Summary summaries = 3;
+   */
+  summaries: Summary[];
+};
+
+/**
+ * Describes the message quorate.v1.Group.
+ * Use `create(GroupSchema)` to create a new message.
+ */
+export const GroupSchema: GenMessage<Group> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 24);
+
+/**
+ * @generated from message quorate.v1.AggregateResponse
+ */
+export type AggregateResponse = Message<"quorate.v1.AggregateResponse"> & {
+  /**
+   * Of the keys that this page has read. Other pages may have more of the same groups.
+   *
+   * @generated from field: repeated quorate.v1.Group groups = 1;
+   */
+  groups: Group[];
+
+  /**
+   * Empty: this was the last page.
+   *
+   * @generated from field: bytes next_page_token = 2;
+   */
+  nextPageToken: Uint8Array;
+
+  /**
+   * The snapshot that was read; 0: none.
+   *
+   * @generated from field: uint64 at_revision = 3;
+   */
+  atRevision: bigint;
+
+  /**
+   * @generated from field: quorate.v1.Receipt receipt = 4;
+   */
+  receipt?: Receipt | undefined;
+
+  /**
+   * Keys of which only the first of several concurrent values was counted.
+   *
+   * @generated from field: uint64 keys_with_siblings = 5;
+   */
+  keysWithSiblings: bigint;
+};
+
+/**
+ * Describes the message quorate.v1.AggregateResponse.
+ * Use `create(AggregateResponseSchema)` to create a new message.
+ */
+export const AggregateResponseSchema: GenMessage<AggregateResponse> = /*@__PURE__*/
+  messageDesc(file_quorate_v1_kv, 25);
+
+/**
  * One operation of a batch or transaction.
  *
  * @generated from message quorate.v1.Operation
@@ -1140,7 +1519,7 @@ export type Operation = Message<"quorate.v1.Operation"> & {
  * Use `create(OperationSchema)` to create a new message.
  */
 export const OperationSchema: GenMessage<Operation> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 18);
+  messageDesc(file_quorate_v1_kv, 26);
 
 /**
  * @generated from message quorate.v1.Operation.Put
@@ -1174,7 +1553,7 @@ export type Operation_Put = Message<"quorate.v1.Operation.Put"> & {
  * Use `create(Operation_PutSchema)` to create a new message.
  */
 export const Operation_PutSchema: GenMessage<Operation_Put> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 18, 0);
+  messageDesc(file_quorate_v1_kv, 26, 0);
 
 /**
  * @generated from message quorate.v1.Operation.Delete
@@ -1191,7 +1570,7 @@ export type Operation_Delete = Message<"quorate.v1.Operation.Delete"> & {
  * Use `create(Operation_DeleteSchema)` to create a new message.
  */
 export const Operation_DeleteSchema: GenMessage<Operation_Delete> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 18, 1);
+  messageDesc(file_quorate_v1_kv, 26, 1);
 
 /**
  * @generated from message quorate.v1.Operation.Get
@@ -1208,7 +1587,7 @@ export type Operation_Get = Message<"quorate.v1.Operation.Get"> & {
  * Use `create(Operation_GetSchema)` to create a new message.
  */
 export const Operation_GetSchema: GenMessage<Operation_Get> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 18, 2);
+  messageDesc(file_quorate_v1_kv, 26, 2);
 
 /**
  * @generated from message quorate.v1.OperationResult
@@ -1248,7 +1627,7 @@ export type OperationResult = Message<"quorate.v1.OperationResult"> & {
  * Use `create(OperationResultSchema)` to create a new message.
  */
 export const OperationResultSchema: GenMessage<OperationResult> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 19);
+  messageDesc(file_quorate_v1_kv, 27);
 
 /**
  * @generated from message quorate.v1.BatchRequest
@@ -1280,7 +1659,7 @@ export type BatchRequest = Message<"quorate.v1.BatchRequest"> & {
  * Use `create(BatchRequestSchema)` to create a new message.
  */
 export const BatchRequestSchema: GenMessage<BatchRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 20);
+  messageDesc(file_quorate_v1_kv, 28);
 
 /**
  * @generated from message quorate.v1.BatchResponse
@@ -1304,7 +1683,7 @@ export type BatchResponse = Message<"quorate.v1.BatchResponse"> & {
  * Use `create(BatchResponseSchema)` to create a new message.
  */
 export const BatchResponseSchema: GenMessage<BatchResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 21);
+  messageDesc(file_quorate_v1_kv, 29);
 
 /**
  * The state that a key must have.
@@ -1355,7 +1734,7 @@ export type Expect = Message<"quorate.v1.Expect"> & {
  * Use `create(ExpectSchema)` to create a new message.
  */
 export const ExpectSchema: GenMessage<Expect> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 22);
+  messageDesc(file_quorate_v1_kv, 30);
 
 /**
  * @generated from message quorate.v1.CompareAndSetRequest
@@ -1409,7 +1788,7 @@ export type CompareAndSetRequest = Message<"quorate.v1.CompareAndSetRequest"> & 
  * Use `create(CompareAndSetRequestSchema)` to create a new message.
  */
 export const CompareAndSetRequestSchema: GenMessage<CompareAndSetRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 23);
+  messageDesc(file_quorate_v1_kv, 31);
 
 /**
  * @generated from message quorate.v1.CompareAndSetResponse
@@ -1445,7 +1824,7 @@ export type CompareAndSetResponse = Message<"quorate.v1.CompareAndSetResponse"> 
  * Use `create(CompareAndSetResponseSchema)` to create a new message.
  */
 export const CompareAndSetResponseSchema: GenMessage<CompareAndSetResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 24);
+  messageDesc(file_quorate_v1_kv, 32);
 
 /**
  * @generated from message quorate.v1.Compare
@@ -1467,7 +1846,7 @@ export type Compare = Message<"quorate.v1.Compare"> & {
  * Use `create(CompareSchema)` to create a new message.
  */
 export const CompareSchema: GenMessage<Compare> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 25);
+  messageDesc(file_quorate_v1_kv, 33);
 
 /**
  * @generated from message quorate.v1.TxnRequest
@@ -1511,7 +1890,7 @@ export type TxnRequest = Message<"quorate.v1.TxnRequest"> & {
  * Use `create(TxnRequestSchema)` to create a new message.
  */
 export const TxnRequestSchema: GenMessage<TxnRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 26);
+  messageDesc(file_quorate_v1_kv, 34);
 
 /**
  * @generated from message quorate.v1.TxnResponse
@@ -1545,7 +1924,7 @@ export type TxnResponse = Message<"quorate.v1.TxnResponse"> & {
  * Use `create(TxnResponseSchema)` to create a new message.
  */
 export const TxnResponseSchema: GenMessage<TxnResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 27);
+  messageDesc(file_quorate_v1_kv, 35);
 
 /**
  * @generated from message quorate.v1.HistoryRequest
@@ -1579,7 +1958,7 @@ export type HistoryRequest = Message<"quorate.v1.HistoryRequest"> & {
  * Use `create(HistoryRequestSchema)` to create a new message.
  */
 export const HistoryRequestSchema: GenMessage<HistoryRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 28);
+  messageDesc(file_quorate_v1_kv, 36);
 
 /**
  * @generated from message quorate.v1.HistoryResponse
@@ -1610,7 +1989,7 @@ export type HistoryResponse = Message<"quorate.v1.HistoryResponse"> & {
  * Use `create(HistoryResponseSchema)` to create a new message.
  */
 export const HistoryResponseSchema: GenMessage<HistoryResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 29);
+  messageDesc(file_quorate_v1_kv, 37);
 
 /**
  * @generated from message quorate.v1.HistoryResponse.Entry
@@ -1641,7 +2020,7 @@ export type HistoryResponse_Entry = Message<"quorate.v1.HistoryResponse.Entry"> 
  * Use `create(HistoryResponse_EntrySchema)` to create a new message.
  */
 export const HistoryResponse_EntrySchema: GenMessage<HistoryResponse_Entry> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 29, 0);
+  messageDesc(file_quorate_v1_kv, 37, 0);
 
 /**
  * @generated from message quorate.v1.OutcomeRequest
@@ -1660,7 +2039,7 @@ export type OutcomeRequest = Message<"quorate.v1.OutcomeRequest"> & {
  * Use `create(OutcomeRequestSchema)` to create a new message.
  */
 export const OutcomeRequestSchema: GenMessage<OutcomeRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 30);
+  messageDesc(file_quorate_v1_kv, 38);
 
 /**
  * @generated from message quorate.v1.OutcomeResponse
@@ -1694,7 +2073,7 @@ export type OutcomeResponse = Message<"quorate.v1.OutcomeResponse"> & {
  * Use `create(OutcomeResponseSchema)` to create a new message.
  */
 export const OutcomeResponseSchema: GenMessage<OutcomeResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 31);
+  messageDesc(file_quorate_v1_kv, 39);
 
 /**
  * @generated from enum quorate.v1.OutcomeResponse.State
@@ -1731,7 +2110,7 @@ export enum OutcomeResponse_State {
  * Describes the enum quorate.v1.OutcomeResponse.State.
  */
 export const OutcomeResponse_StateSchema: GenEnum<OutcomeResponse_State> = /*@__PURE__*/
-  enumDesc(file_quorate_v1_kv, 31, 0);
+  enumDesc(file_quorate_v1_kv, 39, 0);
 
 /**
  * @generated from message quorate.v1.AwaitConvergedRequest
@@ -1767,7 +2146,7 @@ export type AwaitConvergedRequest = Message<"quorate.v1.AwaitConvergedRequest"> 
  * Use `create(AwaitConvergedRequestSchema)` to create a new message.
  */
 export const AwaitConvergedRequestSchema: GenMessage<AwaitConvergedRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 32);
+  messageDesc(file_quorate_v1_kv, 40);
 
 /**
  * @generated from message quorate.v1.AwaitConvergedResponse
@@ -1787,7 +2166,7 @@ export type AwaitConvergedResponse = Message<"quorate.v1.AwaitConvergedResponse"
  * Use `create(AwaitConvergedResponseSchema)` to create a new message.
  */
 export const AwaitConvergedResponseSchema: GenMessage<AwaitConvergedResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 33);
+  messageDesc(file_quorate_v1_kv, 41);
 
 /**
  * Of the service Lease (lease.proto); here, since nodes send them on as they do all requests.
@@ -1825,7 +2204,7 @@ export type LeaseGrantRequest = Message<"quorate.v1.LeaseGrantRequest"> & {
  * Use `create(LeaseGrantRequestSchema)` to create a new message.
  */
 export const LeaseGrantRequestSchema: GenMessage<LeaseGrantRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 34);
+  messageDesc(file_quorate_v1_kv, 42);
 
 /**
  * @generated from message quorate.v1.LeaseGrantResponse
@@ -1857,7 +2236,7 @@ export type LeaseGrantResponse = Message<"quorate.v1.LeaseGrantResponse"> & {
  * Use `create(LeaseGrantResponseSchema)` to create a new message.
  */
 export const LeaseGrantResponseSchema: GenMessage<LeaseGrantResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 35);
+  messageDesc(file_quorate_v1_kv, 43);
 
 /**
  * @generated from message quorate.v1.LeaseKeepAliveRequest
@@ -1879,7 +2258,7 @@ export type LeaseKeepAliveRequest = Message<"quorate.v1.LeaseKeepAliveRequest"> 
  * Use `create(LeaseKeepAliveRequestSchema)` to create a new message.
  */
 export const LeaseKeepAliveRequestSchema: GenMessage<LeaseKeepAliveRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 36);
+  messageDesc(file_quorate_v1_kv, 44);
 
 /**
  * @generated from message quorate.v1.LeaseKeepAliveResponse
@@ -1903,7 +2282,7 @@ export type LeaseKeepAliveResponse = Message<"quorate.v1.LeaseKeepAliveResponse"
  * Use `create(LeaseKeepAliveResponseSchema)` to create a new message.
  */
 export const LeaseKeepAliveResponseSchema: GenMessage<LeaseKeepAliveResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 37);
+  messageDesc(file_quorate_v1_kv, 45);
 
 /**
  * @generated from message quorate.v1.LeaseKept
@@ -1927,7 +2306,7 @@ export type LeaseKept = Message<"quorate.v1.LeaseKept"> & {
  * Use `create(LeaseKeptSchema)` to create a new message.
  */
 export const LeaseKeptSchema: GenMessage<LeaseKept> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 38);
+  messageDesc(file_quorate_v1_kv, 46);
 
 /**
  * @generated from message quorate.v1.LeaseRevokeRequest
@@ -1954,7 +2333,7 @@ export type LeaseRevokeRequest = Message<"quorate.v1.LeaseRevokeRequest"> & {
  * Use `create(LeaseRevokeRequestSchema)` to create a new message.
  */
 export const LeaseRevokeRequestSchema: GenMessage<LeaseRevokeRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 39);
+  messageDesc(file_quorate_v1_kv, 47);
 
 /**
  * @generated from message quorate.v1.LeaseRevokeResponse
@@ -1983,7 +2362,7 @@ export type LeaseRevokeResponse = Message<"quorate.v1.LeaseRevokeResponse"> & {
  * Use `create(LeaseRevokeResponseSchema)` to create a new message.
  */
 export const LeaseRevokeResponseSchema: GenMessage<LeaseRevokeResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 40);
+  messageDesc(file_quorate_v1_kv, 48);
 
 /**
  * @generated from message quorate.v1.LeaseShowRequest
@@ -2041,7 +2420,7 @@ export type LeaseShowRequest = Message<"quorate.v1.LeaseShowRequest"> & {
  * Use `create(LeaseShowRequestSchema)` to create a new message.
  */
 export const LeaseShowRequestSchema: GenMessage<LeaseShowRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 41);
+  messageDesc(file_quorate_v1_kv, 49);
 
 /**
  * What one range knows of a lease.
@@ -2081,7 +2460,7 @@ export type LeaseHeld = Message<"quorate.v1.LeaseHeld"> & {
  * Use `create(LeaseHeldSchema)` to create a new message.
  */
 export const LeaseHeldSchema: GenMessage<LeaseHeld> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 42);
+  messageDesc(file_quorate_v1_kv, 50);
 
 /**
  * A lease, told apart from past and future ones of its id.
@@ -2105,7 +2484,7 @@ export type LeaseNamed = Message<"quorate.v1.LeaseNamed"> & {
  * Use `create(LeaseNamedSchema)` to create a new message.
  */
 export const LeaseNamedSchema: GenMessage<LeaseNamed> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 43);
+  messageDesc(file_quorate_v1_kv, 51);
 
 /**
  * @generated from message quorate.v1.LeaseShowResponse
@@ -2183,7 +2562,7 @@ export type LeaseShowResponse = Message<"quorate.v1.LeaseShowResponse"> & {
  * Use `create(LeaseShowResponseSchema)` to create a new message.
  */
 export const LeaseShowResponseSchema: GenMessage<LeaseShowResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 44);
+  messageDesc(file_quorate_v1_kv, 52);
 
 /**
  * @generated from message quorate.v1.PipelineRequest
@@ -2289,6 +2668,18 @@ export type PipelineRequest = Message<"quorate.v1.PipelineRequest"> & {
      */
     value: LeaseShowRequest;
     case: "leaseShow";
+  } | {
+    /**
+     * @generated from field: quorate.v1.QueryRequest query = 24;
+     */
+    value: QueryRequest;
+    case: "query";
+  } | {
+    /**
+     * @generated from field: quorate.v1.AggregateRequest aggregate = 25;
+     */
+    value: AggregateRequest;
+    case: "aggregate";
   } | { case: undefined; value?: undefined };
 
   /**
@@ -2304,7 +2695,7 @@ export type PipelineRequest = Message<"quorate.v1.PipelineRequest"> & {
  * Use `create(PipelineRequestSchema)` to create a new message.
  */
 export const PipelineRequestSchema: GenMessage<PipelineRequest> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 45);
+  messageDesc(file_quorate_v1_kv, 53);
 
 /**
  * @generated from message quorate.v1.PipelineResponse
@@ -2414,6 +2805,18 @@ export type PipelineResponse = Message<"quorate.v1.PipelineResponse"> & {
      */
     value: LeaseShowResponse;
     case: "leaseShow";
+  } | {
+    /**
+     * @generated from field: quorate.v1.QueryResponse query = 24;
+     */
+    value: QueryResponse;
+    case: "query";
+  } | {
+    /**
+     * @generated from field: quorate.v1.AggregateResponse aggregate = 25;
+     */
+    value: AggregateResponse;
+    case: "aggregate";
   } | { case: undefined; value?: undefined };
 };
 
@@ -2422,7 +2825,7 @@ export type PipelineResponse = Message<"quorate.v1.PipelineResponse"> & {
  * Use `create(PipelineResponseSchema)` to create a new message.
  */
 export const PipelineResponseSchema: GenMessage<PipelineResponse> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 46);
+  messageDesc(file_quorate_v1_kv, 54);
 
 /**
  * An error inside an answer; on unary calls the same content is in the gRPC status.
@@ -2474,7 +2877,7 @@ export type Error = Message<"quorate.v1.Error"> & {
  * Use `create(ErrorSchema)` to create a new message.
  */
 export const ErrorSchema: GenMessage<Error> = /*@__PURE__*/
-  messageDesc(file_quorate_v1_kv, 47);
+  messageDesc(file_quorate_v1_kv, 55);
 
 /**
  * A consistency level, see Rung.
@@ -2686,6 +3089,26 @@ export const Kv: GenService<{
     methodKind: "unary";
     input: typeof ScanRequestSchema;
     output: typeof ScanResponseSchema;
+  },
+  /**
+   * Reads a page of the keys that an index has under some terms, in the order of the terms.
+   *
+   * @generated from rpc quorate.v1.Kv.Query
+   */
+  query: {
+    methodKind: "unary";
+    input: typeof QueryRequestSchema;
+    output: typeof QueryResponseSchema;
+  },
+  /**
+   * Counts and sums some of the keys of a prefix or an interval, where their replicas are.
+   *
+   * @generated from rpc quorate.v1.Kv.Aggregate
+   */
+  aggregate: {
+    methodKind: "unary";
+    input: typeof AggregateRequestSchema;
+    output: typeof AggregateResponseSchema;
   },
   /**
    * Many independent operations with a result each. Not atomic: a Txn without compares is.
