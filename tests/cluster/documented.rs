@@ -284,14 +284,21 @@ async fn every_command_of_the_page_does_what_the_page_shows() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_query_of_the_page_on_sql_gives_what_the_page_shows() {
     let mut cluster = Cluster::start(1).await;
-    let mut reader = Reader::new(&mut cluster, "reader", STEP_MAX);
-    let read = reader.read(SQL_PAGE).await;
-    read.unwrap_or_else(|wrong| panic!("{wrong}"));
-    assert!(reader.ran > 10, "{} commands were found", reader.ran);
-    for (line, span) in named_commands(SQL_PAGE) {
+    let ran = follow(&mut cluster, "reader", SQL_PAGE).await;
+    assert!(ran > 10, "{ran} commands were found");
+}
+
+/// Runs all that a page shows, in a new folder, and looks up the commands that it names. Says how many ran.
+pub async fn follow(cluster: &mut Cluster, folder: &str, page: &str) -> usize {
+    let title = page.lines().next().unwrap_or_default();
+    let mut reader = Reader::new(cluster, folder, STEP_MAX);
+    let read = reader.read(page).await;
+    read.unwrap_or_else(|wrong| panic!("{title}: {wrong}"));
+    for (line, span) in named_commands(page) {
         let checked = check_named(&span).await;
-        checked.unwrap_or_else(|wrong| panic!("line {line}: {wrong}"));
+        checked.unwrap_or_else(|wrong| panic!("{title}: line {line}: {wrong}"));
     }
+    reader.ran
 }
 
 /// The help of the longest command that the words begin with, and how many words it takes.

@@ -52,4 +52,5 @@ mod splits;
 mod sql;
 mod tentative;
 mod trees;
+mod uses;
 mod watches;

@@ -2,19 +2,21 @@
 """What queries take, beside SQLite and DuckDB on the same rows, and the p99 of puts beside one.
 
     cargo build --release
-    python3 tests/speed/sql.py target/release/quorate [--keys 1000000] [--rate 250]
+    python3 tests/speed/sql.py target/release/quorate [--keys 10000000] [--rate 250]
 
-Three nodes hold readings of 100 devices as JSON. They are exported as CSV into a table of keys and values
-for SQLite, and for DuckDB where its module is installed. All three must give the same answers.
+Three nodes hold readings of 100 devices as JSON, in four ranges. They are exported into a table of keys and values:
+as CSV for SQLite, and as Parquet for DuckDB where its module is installed. Each gets an index on one field. All three must give the same answers.
 """
 
 import argparse
 import csv
 import json
+import os
 import sqlite3
 import statistics
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from backup import ROUND_SECONDS, beside
 from eventual import Cluster
@@ -22,44 +24,71 @@ from grow import KEYSPACE, start
 
 DEVICES = 100
 ROUNDS = 3
+TXN_PUTS = 2500
+CUTS = ["device/025", "device/050", "device/075"]
 COUNT = "SELECT count(*) FROM {table} WHERE key >= 'device/0' AND key < 'device/1'"
 GROUP = "SELECT {site} AS s, count(*), max({level}) FROM {table} WHERE key < 'device/{below}' GROUP BY 1 ORDER BY 1"
 QUERIES = [
     ("one key", "SELECT {level} FROM {table} WHERE key = 'device/042/00000007'"),
     ("count of a prefix, all keys", COUNT),
     ("group by, a tenth of the keys", GROUP.replace("{below}", "010")),
-    ("one value of a field, all keys", "SELECT key FROM {table} WHERE {serial} = 4207"),
+    ("one value of a field, by index", "SELECT key FROM {table} WHERE {serial} = 4207"),
+]
+BESIDE = [
+    ("group by", f"SELECT site, max(level) FROM {KEYSPACE} GROUP BY site"),
+    ("all rows", f"SELECT key FROM {KEYSPACE} WHERE level < 0"),
 ]
 FIELDS = {"site": "text", "level": "integer", "serial": "integer"}
+EXTRACTED = {name: f"CAST(value ->> '{name}' AS {kind})" for name, kind in FIELDS.items()}
 
 
 def load(cluster, keys):
-    path = f"{cluster.dir}/keys.jsonl"
-    with open(path, "w", encoding="utf-8") as file:
-        for serial in range(keys):
-            device, number = divmod(serial, keys // DEVICES)
-            value = json.dumps({"site": f"site-{serial % 7}", "level": serial % 1000, "serial": serial})
-            file.write(json.dumps({"key": f"device/{device:03}/{number:08}", "value": value}) + "\n")
-    if start(cluster, "import", path, "--timeout", "60s").wait():
-        raise SystemExit("the load failed")
+    each = keys // DEVICES
+
+    def put(serial):
+        device, number = divmod(serial, each)
+        value = f'{{"site": "site-{serial % 7}", "level": {serial % 1000}, "serial": {serial}}}'
+        return {"put": {"key": f"device/{device:03}/{number:08}", "value": value}}
+
+    def write(first):
+        path = f"{cluster.dir}/{first}.json"
+        with open(path, "w", encoding="utf-8") as file:
+            file.write(json.dumps({"then": [put(serial) for serial in range(first, min(first + TXN_PUTS, keys))]}))
+        finish(cluster, "txn", path)
+        os.remove(path)
+
+    for cut in CUTS:
+        finish(cluster, "range", "split", cut)
+    with ThreadPoolExecutor(2) as writers:
+        list(writers.map(write, range(0, keys, TXN_PUTS)))
+
+
+def finish(cluster, *arguments):
+    command = start(cluster, *arguments, "--timeout", "60s")
+    command.communicate()
+    if command.returncode:
+        raise SystemExit(f"{arguments} failed")
 
 
 def others(path):
-    """Name and connection of each other engine, with the rows of a CSV file."""
+    """Name, connection and fields of each other engine, with the exported rows."""
     lite = sqlite3.connect(f"{path}.sqlite")
     lite.execute(f"CREATE TABLE {KEYSPACE} (key TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID")
-    with open(path, encoding="utf-8", newline="") as file:
+    with open(f"{path}.csv", encoding="utf-8", newline="") as file:
         next(file)
         lite.executemany(f"INSERT INTO {KEYSPACE} VALUES (?, ?)", csv.reader(file))
+    lite.execute(f"CREATE INDEX by_serial ON {KEYSPACE} ({EXTRACTED['serial']})")
     lite.commit()
-    yield "SQLite", lite
+    yield "SQLite", lite, EXTRACTED
     try:
         import duckdb
     except ImportError:
         return print("SKIPPED DuckDB: pip install duckdb")
     duck = duckdb.connect(f"{path}.duckdb", config={"autoinstall_known_extensions": False})
-    duck.execute(f"CREATE TABLE {KEYSPACE} AS FROM read_csv('{path}', header = true, all_varchar = true)")
-    yield "DuckDB", duck
+    duck.execute(f"CREATE TABLE {KEYSPACE} AS SELECT *, {EXTRACTED['serial']} AS serial FROM read_parquet('{path}.parquet')")
+    # It uses no index on an expression: the field gets a column.
+    duck.execute(f"CREATE INDEX by_serial ON {KEYSPACE} (serial)")
+    yield "DuckDB", duck, {**EXTRACTED, "serial": "serial"}
 
 
 def timed(ask):
@@ -70,22 +99,23 @@ def timed(ask):
 
 def compare(cluster):
     endpoints = ",".join(node["endpoint"] for node in cluster.nodes)
-    sql = [cluster.binary, "--endpoints", endpoints, "--timeout", "60s", "--output", "csv", "sql"]
-    path = f"{cluster.dir}/rows.csv"
-    with open(path, "wb") as file:
-        seconds, _ = timed(lambda: subprocess.check_call([*sql, f"SELECT key, value FROM {KEYSPACE}"], stdout=file) or [])
-    print(f"all rows as CSV: {seconds:.1f} s", flush=True)
+    sql = [cluster.binary, "--endpoints", endpoints, "--timeout", "60s", "sql", "--output"]
+    path = f"{cluster.dir}/rows"
+    for form in ("csv", "parquet"):
+        with open(f"{path}.{form}", "wb") as file:
+            export = [*sql, form, f"SELECT key, value FROM {KEYSPACE}"]
+            seconds, _ = timed(lambda: subprocess.check_call(export, stdout=file) or [])
+        print(f"all rows as {form}: {seconds:.1f} s", flush=True)
     plain = {name: name for name in FIELDS}
-    extracted = {name: f"CAST(value ->> '{name}' AS {kind})" for name, kind in FIELDS.items()}
 
     def ours(query):
-        text = subprocess.check_output([*sql, query.format(table=KEYSPACE, **plain)], text=True)
+        text = subprocess.check_output([*sql, "csv", query.format(table=KEYSPACE, **plain)], text=True)
         return list(csv.reader(text.splitlines()))[1:]
 
-    def theirs(engine):
-        return lambda query: engine.execute(query.format(table=KEYSPACE, **extracted)).fetchall()
+    def theirs(engine, fields):
+        return lambda query: engine.execute(query.format(table=KEYSPACE, **fields)).fetchall()
 
-    engines = {"Quorate": ours, **{name: theirs(engine) for name, engine in others(path)}}
+    engines = {"Quorate": ours, **{name: theirs(*engine) for name, *engine in others(path)}}
     for name, query in QUERIES:
         rounds = [[timed(lambda: ask(query)) for ask in engines.values()] for _ in range(ROUNDS)]
         if any(answer != rounds[0][0][1] or not answer for one in rounds for _, answer in one):
@@ -97,21 +127,23 @@ def compare(cluster):
 def main():
     parser = argparse.ArgumentParser(description="What queries take.")
     parser.add_argument("binary")
-    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--keys", type=int, default=10_000_000)
     parser.add_argument("--rate", type=int, default=250, help="puts a second")
     chosen = parser.parse_args()
     cluster = Cluster(chosen.binary, ROUND_SECONDS)
     try:
-        cluster.run(cluster.nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong"])
+        cluster.run(cluster.nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong", "--history", "20m"])
         print(f"loaded in {timed(lambda: load(cluster, chosen.keys) or [])[0]:.0f} s", flush=True)
+        index = ["index", "create", "by-serial", "--on", "$.serial"]
+        print(f"indexed in {timed(lambda: finish(cluster, *index) or [])[0]:.0f} s", flush=True)
         compare(cluster)
-        calm = beside(cluster, "calm", None, chosen.rate, 4)
-        scan = QUERIES[-1][1].format(table=KEYSPACE, serial="serial")
-        queries = start(cluster, "sql", ";".join([scan] * 500), "--timeout", "60s")
-        try:
-            beside(cluster, "query", queries, chosen.rate, 4, calm)
-        finally:
-            queries.terminate()
+        for name, query in BESIDE:
+            calm = beside(cluster, "calm", None, chosen.rate, 3)
+            queries = start(cluster, "sql", ";".join([query] * 500), "--timeout", "60s")
+            try:
+                beside(cluster, name, queries, chosen.rate, 3, calm)
+            finally:
+                queries.terminate()
     finally:
         cluster.stop()
 

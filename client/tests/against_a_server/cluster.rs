@@ -615,6 +615,8 @@ unary! {
     delete(DeleteRequest) -> DeleteResponse as Delete;
     update(UpdateRequest) -> UpdateResponse as Update;
     scan(ScanRequest) -> ScanResponse as Scan;
+    query(QueryRequest) -> QueryResponse as Query;
+    aggregate(AggregateRequest) -> AggregateResponse as Aggregate;
     batch(BatchRequest) -> BatchResponse as Batch;
     compare_and_set(CompareAndSetRequest) -> CompareAndSetResponse as CompareAndSet;
     txn(TxnRequest) -> TxnResponse as Txn;

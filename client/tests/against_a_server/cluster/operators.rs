@@ -62,6 +62,27 @@ impl Admin for Server {
         }))
     }
 
+    async fn create_index(
+        &self,
+        _: tonic::Request<v1::CreateIndexRequest>,
+    ) -> Result<tonic::Response<v1::CreateIndexResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn drop_index(
+        &self,
+        _: tonic::Request<v1::DropIndexRequest>,
+    ) -> Result<tonic::Response<v1::DropIndexResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn list_indexes(
+        &self,
+        _: tonic::Request<v1::ListIndexesRequest>,
+    ) -> Result<tonic::Response<v1::ListIndexesResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn status(
         &self,
         _: tonic::Request<v1::StatusRequest>,

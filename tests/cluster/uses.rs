@@ -1,0 +1,50 @@
+//! The pages of `docs/uses/` and `docs/INDEXES.md` do what they show, and so do their programs after them.
+
+#![allow(dead_code, reason = "each program has a `main`")]
+
+#[path = "../../client/examples/cache.rs"]
+mod cache;
+#[path = "../../client/examples/configuration.rs"]
+mod configuration;
+#[path = "../../client/examples/devices.rs"]
+mod devices;
+#[path = "../../client/examples/sessions.rs"]
+mod sessions;
+
+use crate::documented::follow;
+use crate::harness::Cluster;
+
+const PAGES: [&str; 5] = [
+    include_str!("../../docs/INDEXES.md"),
+    include_str!("../../docs/uses/sessions.md"),
+    include_str!("../../docs/uses/cache.md"),
+    include_str!("../../docs/uses/configuration.md"),
+    include_str!("../../docs/uses/devices.md"),
+];
+const PRINTED: &str = "\
+open: true
+ended 2 sessions
+open: false
+made: <h1>/prices</h1>
+cached: <h1>/prices</h1>
+starting with 8 workers
+going on with 9 workers
+2026-12-24T10: 6 readings, up to 5 bar
+2026-12-24T11: 6 readings, up to 11 bar
+";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_page_and_its_program_do_what_they_say() {
+    // One node: the pages show reads at weak levels right after their writes.
+    let mut cluster = Cluster::start(1).await;
+    for (number, page) in PAGES.into_iter().enumerate() {
+        let ran = follow(&mut cluster, &format!("reader-{number}"), page).await;
+        assert!(ran > 5, "{ran} commands were found");
+    }
+    let (client, mut out) = (cluster.client(), Vec::new());
+    sessions::run(&client, &mut out).await.unwrap();
+    cache::run(&client, &mut out).await.unwrap();
+    configuration::run(&client, &mut out).await.unwrap();
+    devices::run(&client, &mut out).await.unwrap();
+    assert_eq!(String::from_utf8(out).unwrap(), PRINTED);
+}
