@@ -93,10 +93,10 @@ struct LimitArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Longest key [new keyspaces: 4096]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
     key_max_bytes: Option<u32>,
     /// Longest value, up to 16 MiB [new keyspaces: 1 MiB]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
     value_max_bytes: Option<u32>,
     /// by-hand, auto or never: who cuts its ranges in two; auto: also the cluster, where one has grown
     /// large [new keyspaces: by-hand]
@@ -106,10 +106,10 @@ struct LimitArgs {
     #[arg(long, value_name = "SEPARATOR")]
     together: Option<String>,
     /// Most bytes that its keys and values may take; 0: no quota [new keyspaces: 0]
-    #[arg(long = "quota", value_name = "BYTES")]
+    #[arg(long = "quota", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     quota_bytes: Option<u64>,
     /// A cache, of mode eventual: above so many bytes the keys written longest ago are deleted; 0: none are
-    #[arg(long = "evict-above", value_name = "BYTES")]
+    #[arg(long = "evict-above", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     evict_above_bytes: Option<u64>,
 }
 

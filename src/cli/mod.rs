@@ -60,6 +60,7 @@ mod scan;
 pub mod server;
 mod signal;
 mod simulate;
+mod size;
 mod sql;
 mod status;
 mod storage;

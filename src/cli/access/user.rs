@@ -103,13 +103,13 @@ pub(in crate::cli) struct LimitArgs {
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u64>,
     /// Bytes a second, sent and received
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     bytes_per_second: Option<u64>,
     /// Requests in progress at one time
     #[arg(long, value_name = "N")]
     requests_in_flight: Option<u64>,
     /// Bytes of those requests
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     bytes_in_flight: Option<u64>,
 }
 

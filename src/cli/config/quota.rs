@@ -53,7 +53,7 @@ pub(in crate::cli) struct SetArgs {
         long,
         value_name = "BYTES",
         required_unless_present = "max_keys",
-        value_parser = clap::value_parser!(u64).range(1..)
+        value_parser = crate::cli::size::parse_from::<1>
     )]
     max_bytes: Option<u64>,
 }

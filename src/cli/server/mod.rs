@@ -133,16 +133,16 @@ pub struct ServerArgs {
     #[arg(long, value_name = "PHI")]
     pub phi_max: Option<f64>,
     /// Bytes of memory for the engine's tables [default: 128 MiB]
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub engine_memory_max_bytes: Option<u64>,
     /// Bytes of a range past which it is cut in two, in keyspaces with `--split auto` [default: 256 MiB]
-    #[arg(long, value_name = "BYTES", env = "QUORATE_RANGE_MAX_BYTES")]
+    #[arg(long, value_name = "BYTES", env = "QUORATE_RANGE_MAX_BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub range_max_bytes: Option<u64>,
     /// Requests a second of a range past which it is cut in two, in such keyspaces [default: 2500]
     #[arg(long, value_name = "N")]
     pub range_max_requests: Option<u64>,
     /// Bytes of requests in work at once; past them clients are told to retry [default: 64 MiB]
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub in_flight_max_bytes: Option<u64>,
     /// Who did what goes to DIR/audit: off, admin, writes or all, also for one keyspace or prefix,
     /// such as `admin,orders=writes,orders/pay/=all` [default: off]

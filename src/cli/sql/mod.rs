@@ -54,7 +54,7 @@ pub(super) struct SqlArgs {
         long,
         value_name = "BYTES",
         default_value_t = 512 << 20,
-        value_parser = clap::value_parser!(u64).range(MEMORY_MIN_BYTES..)
+        value_parser = crate::cli::size::parse_from::<MEMORY_MIN_BYTES>
     )]
     memory_max_bytes: u64,
     /// Serve Postgres' protocol here, until stopped
