@@ -357,6 +357,8 @@ mod tests {
         let joined = range(7, &[(4, keys("a", "m")), (5, keys("m", "z"))]);
         let keyspace = KeyspaceView {
             restore: None,
+            indexes: Vec::new(),
+            evict_above_bytes: 0,
             id: quorate_types::KeyspaceId(9),
             name: "k".to_owned(),
             options: Default::default(),

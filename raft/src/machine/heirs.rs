@@ -161,6 +161,7 @@ mod tests {
             ..Write::default()
         };
         Command {
+            checked: None,
             client: 7,
             sequence,
             first_tried: 1,

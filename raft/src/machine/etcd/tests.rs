@@ -38,6 +38,9 @@ impl Kept {
 }
 
 impl Store for Kept {
+    fn term(&self) -> u64 {
+        1
+    }
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
         Ok(self.at(key, u64::MAX))
     }
