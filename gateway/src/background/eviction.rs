@@ -26,7 +26,7 @@ const STEP_KEYS: usize = 256;
 const STEP_MAX_BYTES: usize = 1 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Ages that begin with the same so many bits count as one.
-const AGE_BITS: u32 = 7;
+const LEADING_BITS: u32 = 7;
 
 /// One range of a cache, at one moment.
 struct Share<'a> {
@@ -45,7 +45,7 @@ impl Share<'_> {
             .now
             .0
             .saturating_sub(values().map(|it| it.timestamp.0).max()?);
-        let coarse = (u64::BITS - age.leading_zeros()).saturating_sub(AGE_BITS);
+        let coarse = (u64::BITS - age.leading_zeros()).saturating_sub(LEADING_BITS);
         let bytes = values().map(|it| it.payload.len()).sum::<usize>() + key.len();
         Some((
             age >> coarse << coarse,
