@@ -44,6 +44,17 @@ pub struct KeyspaceChange {
     pub quotas: Vec<(String, PrefixQuota)>,
 }
 
+/// How the cluster looks after a new keyspace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Upkeep {
+    /// Who cuts its ranges in two.
+    pub splitting: Splitting,
+    /// Keys that are the same up to the first such separator stay in one range; empty: cuts go anywhere.
+    pub together: String,
+    /// See [`Admin::set_eviction`]; 0: no key is evicted.
+    pub evict_above_bytes: u64,
+}
+
 /// On the wire; what is usual is not said, since older programs do not know of it.
 fn said(splitting: Splitting) -> String {
     match splitting {
@@ -95,31 +106,32 @@ impl Admin {
         options: &KeyspaceOptions,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
-        self.create_keyspace_together(name, options, splitting, "")
-            .await
+        let upkeep = Upkeep {
+            splitting,
+            ..Upkeep::default()
+        };
+        self.create_keyspace_with(name, options, upkeep).await
     }
 
-    /// The same, where keys that are the same up to the first `separator` stay in one range; empty: cuts go
-    /// anywhere.
+    /// Makes a keyspace, and says in the same step how the cluster looks after it.
     ///
     /// # Errors
     ///
     /// As [`Admin::create_keyspace_splitting`].
-    pub async fn create_keyspace_together(
+    pub async fn create_keyspace_with(
         &self,
         name: &str,
         options: &KeyspaceOptions,
-        splitting: Splitting,
-        separator: &str,
+        upkeep: Upkeep,
     ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
         options.validate()?;
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(to_wire(options)),
-            split: said(splitting),
-            together: (!separator.is_empty()).then(|| separator.to_owned()),
-            evict_above_bytes: None,
+            split: said(upkeep.splitting),
+            together: Some(upkeep.together).filter(|separator| !separator.is_empty()),
+            evict_above_bytes: Some(upkeep.evict_above_bytes).filter(|bytes| *bytes > 0),
         };
         let answer = self
             .ask(Repeat::IfUndone, request, async |mut admin, request| {

@@ -277,7 +277,7 @@ mod updates;
 mod watch;
 mod writes;
 
-pub use admin::{Admin, KeyspaceChange};
+pub use admin::{Admin, KeyspaceChange, Upkeep};
 pub use answer::{
     AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
     OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Client, KeyspaceChange};
+use quorate_client::{Client, KeyspaceChange, Upkeep};
 use quorate_proto::v1;
 use quorate_types::{
     Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, format_duration,
@@ -162,22 +162,13 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
                 let nodes = u8::try_from(admin.status().await?.nodes.len()).unwrap_or(u8::MAX);
                 options.replication = options.replication.min(nodes).max(1);
             }
-            let evicts = args.limits.evict_above_bytes.filter(|bytes| *bytes > 0);
-            if evicts.is_some() && options.mode != Mode::Eventual {
-                let hint = "add --mode eventual; other modes have --quota, which refuses writes";
-                return Err(CliError::usage(
-                    "only keyspaces of mode eventual evict keys",
-                    hint,
-                ));
-            }
-            let splitting = args.limits.split.unwrap_or_default();
-            let separator = args.limits.together.unwrap_or_default();
-            let made = admin.create_keyspace_together(&args.name, &options, splitting, &separator);
-            let mut made = made.await?;
-            if let Some(bytes) = evicts {
-                made = admin.set_eviction(&args.name, bytes).await?;
-            }
-            print_one(&mut output, &made, "created")?;
+            let upkeep = Upkeep {
+                splitting: args.limits.split.unwrap_or_default(),
+                together: args.limits.together.unwrap_or_default(),
+                evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
+            };
+            let made = admin.create_keyspace_with(&args.name, &options, upkeep);
+            print_one(&mut output, &made.await?, "created")?;
         }
         KeyspaceCommand::Alter(args) => alter(args, &client, &mut output).await?,
         KeyspaceCommand::List => list(&client, &mut output).await?,
@@ -378,7 +369,7 @@ mod tests {
             as_json(&keyspace),
             json!({"name":"orders","id":3,"mode":"strong","conflict":"siblings",
                    "partitioning":"hash(2)","replication":3,"api":"quorate","history_ms":0,"ttl_ms":0,
-                   "key_max_bytes":4096,"value_max_bytes":1_048_576,"quota_bytes":0,
+                   "key_max_bytes":4096,"value_max_bytes":1_048_576,"quota_bytes":0,"evict_above_bytes":0,
                    "ranges":[4,5],"split":"by-hand","together":""})
         );
     }
