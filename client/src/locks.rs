@@ -134,7 +134,7 @@ impl Client {
     /// # Errors
     ///
     /// See [`ClientError`]; reason `RANGES_SPANNED` where the lock lies in another range than the
-    /// key, and the keyspace has no transactions over ranges: nothing could be promised then.
+    /// key, and not all nodes know of transactions over ranges: nothing could be promised then.
     pub async fn put_fenced(
         &self,
         fence: &Fence,

@@ -150,12 +150,12 @@ impl Client {
         }
     }
 
-    /// Runs a transaction. Its keys may lie in several ranges, unless the keyspace has a quota.
+    /// Runs a transaction. Its keys may lie in several ranges.
     /// Without conditions it is an atomic batch.
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `RANGES_SPANNED` if they do in one that has.
+    /// As [`put`](Self::put); reason `RANGES_SPANNED` if they do, and not all nodes know of that yet.
     pub async fn txn(&self, txn: Txn, options: WriteOptions) -> Result<TxnOutcome, ClientError> {
         let compare = txn.compare.into_iter().map(|compare| v1::Compare {
             key: compare.key,

@@ -45,6 +45,8 @@ pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
 
 /// From this version on all nodes know the steps of a restore.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
+/// From this version on all nodes keep room in a quota for what transactions have reserved.
+pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on all nodes know of indexes, aggregates and eviction.
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 

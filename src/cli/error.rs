@@ -236,7 +236,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
             Some("`quorate keyspace alter NAME --value-max-bytes N` sets the limit, up to 16 MiB")
         }
         Reason::RangesSpanned => Some(
-            "keyspaces with a quota have no transactions over several ranges; `quorate ranges` shows which there are",
+            "transactions go over several ranges once all nodes are upgraded: `quorate status` shows their versions",
         ),
         Reason::RevisionCollected => {
             Some("`quorate keyspace alter NAME --history 1h` keeps versions longer from now on")

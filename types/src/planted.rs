@@ -78,6 +78,28 @@ pub enum Bug {
     LiftUndecided,
     /// In a `mixed` range, what a transaction has written is named by its revision, not by its entry.
     NameByDecision,
+    /// A home decides at a revision that is not above those of all reservations.
+    DecideBelow,
+    /// A home decides after the attempt's time.
+    DecideLate,
+    /// A home forgets a decision though a late step may still ask for it.
+    ForgetEarly,
+    /// A late copy of a transaction's first step reserves again what was done.
+    PrepareAgain,
+    /// A range ends while keys are reserved, and its heirs begin without them.
+    EndWhileReserved,
+    /// Decisions go to the first heir, wherever their home is.
+    DecisionsWithFirstHeir,
+    /// Values expire under a reservation.
+    ExpireReserved,
+    /// Eventual writes are absorbed under a reservation.
+    AbsorbReserved,
+    /// A quota does not count what reservations may write.
+    ReserveNoRoom,
+    /// A range that joins two goes on from the left one's revisions.
+    RevisionsOfLeft,
+    /// Both heirs get all leases.
+    LeasesWithBoth,
     /// Where two ranges were joined, what one of them knew of a write is taken for all of its keys.
     NamesOfBoth,
     /// A watch goes on in a range that joins two at the place of the one that was further.
@@ -126,6 +148,12 @@ pub enum Bug {
     MergeBesideOldRows,
     /// What waits beside the log of a `mixed` range is lost when the range ends.
     HeirsWithoutRows,
+    /// So are the hints that were kept for it.
+    HeirsWithoutHints,
+    /// Two `mixed` ranges are joined while writes are on their way that both may have named alike.
+    MergeOpenNames,
+    /// Two `mixed` ranges that are to be joined go on counting their writes apart.
+    CountApart,
     /// A late copy of a write that was replaced brings it back.
     AcceptTheDead,
     /// What a write replaces leaves the range's clock.

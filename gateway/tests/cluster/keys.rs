@@ -1,7 +1,6 @@
 //! Writes and reads of single keys, batches, transactions, names: through every node.
 
 use bytes::Bytes;
-use quorate_gateway::GatewayError;
 use quorate_proto::v1::{
     self, expect::State, operation, outcome_response, pipeline_request::Request,
     pipeline_response::Response,
@@ -185,24 +184,6 @@ fn transactions_are_atomic_within_a_range_and_refused_over_several() {
         }
         assert_eq!(world.value(3, "default", "a").await, None);
         assert_eq!(world.value(3, "default", "b").await.as_deref(), Some("2"));
-
-        let limited = v1::KeyspaceOptions {
-            quota_bytes: Some(1 << 30),
-            ..hashed(8)
-        };
-        world.create("spread", limited).await;
-        let keys = ["a", "b", "c", "d", "e", "f", "g"];
-        let spanning = Request::Txn(v1::TxnRequest {
-            keyspace: "spread".to_owned(),
-            then: keys.iter().map(|key| op_put(key, "x")).collect(),
-            ..Default::default()
-        });
-        let error = world.ask(0, spanning).await.unwrap_err();
-        assert_eq!(error.reason(), Some(Reason::RangesSpanned));
-        let GatewayError::RangesSpanned { ranges } = error else {
-            panic!("{error}")
-        };
-        assert!(ranges.len() > 1);
     });
 }
 

@@ -172,23 +172,35 @@ fn one_that_is_sent_again_is_done_once_and_tells_the_same() {
 }
 
 #[test]
-fn keyspaces_with_quotas_have_none_over_ranges() {
+fn one_that_a_range_has_no_room_for_writes_nowhere() {
     in_world(73, |world| async move {
         for (keyspace, options) in [("strong", strong("hash(8)")), ("mixed", hashed(8))] {
-            let quota_bytes = Some(1 << 30);
             let options = v1::KeyspaceOptions {
-                quota_bytes,
+                quota_bytes: Some(8 * 1_000),
                 ..options
             };
             world.create(keyspace, options).await;
-            let request = Request::Txn(v1::TxnRequest {
+            // Until each range has its share.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let keys = ["a", "b", "c", "d", "e"];
+            let all = |value: &str, large: &str| v1::TxnRequest {
                 keyspace: keyspace.to_owned(),
-                then: ["a", "b", "c", "d", "e"].map(|key| op_put(key, "x")).into(),
+                then: keys
+                    .map(|key| op_put(key, &value.repeat(if key == large { 1_000 } else { 1 })))
+                    .into(),
                 ..Default::default()
-            });
-            let error = world.ask(0, request).await.unwrap_err();
-            assert_eq!(error.reason(), Some(Reason::RangesSpanned), "{keyspace}");
+            };
+            assert!(txn(&world, 0, all("x", "")).await.succeeded);
+            // In the range that decides, and in the others.
+            for large in keys {
+                let refused = world.ask(0, Request::Txn(all("y", large))).await;
+                assert_eq!(refused.unwrap_err().reason(), Some(Reason::QuotaExceeded));
+            }
+            for key in keys {
+                assert_eq!(world.value(1, keyspace, key).await.unwrap(), "x", "{key}");
+            }
         }
+        settled(&world).await;
     });
 }
 

@@ -77,7 +77,7 @@ fn holds(heir: &Heir, key: &[u8]) -> bool {
 /// A lease is kept where its id would lie as a key.
 fn is_home(heir: &Heir, lease: LeaseId) -> bool {
     let keyspace = &heir.start[..KEYSPACE_BYTES.min(heir.start.len())];
-    holds(heir, &[keyspace, &lease.home_key()].concat())
+    holds(heir, &[keyspace, &lease.home_key()].concat()) || is_planted(Bug::LeasesWithBoth)
 }
 
 /// What of a range's metadata goes to an heir, as the range's last entry has left it.
@@ -111,7 +111,11 @@ pub fn heir_meta(
             continue;
         }
         if let Some(home) = decided_at(name, value) {
-            if holds(heir, &home?) {
+            let mut home = home?;
+            if is_planted(Bug::DecisionsWithFirstHeir) {
+                home.truncate(KEYSPACE_BYTES);
+            }
+            if holds(heir, &home) {
                 taken.push((name.clone(), value.clone()));
             }
             continue;
@@ -145,7 +149,7 @@ mod tests {
     use quorate_types::ClientId;
 
     use super::super::leases::LeaseName;
-    use super::super::plain_store::Plain;
+    use super::super::plain_store::{Plain, must_be_noticed};
     use super::super::{ApplyOutcome, ApplyRefusal};
     use super::*;
 
@@ -181,6 +185,12 @@ mod tests {
     /// A lease's id that as a key lies before or behind `m`.
     fn lease(first: u8) -> u64 {
         u64::from_be_bytes([first, 0, 0, 0, 0, 0, 0, 1])
+    }
+
+    #[test]
+    fn heirs_that_both_keep_a_lease_are_noticed() {
+        let test = heirs_know_what_was_written_and_keep_what_is_their_own;
+        must_be_noticed(Bug::LeasesWithBoth, test);
     }
 
     #[test]

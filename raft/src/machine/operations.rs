@@ -363,7 +363,8 @@ impl Machine {
     ) -> Result<ApplyOutcome, EngineError> {
         let mut deleted = 0;
         for item in expire.items {
-            if item.at > revision.0 || self.is_key_reserved(&item.key) {
+            let waits = self.is_key_reserved(&item.key) && !is_planted(Bug::ExpireReserved);
+            if item.at > revision.0 || waits {
                 continue;
             }
             self.expiry.remove(item.at, &item.key);

@@ -1,12 +1,21 @@
-//! A store without history, for tests.
+//! For tests of the machine: a store without history, and mistakes that they must notice.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
+use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{Author, Revision};
 
 use super::Store;
+
+/// Runs a test with a mistake planted: it has to fail.
+pub(crate) fn must_be_noticed(bug: Bug, test: fn()) {
+    plant_in_thread(bug.into());
+    let ran = std::panic::catch_unwind(test);
+    plant_in_thread(Bugs::default());
+    assert!(ran.is_err(), "not noticed: {bug:?}");
+}
 
 /// Keys in a map.
 #[derive(Default)]

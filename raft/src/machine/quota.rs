@@ -237,7 +237,7 @@ impl Machine {
             return Ok(None);
         }
         let after = foreseen(operation, &touched.before, store)?;
-        if let Some(now) = self.usage.bytes {
+        if let Some(now) = self.taken_bytes() {
             let then = now.saturating_sub(total(&touched.before)) + total(&after);
             if is_past(now, then, self.options.quota) {
                 return Ok(Some(ApplyRefusal::QuotaExceeded));
@@ -245,6 +245,32 @@ impl Machine {
         }
         let full = self.full_prefix(&touched.before, &after);
         Ok(full.map(|full| ApplyRefusal::PrefixFull(Box::new(full))))
+    }
+
+    /// What is stored, and what transactions may add to it; `None`: the range has no quota.
+    fn taken_bytes(&self) -> Option<u64> {
+        Some(self.usage.bytes? + self.transactions.room_bytes())
+    }
+
+    /// Bytes by which the larger of two lists would let the range grow; `None`: its quota lacks them.
+    pub(super) fn room_for(
+        &self,
+        lists: [&[TransactionOperation]; 2],
+        store: &mut dyn Store,
+    ) -> Result<Option<u64>, EngineError> {
+        let Some(now) = self.taken_bytes() else {
+            return Ok(Some(0));
+        };
+        let mut room = 0;
+        for list in lists {
+            let mut sizes = self
+                .rows()
+                .sizes(list.iter().filter_map(written_key), store)?;
+            let before = total(&sizes);
+            run(&mut sizes, list);
+            room = room.max(total(&sizes).saturating_sub(before));
+        }
+        Ok((!is_past(now, now + room, self.options.quota)).then_some(room))
     }
 
     /// Counts what an operation did.
@@ -324,6 +350,25 @@ fn full_by(limits: &PrefixLimits, now: &PrefixCount, then: &PrefixCount) -> Opti
     })
 }
 
+fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
+    Some((key.len() + value.len()) as u64)
+}
+
+/// Makes sizes what they will be after a list of operations.
+fn run(sizes: &mut Sizes, operations: &[TransactionOperation]) {
+    for operation in operations {
+        match operation.operation.as_ref() {
+            Some(transaction_operation::Operation::Put(write)) => {
+                sizes.insert(write.key.clone(), size(&write.key, &write.value));
+            }
+            Some(transaction_operation::Operation::Delete(key)) => {
+                sizes.insert(key.clone(), None);
+            }
+            Some(transaction_operation::Operation::Get(_)) | None => {}
+        }
+    }
+}
+
 /// Sizes of what an operation touches as they will be after it.
 fn foreseen(
     operation: &Operation,
@@ -331,20 +376,6 @@ fn foreseen(
     store: &mut dyn Store,
 ) -> Result<Sizes, EngineError> {
     let mut after = before.clone();
-    let size = |key: &Bytes, value: &Bytes| Some((key.len() + value.len()) as u64);
-    let run = |after: &mut Sizes, operations: &[TransactionOperation]| {
-        for operation in operations {
-            match operation.operation.as_ref() {
-                Some(transaction_operation::Operation::Put(write)) => {
-                    after.insert(write.key.clone(), size(&write.key, &write.value));
-                }
-                Some(transaction_operation::Operation::Delete(key)) => {
-                    after.insert(key.clone(), None);
-                }
-                Some(transaction_operation::Operation::Get(_)) | None => {}
-            }
-        }
-    };
     match operation {
         Operation::Put(write) => {
             after.insert(write.key.clone(), size(&write.key, &write.value));

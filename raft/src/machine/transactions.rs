@@ -155,6 +155,12 @@ impl Transactions {
         })
     }
 
+    /// Bytes of the range's quota that are kept for what may be written.
+    pub(super) fn room_bytes(&self) -> u64 {
+        let kept = self.reserved.values().map(|one| one.room_bytes);
+        kept.filter(|_| !is_planted(Bug::ReserveNoRoom)).sum()
+    }
+
     /// Attempts that may write here.
     pub fn writers(&self) -> impl Iterator<Item = Attempt> {
         self.writing.iter().map(|(_, attempt)| *attempt)
@@ -361,7 +367,9 @@ pub(super) fn is_settled_record(name: &[u8]) -> bool {
 /// and a range goes on above what was decided.
 pub(super) fn least_revision(operation: Option<&Operation>) -> Revision {
     match operation {
-        Some(Operation::Decide(decide)) => Revision(decide.above.saturating_add(1)),
+        Some(Operation::Decide(decide)) if !is_planted(Bug::DecideBelow) => {
+            Revision(decide.above.saturating_add(1))
+        }
         Some(Operation::Load(load)) => Revision(load.seal.map_or(0, |seal| seal.revision)),
         Some(Operation::Finish(finish)) if !is_planted(Bug::FinishBelow) => {
             Revision(finish.revision.saturating_add(1))
@@ -418,7 +426,8 @@ impl Machine {
             }
             Operation::LeaseCut(cut) => any(self.keys_of_names(cut)),
             // It ends once nothing is reserved any more.
-            Operation::End(_) => true,
+            Operation::End(_) => !is_planted(Bug::EndWhileReserved),
+            Operation::Absorb(_) if is_planted(Bug::AbsorbReserved) => false,
             operation => {
                 let by = attempt_of(operation);
                 // It has them, and is told the same again.
@@ -453,7 +462,8 @@ impl Machine {
         let known = self.transactions.reserved.get(&attempt);
         let since = known.map(|one| Revision(one.revision));
         if since.is_none() {
-            if revision > attempt.until || self.transactions.settled.contains(&attempt) {
+            let is_settled = self.transactions.settled.contains(&attempt);
+            if revision > attempt.until || is_settled && !is_planted(Bug::PrepareAgain) {
                 return Ok(Applied::refused(revision, ApplyRefusal::Late));
             }
             if self.transactions.drains {
@@ -472,6 +482,15 @@ impl Machine {
         let mut results = found_by(&part.then, store)?;
         results.extend(found_by(&part.otherwise, store)?);
         if since.is_none() {
+            let mut room_bytes = 0;
+            if prepare.needs_room {
+                // Where a compare fails here, the first list does not run whatever others find.
+                let then = if succeeded { &part.then[..] } else { &[] };
+                let Some(found) = self.room_for([then, &part.otherwise], store)? else {
+                    return Ok(Applied::refused(revision, ApplyRefusal::QuotaExceeded));
+                };
+                room_bytes = found;
+            }
             let keys = part.compare.into_iter().map(|compare| compare.key);
             let mut reservation = Reservation {
                 attempt: prepare.attempt,
@@ -482,6 +501,7 @@ impl Machine {
                 compared: keys.collect(),
                 is_mixed: prepare.is_mixed,
                 author: prepare.author,
+                room_bytes,
             };
             if is_planted(Bug::ReserveOnlyWrites) {
                 reservation.compared.clear();
@@ -520,8 +540,8 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
         let attempt = Attempt::of(decide.attempt.as_ref());
-        let is_over = revision > attempt.until || self.transactions.settled.contains(&attempt);
-        if is_over {
+        let is_late = revision > attempt.until && !is_planted(Bug::DecideLate);
+        if is_late || self.transactions.settled.contains(&attempt) {
             return Ok(Applied::refused(revision, ApplyRefusal::Late));
         }
         let mut part = decide.part.unwrap_or_default();
@@ -586,7 +606,7 @@ impl Machine {
     pub(super) fn forget(&mut self, forget: &Forget) -> ApplyOutcome {
         for attempt in forget.attempts.iter().map(Attempt::from) {
             // Until then a late step could still ask for it.
-            if self.last_revision > attempt.until
+            if (self.last_revision > attempt.until || is_planted(Bug::ForgetEarly))
                 && self.transactions.decided.remove(&attempt).is_some()
             {
                 self.transactions.changed.insert((DECIDED_PREFIX, attempt));

@@ -314,6 +314,7 @@ impl Gateway {
                 part: Some(part.transaction.clone()),
                 is_mixed: across.is_mixed(),
                 author: across.write.context.author.0,
+                needs_room: across.keyspace.options.quota_bytes.is_some(),
             };
             if queues {
                 Step::Queue(prepare)

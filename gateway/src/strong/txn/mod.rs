@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::splits::MIXED_SPLITS_VERSION;
-use quorate_cluster::version::TRANSACTIONS_VERSION;
+use quorate_cluster::version::{RESERVED_ROOM_VERSION, TRANSACTIONS_VERSION};
 use quorate_proto::internal::{Transaction, command};
 use quorate_proto::v1;
 use quorate_raft::Group;
@@ -40,7 +40,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `RANGES_SPANNED` where this keyspace has none over several ranges; else see [`GatewayError`]. A
+    /// `RANGES_SPANNED` where not all nodes know of those over several ranges; else see [`GatewayError`]. A
     /// compare that fails is no error.
     pub(crate) async fn txn(
         &self,
@@ -97,13 +97,12 @@ impl Gateway {
     fn has_transactions_over_ranges(&self, keyspace: &KeyspaceView) -> bool {
         let options = &keyspace.options;
         let needed = match options.mode {
+            Mode::Eventual => return false,
+            _ if options.quota_bytes.is_some() => RESERVED_ROOM_VERSION,
             Mode::Strong => TRANSACTIONS_VERSION,
             Mode::Mixed => MIXED_SPLITS_VERSION,
-            Mode::Eventual => return false,
         };
-        options.quota_bytes.is_none()
-            && options.quotas.is_empty()
-            && self.node().catalog().cluster_version() >= needed
+        self.node().catalog().cluster_version() >= needed
     }
 
     async fn across(

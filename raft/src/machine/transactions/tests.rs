@@ -1,12 +1,13 @@
 //! Steps of transactions in one range's log.
 
 use quorate_proto::internal::{
-    Absorb, Command, DeleteInterval, End, Heir, Tentative, Write, absorb,
+    Absorb, Command, DeleteInterval, End, Expire, Heir, RangeOptions, Tentative, Write, absorb,
+    expire,
 };
 use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_types::causal::{Dot, KeyState, log_dot};
 
-use super::super::plain_store::Plain;
+use super::super::plain_store::{Plain, must_be_noticed};
 use super::super::{heir_meta, live_values};
 use super::*;
 
@@ -59,6 +60,7 @@ fn prepare(number: u64, compared: &'static str, written: &'static str) -> Operat
         part: part(compared, written),
         is_mixed: false,
         author: 0,
+        needs_room: true,
     })
 }
 
@@ -214,6 +216,9 @@ fn a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up
     assert_eq!(&version.value[..], b"other");
     assert_eq!(verdict(&home, 3), Verdict::Open);
     home.apply(81, finish(3, 0));
+    let attempts = attempt(1).into_iter().collect();
+    home.apply(81, Operation::Forget(Forget { attempts }));
+    assert_eq!(verdict(&home, 1), decided(71, true), "its time goes on");
     assert_eq!(verdict(&home, 3), Verdict::Over);
     for (proposed, number) in [(82, 3), (UNTIL + 1, 4)] {
         let late = home.apply(proposed, decide(number, 0));
@@ -305,4 +310,80 @@ fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
     let live = live_values(&key("c"), Some(version)).unwrap();
     let names: Vec<Dot> = live.into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, [log_dot(Revision(50))]);
+}
+
+#[test]
+fn a_reserved_value_outlasts_its_time() {
+    let mut range = Range::new();
+    let write = Write {
+        key: key("b"),
+        ttl: 5,
+        ..Write::default()
+    };
+    range.apply(10, Operation::Put(write));
+    range.apply(11, prepare(1, "b", "c"));
+    let items = vec![expire::Item {
+        key: key("b"),
+        at: 15,
+        revision: 10,
+    }];
+    range.apply(
+        20,
+        Operation::Expire(Expire {
+            items: items.clone(),
+        }),
+    );
+    assert!(range.1.get(&key("b")).unwrap().is_some());
+    range.apply(21, finish(1, 0));
+    range.apply(22, Operation::Expire(Expire { items }));
+    assert!(range.1.get(&key("b")).unwrap().is_none());
+}
+
+#[test]
+fn a_quota_keeps_room_for_the_larger_list_until_the_part_is_done() {
+    let mut range = Range::new();
+    // Keys have 5 bytes: a part takes 8 by its first list, and 10 by the other.
+    let options = RangeOptions {
+        quota: 14,
+        ..RangeOptions::default()
+    };
+    range.apply(1, Operation::Options(options));
+    range.apply(10, prepare(1, "a", "b"));
+    range.0 = range.restored();
+    for other in [plain_put("c"), prepare(2, "a", "d"), decide(3, 0)] {
+        let full = range.apply(11, other);
+        assert_eq!(full.outcome, refused(ApplyRefusal::QuotaExceeded));
+    }
+    range.apply(20, finish(1, 15));
+    let fits = range.apply(21, plain_put("c"));
+    assert!(matches!(fits.outcome, ApplyOutcome::Written { .. }));
+    let full = range.apply(22, plain_put("d"));
+    assert_eq!(full.outcome, refused(ApplyRefusal::QuotaExceeded));
+}
+
+#[test]
+fn mistakes_of_a_home_are_noticed() {
+    let test = a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up;
+    for bug in [Bug::DecideBelow, Bug::DecideLate, Bug::ForgetEarly] {
+        must_be_noticed(bug, test);
+    }
+}
+
+#[test]
+fn mistakes_of_a_range_that_ends_are_noticed() {
+    let test = a_range_ends_once_nothing_is_reserved_and_its_heirs_know_what_it_has_decided;
+    for bug in [Bug::EndWhileReserved, Bug::DecisionsWithFirstHeir] {
+        must_be_noticed(bug, test);
+    }
+}
+
+#[test]
+fn mistakes_about_what_is_reserved_are_noticed() {
+    let test = a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after;
+    must_be_noticed(Bug::PrepareAgain, test);
+    let test = in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it;
+    must_be_noticed(Bug::AbsorbReserved, test);
+    must_be_noticed(Bug::ExpireReserved, a_reserved_value_outlasts_its_time);
+    let test = a_quota_keeps_room_for_the_larger_list_until_the_part_is_done;
+    must_be_noticed(Bug::ReserveNoRoom, test);
 }
