@@ -7,6 +7,9 @@
 //! names the heir, and from there on it goes as with a split. A replica that does not come there in
 //! time has the merge given up: merges are never urgent.
 //!
+//! Before `mixed` ranges hold, the catalog notes which names of eventual writes both may have given, and
+//! both logs close these (`quorate_eventual` says why).
+//!
 //! Each merge has a number, and holds name it, so that none of an earlier merge counts for a later one.
 //!
 //! Plain code over values; who calls it, and when, is in `quorate_raft`.
@@ -19,11 +22,13 @@ use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
 use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
 
 use crate::catalog::{CatalogError, CatalogView, RangeView, advance};
-use crate::splits::{can_change, cannot, is_settled, refused, remembered, stays};
+use crate::splits::{can_change, is_settled, refused, remembered, stays};
 use crate::version::{ClusterVersion, all_know};
 
 /// From this version of the cluster on all nodes know of ranges that are joined.
 pub const MERGES_VERSION: ClusterVersion = ClusterVersion(5);
+/// And from this one on, how the eventual stores of `mixed` ranges prepare for it.
+pub const MIXED_MERGES_VERSION: ClusterVersion = ClusterVersion(7);
 
 /// The next catalog, where the two ranges that meet at an encoded key are to be one.
 ///
@@ -41,8 +46,7 @@ pub fn with_merge(
     let known = keyspaces.find(|known| known.id == keyspace);
     let known = known.ok_or_else(missing)?;
     if can_change(known, "joined")?.mode == Mode::Mixed {
-        let why = "it is of mode mixed, whose eventual writes are named by one range";
-        return Err(cannot(known, "joined", why));
+        all_know(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
     }
     let served = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
     let mut ranges = next.ranges.iter().filter(served);
@@ -68,10 +72,32 @@ pub fn with_merge(
         range.merge = Some(RangeMerge {
             with,
             number,
-            is_held: false,
+            ..RangeMerge::default()
         });
     }
     Ok(next)
+}
+
+/// The next catalog, where both ranges of a merge have its old names: encoded dots.
+///
+/// # Errors
+/// [`CatalogError::Refused`]: that merge is over, or has some.
+pub fn with_old_names(
+    base: &wire::Catalog,
+    number: u64,
+    names: &Bytes,
+) -> Result<wire::Catalog, CatalogError> {
+    let mut next = advance(base);
+    let mut found = false;
+    for merge in next.ranges.iter_mut().filter_map(|one| one.merge.as_mut()) {
+        if merge.number == number && merge.old_names.is_empty() {
+            merge.old_names = names.clone();
+            found = true;
+        }
+    }
+    found
+        .then_some(next)
+        .ok_or_else(|| refused("the merge is over, or has its names"))
 }
 
 /// The next catalog, where the log of a range holds for a merge. With the second one it names the heir.
@@ -149,13 +175,11 @@ pub fn with_merge_given_up(
 /// The range that has the keys of two neighbours, on the nodes and under the replicas' numbers of the
 /// left one.
 fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
-    let named = [left, right].map(|parent| {
-        let before = parent.before.iter().copied();
-        before.chain([parent.id]).collect::<BTreeSet<u64>>()
-    });
-    // Ids rise: the last one of all is the youngest.
-    let before: Vec<u64> = named[0].union(&named[1]).copied().collect();
-    let before = remembered(before);
+    let elders = left.before.iter().chain(&right.before).copied();
+    // Ids rise. The two come last however old they are: they must be among those that are remembered.
+    let elders = elders.collect::<BTreeSet<u64>>().into_iter();
+    let parents = [left.id.min(right.id), left.id.max(right.id)];
+    let before = remembered(elders.chain(parents).collect());
     let mut parts = Vec::new();
     for former in &before {
         let keys = [left, right].map(|parent| keys_of(parent, *former));
@@ -373,6 +397,28 @@ mod tests {
         assert_eq!(keys("z", right).unwrap().0, key("t"));
         assert_eq!(keys("z", left), None);
         assert_eq!(keys("h", first), Some((key("g"), key("t"))), "it had all");
+    }
+
+    #[test]
+    fn an_old_range_is_remembered_beside_one_that_was_cut_many_times() {
+        let mut base = split(&catalog(), "m");
+        for last in (10..50).rev() {
+            base = split(&base, &format!("m{last}"));
+        }
+        let pair = ["a", "m"].map(|key| of(&view(&base, &[]), key));
+        let joined = view(&begun(&held(&merge(&base, "m").unwrap(), pair)), &[]);
+        assert_eq!(pair.map(|parent| joined.has_ended(parent)), [true; 2]);
+    }
+
+    #[test]
+    fn both_ranges_have_the_old_names_that_were_noted_first() {
+        let base = merge(&split(&catalog(), "m"), "m").unwrap();
+        let noted = with_old_names(&base, base.epoch, &"first".into()).unwrap();
+        assert!(with_old_names(&noted, base.epoch, &"second".into()).is_err());
+        assert!(with_old_names(&base, base.epoch - 1, &"late".into()).is_err());
+        let merges = noted.ranges.iter().filter_map(|one| one.merge.as_ref());
+        let names: Vec<&Bytes> = merges.map(|merge| &merge.old_names).collect();
+        assert_eq!(names, ["first", "first"]);
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl Lineage {
             has_begun: range.has_begun,
             before: ids(&range.before),
             parts: range.parts.iter().map(part).collect(),
-            merge: range.merge,
+            merge: range.merge.clone(),
         }
     }
 
@@ -200,7 +200,7 @@ pub(crate) fn can_change(
     Err(cannot(keyspace, what, why))
 }
 
-pub(crate) fn cannot(keyspace: &CatalogKeyspace, what: &str, why: &str) -> CatalogError {
+fn cannot(keyspace: &CatalogKeyspace, what: &str, why: &str) -> CatalogError {
     let name = &keyspace.name;
     refused(format!(
         "ranges of keyspace `{name}` cannot be {what}: {why}"

@@ -1,7 +1,7 @@
 //! The replicas of this node: opened at their first use, and what they take over from ranges that have
 //! ended.
 //!
-//! A range of a `mixed` keyspace that is cut in two leaves rows that its log has not taken in, and
+//! A range of a `mixed` keyspace that is cut in two, or joined, leaves rows that its log has not taken in, and
 //! hints. On each node these go to the ranges that have their keys now, before any of them answers
 //! there: with the clock, and with the word of a replica that knew all that it had acknowledged. Writes
 //! keep their names, and the node goes on counting, so that none is given twice.
@@ -19,7 +19,7 @@ use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::{Opening, Replica, Share};
 use crate::rows::range_of_plane;
-use crate::seam::RangePlacement;
+use crate::seam::{Ending, RangePlacement};
 
 impl Inner {
     /// Opens all that log and engine have.
@@ -94,6 +94,10 @@ impl Inner {
             committed_state: has_log.then(|| self.committed_state.clone()),
         };
         let replica = Arc::new(Replica::open(opening, &self.log, &self.engine)?);
+        // Whether an earlier start has promised it cannot be told.
+        if let Some(merge) = place.as_ref().and_then(|place| place.merge.as_ref()) {
+            self.count_with(&replica, merge.with);
+        }
         if is_whole {
             replica.set_whole();
         }
@@ -151,7 +155,7 @@ impl Inner {
             let former = match held {
                 Some(former) => former,
                 // Nothing was ever written to it here, and its word counts all the same.
-                None if self.committed_state.has_ended(*range).is_some()
+                None if self.committed_state.ending(*range).is_some()
                     && !self.moved.was_given(*range) =>
                 {
                     self.opened(*range)?
@@ -169,15 +173,21 @@ impl Inner {
         if let Some(heirs) = self.moved.given(former.range) {
             return Ok(heirs);
         }
-        let has_ended = self.committed_state.has_ended(former.range);
-        if has_ended == Some(false) {
+        let ending = self.committed_state.ending(former.range);
+        let has_others = match ending {
             // Others have come to its end, and this node's log soon will.
-            return Err(EventualError::Filling(former.range));
-        }
-        let goes_on = has_ended == Some(true);
+            Some(Ending::Ahead) => return Err(EventualError::Filling(former.range)),
+            // The heir of two has all with the second one.
+            Some(Ending::Joined(neighbour)) => self.moved.was_given_filled(neighbour),
+            Some(Ending::Split) | None => true,
+        };
+        let goes_on = ending.is_some();
         let mut estate = former.end()?;
         if is_planted(Bug::HeirsWithoutRows) {
             estate.rows.clear();
+        }
+        if is_planted(Bug::HeirsWithoutHints) {
+            estate.hints.clear();
         }
         let heirs = self.places.heirs(former.range).into_iter();
         let mut shares: BTreeMap<RangeId, Share> =
@@ -204,13 +214,15 @@ impl Inner {
             // over what it has.
             let knows = goes_on || holds && heir.is_filled();
             share.clock = knows.then(|| estate.clock.clone());
-            share.filled = estate.filled && (goes_on || !holds && !share.rows.is_empty());
+            let hands_over = !holds && !share.rows.is_empty();
+            share.filled = estate.filled && has_others && (goes_on || hands_over);
             is_all &= knows || !holds;
             heir.inherit(share)?;
         }
         if is_all {
-            let counter = estate.counter;
-            self.moved.give(former.range, heirs.clone(), counter);
+            let (counter, is_filled) = (estate.counter, estate.filled && goes_on);
+            self.moved
+                .give(former.range, heirs.clone(), counter, is_filled);
         }
         Ok(heirs)
     }

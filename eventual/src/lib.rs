@@ -22,6 +22,7 @@ mod hinted_handoff;
 pub mod hints;
 mod latency;
 mod log_entry;
+mod merging;
 mod moved;
 mod node;
 mod propose;
@@ -49,8 +50,8 @@ pub use replica::{FoundVisible, Remains, VisiblePlace, VisibleSubscriber, Visibl
 pub use report::{BackgroundWork, RangeReport};
 pub use scan::{ScanDone, ScanRequest};
 pub use seam::{
-    CommittedState, EventualSeams, KeysPage, NoLogs, PeerFailure, Peers, Placements, Proposal,
-    RangePlacement,
+    CommittedState, Ending, EventualSeams, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
+    Proposal, RangePlacement,
 };
 #[doc(hidden)]
 pub use witness::Witness;

@@ -29,6 +29,8 @@ pub(crate) struct Moved {
     counters: Mutex<BTreeMap<RangeId, u64>>,
     /// Ranges that have ended, with those that have taken over what was here of them.
     given: Mutex<BTreeMap<RangeId, Vec<RangeId>>>,
+    /// Those of them that knew all that they had acknowledged, and whose heirs go on from their logs.
+    given_filled: Mutex<BTreeSet<RangeId>>,
 }
 
 #[derive(Debug, Default)]
@@ -72,8 +74,16 @@ impl Moved {
         self.given.lock().contains_key(&range)
     }
 
+    /// Whether that was all that this node had acknowledged there.
+    pub(crate) fn was_given_filled(&self, range: RangeId) -> bool {
+        self.given_filled.lock().contains(&range)
+    }
+
     /// Takes note that they have, and of the last count that this start gave out there as a dot.
-    pub(crate) fn give(&self, range: RangeId, heirs: Vec<RangeId>, counter: u64) {
+    pub(crate) fn give(&self, range: RangeId, heirs: Vec<RangeId>, counter: u64, is_filled: bool) {
+        if is_filled {
+            self.given_filled.lock().insert(range);
+        }
         self.counters.lock().insert(range, counter);
         self.given.lock().insert(range, heirs);
     }

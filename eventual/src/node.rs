@@ -463,8 +463,9 @@ impl Inner {
                 let repaired = self.repair_now(range).await?;
                 Ok(Response::RepairedNow(repaired))
             }
-            Request::StartsAsked(_) => {
-                Ok(Response::StartsHeld(self.starts_held(&replica, primary)))
+            Request::StartsAsked(asked) => {
+                let held = self.starts_held(&replica, primary, asked.merge)?;
+                Ok(Response::StartsHeld(held))
             }
             Request::Page(_) => Err(EventualError::NoRange(range)),
             Request::Decide(decide) => self.serve_decide(range, decide).await,
@@ -586,6 +587,7 @@ impl Inner {
                 self.hand_on(&replica).await;
                 continue;
             }
+            self.end_shared_count(&replica);
             let settled = settle_all(&replica).await;
             if let Err(error) = settled.and_then(|()| replica.tend()) {
                 tracing::error!(range = %replica.range, %error, "a replica cannot be tended");

@@ -93,6 +93,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             let Some(inner) = weak.upgrade() else { return };
             let pause = inner.options.repair_interval;
             inner.compare_all().await;
+            inner.prepare_merges().await;
             if closed.elapsed() >= inner.options.close_interval {
                 inner.close_all().await;
                 closed = Instant::now();

@@ -28,6 +28,7 @@ use crate::tree::{HashTree, Sum, hash_of};
 mod absorb_queue;
 mod broken;
 mod closed;
+mod count;
 mod open;
 mod overlay;
 mod pages;
@@ -37,6 +38,7 @@ mod succession;
 mod upkeep;
 mod visible;
 
+use self::count::Count;
 pub(crate) use self::open::Opening;
 pub(crate) use self::overlay::Trimming;
 use self::overlay::{Overlay, Row};
@@ -143,8 +145,7 @@ pub(crate) struct Replica {
 /// What changes together.
 struct State {
     clock: Clock,
-    /// The last count that this start gave out as a dot.
-    counter: u64,
+    count: Count,
     /// The last entry.
     index: u64,
     filled: bool,
@@ -605,9 +606,7 @@ impl Replica {
         self.check_not_over(state)?;
         let (before, committed) = self.begin(state, key)?;
         let view = self.view_of(state, &before, committed.clone());
-        let planned = make(&view, self.actor, state.counter)?;
-        let folds = planned.iter().any(|planned| planned.folds);
-        let deltas = self.named(state, planned, stamp);
+        let (deltas, folds) = self.named(state, |last| make(&view, self.actor, last), stamp)?;
         let begins = before.is_seed() && !deltas.is_empty();
         let seed = begins.then(|| self.seeded(state, key.clone(), &before.record));
         let (index, mut changes) = (state.index + 1, Vec::new());
@@ -646,9 +645,7 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let mut held = self.hinted(state, key)?.unwrap_or_default();
-        let planned = make(&held, self.actor, state.counter)?;
-        let folds = planned.iter().any(|planned| planned.folds);
-        let deltas = self.named(state, planned, stamp);
+        let (deltas, folds) = self.named(state, |last| make(&held, self.actor, last), stamp)?;
         let encoded: Vec<(Dot, Bytes)> = deltas
             .iter()
             .map(|delta| (delta.dot, delta.encode()))
@@ -670,23 +667,32 @@ impl Replica {
         })
     }
 
-    /// Gives planned deltas their names and times.
-    fn named(&self, state: &mut State, planned: Vec<Planned>, stamp: Stamp) -> Vec<Delta> {
-        let named = planned.into_iter().map(|planned| {
-            state.counter += 1;
-            let dot = Dot::new(self.actor, state.counter);
-            Delta {
-                author: stamp.author,
-                ..planned.delta(dot, stamp.timestamp, stamp.expiry)
-            }
-        });
-        named.collect()
+    /// Plans deltas by the last count, and gives them their names and times. Says whether one folds.
+    fn named(
+        &self,
+        state: &mut State,
+        plan: impl FnOnce(u64) -> Result<Vec<Planned>, EventualError>,
+        stamp: Stamp,
+    ) -> Result<(Vec<Delta>, bool), EventualError> {
+        state.count.give_out(|last| {
+            let planned = plan(*last)?;
+            let folds = planned.iter().any(|planned| planned.folds);
+            let named = planned.into_iter().map(|planned| {
+                *last += 1;
+                let dot = Dot::new(self.actor, *last);
+                Delta {
+                    author: stamp.author,
+                    ..planned.delta(dot, stamp.timestamp, stamp.expiry)
+                }
+            });
+            Ok((named.collect(), folds))
+        })
     }
 
     /// The name of a write; one that changes nothing has its last one's.
     fn first_of(&self, deltas: &[Delta], state: &State) -> Dot {
         let first = deltas.first().map(|delta| delta.dot);
-        first.unwrap_or(Dot::new(self.actor, state.counter))
+        first.unwrap_or_else(|| Dot::new(self.actor, state.count.last()))
     }
 
     /// Waits until all that was taken in so far is on disk.
@@ -694,11 +700,6 @@ impl Replica {
         let (done, synced) = Synced::pair();
         self.log.append(Vec::new(), done);
         synced
-    }
-
-    /// The last count that this start has given out as a dot.
-    pub(crate) fn counter(&self) -> u64 {
-        self.state.lock().counter
     }
 
     /// Keeps hints of writes that others named.

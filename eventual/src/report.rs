@@ -95,6 +95,12 @@ impl EventualNode {
         !is_primary || self.inner.replica(range).is_ok_and(|r| r.is_filled())
     }
 
+    /// Whether the replica here has taken over what this node held of the ranges before it.
+    pub fn has_inherited(&self, range: RangeId) -> bool {
+        self.inner.place(range).is_err()
+            || !matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
+    }
+
     /// The hash of what this node holds of a range, see [`RangeReport::hash`]; reads nothing.
     ///
     /// # Errors

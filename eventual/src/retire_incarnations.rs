@@ -13,6 +13,9 @@
 //! state shows all that was acknowledged of them. The clock beside it follows on each primary by
 //! itself, once the log's state *on that disk* has closed them, and with all rows brought up to that
 //! state in the same moment: a row that has not heard of a value would else say that it is dead.
+//!
+//! There the gaps of a start that goes on are closed likewise, up to the count that its node has told: a
+//! merge that was given up leaves some (`merging`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +26,14 @@ use quorate_proto::internal::{
     StartsAsked, StartsHeld, eventual_request::Request, eventual_response::Response, starts_held,
 };
 use quorate_types::NodeId;
-use quorate_types::causal::{Clock, Dots};
+use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::fence::fitting;
 use crate::log_entry::Step;
+use crate::merging::hinted;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
 use crate::seam::{PeerFailure, Proposal, RangePlacement};
@@ -90,15 +94,19 @@ impl Inner {
             return Ok(());
         };
         let clock = replica.clock();
-        let starts = committed.closed();
-        let starts: Vec<(u64, u32)> = starts
-            .filter(|(disk, start)| !clock.has_closed(*disk, *start))
-            .collect();
+        let mut names = Clock::default();
+        for (disk, start) in committed.closed() {
+            names.close(disk, start);
+        }
+        for (actor, _) in clock.gaps().filter(|(actor, _)| *actor != Actor::LOG) {
+            names.merge_base(&committed.of_actor(actor));
+        }
+        let is_known = names.dots().is_within(clock.dots());
         // After a crash the log's state is that of the disk, and rows would begin with that.
-        if starts.is_empty() || !self.knows_on_disk(replica, index).await {
+        if is_known || !self.knows_on_disk(replica, index).await {
             return Ok(());
         }
-        replica.close_beside_log(starts)?.wait().await?;
+        replica.close_beside_log(&names)?.wait().await?;
         settle_all(replica).await
     }
 
@@ -107,7 +115,40 @@ impl Inner {
         replica: &Arc<Replica>,
         place: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let open = self.open_starts(replica, place).await?;
+        let held = self.ask_all(replica, place, 0).await?;
+        self.compare_with_all(replica, place).await?;
+        let taken_in = self.taken_in(replica);
+        let is_old = |(disk, start): &(u64, u32)| {
+            let mut actors = taken_in.actors();
+            actors.any(|(actor, _)| actor.disk == *disk && actor.start < *start)
+        };
+        let open = open_starts(&held, place).into_iter();
+        let starts: Vec<_> = open.filter(is_old).collect();
+        if !starts.is_empty() {
+            self.counts.starts_closed.fetch_add(1, Ordering::Relaxed);
+        }
+        if !replica.has_log() {
+            if starts.is_empty() {
+                return Ok(());
+            }
+            return replica.do_step(&Step::Close { starts })?.wait().await;
+        }
+        let mut names = Clock::of(unused_names(&held, &taken_in));
+        for (disk, start) in starts {
+            names.close(disk, start);
+        }
+        if names.dots().is_empty() {
+            return Ok(());
+        }
+        self.close_by_log(replica, names.dots()).await
+    }
+
+    /// Brings this replica all that any primary knew when this was called.
+    pub(crate) async fn compare_with_all(
+        &self,
+        replica: &Arc<Replica>,
+        place: &RangePlacement,
+    ) -> Result<(), EventualError> {
         let others = place.holders.primaries.iter();
         let others: Vec<NodeId> = others.copied().filter(|node| *node != self.node).collect();
         for _ in 0..REPAIR_ROUNDS {
@@ -120,29 +161,15 @@ impl Inner {
         if self.place(replica.range)?.holders != place.holders {
             return Err(EventualError::Peer("the primaries have changed".to_owned()));
         }
-        let taken_in = self.taken_in(replica);
-        let is_old = |(disk, start): &(u64, u32)| {
-            let mut actors = taken_in.actors();
-            actors.any(|(actor, _)| actor.disk == *disk && actor.start < *start)
-        };
-        let starts: Vec<_> = open.into_iter().filter(is_old).collect();
-        if starts.is_empty() {
-            return Ok(());
-        }
-        self.counts.starts_closed.fetch_add(1, Ordering::Relaxed);
-        if replica.has_log() {
-            self.close_by_log(replica, &starts).await
-        } else {
-            replica.do_step(&Step::Close { starts })?.wait().await
-        }
+        Ok(())
     }
 
     /// Has the log take in all rows of this replica, which knows by now what any primary did, and
-    /// then that the starts are closed.
-    async fn close_by_log(
+    /// then that the names are closed.
+    pub(crate) async fn close_by_log(
         &self,
         replica: &Replica,
-        starts: &[(u64, u32)],
+        names: &Dots,
     ) -> Result<(), EventualError> {
         let mut rows = replica.unabsorbed()?;
         while !rows.is_empty() && !is_planted(Bug::CloseUnabsorbed) {
@@ -153,11 +180,7 @@ impl Inner {
                 .await?;
             rows = left;
         }
-        let mut closed = Clock::default();
-        for (disk, start) in starts {
-            closed.close(*disk, *start);
-        }
-        let (items, base) = (Vec::new(), Some(closed.dots().to_bytes()));
+        let (items, base) = (Vec::new(), Some(names.to_bytes()));
         self.have_committed(replica, Proposal::Absorb { items, base })
             .await
     }
@@ -174,23 +197,25 @@ impl Inner {
         committed.await.map(drop)
     }
 
-    /// Asks all nodes for their own start, and for those of which they keep hints.
-    async fn open_starts(
+    /// Asks all nodes for their own start and count, and for the names of which they keep hints. `merge`:
+    /// the number of the one for which they are asked, or 0.
+    pub(crate) async fn ask_all(
         &self,
         replica: &Replica,
         place: &RangePlacement,
-    ) -> Result<Open, EventualError> {
-        let mut open = Open::new();
-        let all = place
-            .holders
-            .primaries
-            .iter()
-            .chain(&place.holders.stand_ins);
-        for node in all {
-            let mut held = if *node == self.node {
-                self.starts_held(replica, true)
+        merge: u64,
+    ) -> Result<Vec<(NodeId, StartsHeld)>, EventualError> {
+        let holders = &place.holders;
+        let mut all = Vec::new();
+        for node in holders.primaries.iter().chain(&holders.stand_ins).copied() {
+            let mut held = if node == self.node {
+                self.starts_held(replica, true, merge)?
             } else {
-                self.ask_starts(replica, *node).await?
+                let request = Request::StartsAsked(StartsAsked { merge });
+                match self.ask(node, replica.range, request, ASK_TIMEOUT).await? {
+                    Response::StartsHeld(held) => held,
+                    _ => return Err(PeerFailure::NoAnswer(node).into()),
+                }
             };
             if is_planted(Bug::CloseDespiteHints) {
                 held.hinted.clear();
@@ -198,41 +223,69 @@ impl Inner {
             if held.is_leaving {
                 return Err(EventualError::Peer(format!("{node} has not handed over")));
             }
-            let own = (node.0, held.start);
-            let hinted = held.hinted.iter().map(|hinted| (hinted.disk, hinted.start));
-            for (disk, start) in hinted.chain([own]) {
-                let lowest = open.entry(disk).or_insert(start);
-                *lowest = start.min(*lowest);
-            }
+            all.push((node, held));
         }
-        // A disk with hints, but without a node, has not said which of its starts is its last.
-        open.retain(|disk, _| place.holders.is_present(NodeId(*disk)));
-        Ok(open)
-    }
-
-    async fn ask_starts(
-        &self,
-        replica: &Replica,
-        node: NodeId,
-    ) -> Result<StartsHeld, EventualError> {
-        let request = Request::StartsAsked(StartsAsked {});
-        match self.ask(node, replica.range, request, ASK_TIMEOUT).await? {
-            Response::StartsHeld(held) => Ok(held),
-            _ => Err(PeerFailure::NoAnswer(node).into()),
-        }
+        Ok(all)
     }
 
     /// What this node says when it is asked.
-    pub(crate) fn starts_held(&self, replica: &Replica, primary: bool) -> StartsHeld {
-        let hinted = replica.with_hints(crate::hints::Hints::starts).into_iter();
-        let hinted = hinted.map(|(disk, start)| starts_held::Hinted { disk, start });
-        StartsHeld {
+    pub(crate) fn starts_held(
+        &self,
+        replica: &Replica,
+        primary: bool,
+        merge: u64,
+    ) -> Result<StartsHeld, EventualError> {
+        // Before the hints: what was named by then is among them, or with the primaries.
+        let count = if merge == 0 {
+            let merging = || EventualError::Peer("the range is being joined".to_owned());
+            replica.own_counter().ok_or_else(merging)?
+        } else {
+            self.count_together(replica, merge)?
+        };
+        let hinted = replica.with_hints(crate::hints::Hints::lowest).into_iter();
+        let hinted = hinted.map(|dot| starts_held::Hinted {
+            disk: dot.actor.disk,
+            start: dot.actor.start,
+            count: dot.counter,
+        });
+        Ok(StartsHeld {
             start: self.actor().start,
+            count,
             hinted: hinted.collect(),
             // What is left of a range that has ended may name writes of this one.
             is_leaving: !primary && replica.is_filled() || self.has_former(),
+        })
+    }
+}
+
+/// The starts that go on, or of which hints are kept.
+fn open_starts(held: &[(NodeId, StartsHeld)], place: &RangePlacement) -> Open {
+    let own = held.iter().map(|(node, held)| (node.0, held.start));
+    let hinted = hinted(held).map(|dot| (dot.actor.disk, dot.actor.start));
+    let mut open = Open::new();
+    for (disk, start) in hinted.chain(own) {
+        let lowest = open.entry(disk).or_insert(start);
+        *lowest = start.min(*lowest);
+    }
+    // A disk with hints, but without a node, has not said which of its starts is its last.
+    open.retain(|disk, _| place.holders.is_present(NodeId(*disk)));
+    open
+}
+
+/// Of starts that go on, all names that were given out, where some are still missing after all primaries
+/// were compared, and no hint may bring them.
+fn unused_names(held: &[(NodeId, StartsHeld)], taken_in: &Dots) -> Dots {
+    let mut names = Dots::new();
+    for (node, told) in held {
+        let (disk, start) = (node.0, told.start);
+        let last = Dot::new(Actor { disk, start }, told.count);
+        let counters = taken_in.counters(last.actor);
+        let has_gaps = counters.is_some_and(|all| all.gapless() < all.top().min(last.counter));
+        if has_gaps && !hinted(held).any(|dot| dot.actor.disk == disk && dot <= last) {
+            names.union(&Dots::up_to(last.actor, last.counter));
         }
     }
+    names
 }
 
 /// Whether starts may be named that are over: two of one disk, or one with gaps.

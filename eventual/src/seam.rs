@@ -96,6 +96,32 @@ pub struct RangePlacement {
     pub has_log: bool,
     /// Ranges that have ended, and had its keys.
     pub before: Vec<RangeId>,
+    /// It is to be joined with a neighbour.
+    pub merge: Option<Merge>,
+}
+
+/// A range's way to be one with its neighbour, until it has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Merge {
+    /// The neighbour.
+    pub with: RangeId,
+    /// The epoch of the catalog that began it; 0 once nothing is left to prepare.
+    pub number: u64,
+    /// This range's leader is to find out the old names now.
+    pub is_to_ask: bool,
+    /// Names that both may have given to writes; none while they are not noted.
+    pub old_names: Dots,
+}
+
+/// How far a replica of a range's log has come to the range's end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// Its heirs have not begun here.
+    Ahead,
+    /// They go on from where it has ended.
+    Split,
+    /// One goes on from where it and this neighbour have ended.
+    Joined(RangeId),
 }
 
 /// Where ranges live. Answers come from the cached catalog, so they come without any majority.
@@ -124,6 +150,16 @@ pub trait Placements: Send + Sync {
     /// Ranges that this node holds, and that have lately begun in the place of others.
     fn begun(&self) -> Vec<RangeId> {
         Vec::new()
+    }
+
+    /// Ranges that are to be joined with a neighbour.
+    fn merging(&self) -> Vec<RangeId> {
+        Vec::new()
+    }
+
+    /// Whether this node has a catalog of this epoch on its disk, or a later one.
+    fn has_saved(&self, _epoch: u64) -> bool {
+        false
     }
 }
 
@@ -167,10 +203,24 @@ pub trait CommittedState: Send + Sync {
     /// The last entry applied here, and the last whose effects are on this disk.
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64);
 
-    /// Whether the log has ended a range on this node, so that those that have its keys go on from
-    /// there. `None`: this node is no replica of the range's log, or no more.
-    fn has_ended(&self, _range: RangeId) -> Option<bool> {
+    /// Whether the log has ended a range on this node. `None`: this node is no replica of the range's
+    /// log, or no more.
+    fn ending(&self, _range: RangeId) -> Option<Ending> {
         None
+    }
+
+    /// Has the catalog note the old names of a range's merge.
+    ///
+    /// # Errors
+    /// [`EventualError`] where it has others, the merge is over, or it did not answer by `deadline`.
+    async fn note_old_names(
+        &self,
+        range: RangeId,
+        _merge: u64,
+        _names: &Dots,
+        _deadline: Instant,
+    ) -> Result<(), EventualError> {
+        Err(EventualError::NoRange(range))
     }
 
     /// Who leads the range's log, as far as this node knows.

@@ -33,7 +33,7 @@ pub(super) enum RangeCommand {
   quorate ranges --keyspace orders
 
 Keys from this one on are served by a range of their own. Clients go on meanwhile. The work goes on
-if this command is stopped. In a keyspace of mode mixed it cannot be undone.")]
+if this command is stopped. `range merge` undoes it.")]
 pub(super) struct SplitArgs {
     /// The first key of the right half, byte for byte
     key: OsString,
@@ -49,7 +49,7 @@ pub(super) struct SplitArgs {
 
 The opposite of `range split`: one range serves the keys on both sides. If the two are on different
 nodes, the right one moves first. Clients go on meanwhile. The work goes on if this command is
-stopped, and is given up if a replica is away.")]
+stopped, and is given up if a replica is away; in mode mixed, if any node is.")]
 pub(super) struct MergeArgs {
     /// The first key of the right range, byte for byte
     key: OsString,

@@ -63,8 +63,7 @@ async fn what_cannot_be_cut_says_why() {
         .await;
     assert!(refused.stderr.contains("mode eventual"), "{refused:?}");
     cluster.expect(0, &["range", "split", "m"]).await;
-    let refused = cluster.expect(2, &["range", "merge", "m"]).await;
-    assert!(refused.stderr.contains("mode mixed"), "{refused:?}");
+    cluster.expect(0, &["range", "merge", "m"]).await;
     let hashed = [
         "keyspace",
         "create",

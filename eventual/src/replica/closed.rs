@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use quorate_storage::log::LogEntry;
-use quorate_types::causal::{Record, overlay};
+use quorate_types::causal::{Clock, Record, overlay};
 
 use super::overlay::MERGE_ROWS_MAX;
 use super::{Replica, State, Synced};
@@ -59,19 +59,17 @@ impl Replica {
         synced
     }
 
-    /// Closes starts that the log's state on this disk has closed.
+    /// Closes names that the log's state on this disk has closed.
     ///
     /// # Errors
     /// [`EventualError`] where there are too many rows for now, or one cannot be read.
-    pub(crate) fn close_beside_log(
-        &self,
-        starts: Vec<(u64, u32)>,
-    ) -> Result<Synced, EventualError> {
+    pub(crate) fn close_beside_log(&self, names: &Clock) -> Result<Synced, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         self.has_few_rows(state)?;
         let (keys, mut entries) = self.join_committed(state, true)?;
-        let closed = self.enter(state, &Step::Close { starts })?;
+        let clock = names.encode();
+        let closed = self.enter(state, &Step::Merge { clock })?;
         entries.extend(closed.into_iter().flatten());
         state.overlay.unmark();
         Ok(self.grown(state, keys, entries))

@@ -11,6 +11,7 @@ use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Clock, Record, Unsettled};
 
+use super::count::Count;
 use super::overlay::Overlay;
 use super::visible::Visible;
 use super::{META_CLOCK, META_FILLED, Replica, State, record_hash};
@@ -72,7 +73,7 @@ impl Replica {
             whole: AtomicBool::new(false),
             state: Mutex::new(State {
                 clock,
-                counter,
+                count: Count::new(counter),
                 index: table.durable().map_or(0, |position| position.index),
                 filled,
                 is_over: false,

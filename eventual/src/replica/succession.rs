@@ -76,7 +76,7 @@ impl Replica {
         Ok(Estate {
             clock: state.clock.encode(),
             filled: state.filled,
-            counter: state.counter,
+            counter: state.count.last(),
             rows,
             hints,
         })
@@ -90,7 +90,7 @@ impl Replica {
     pub(crate) fn inherit(&self, share: Share) -> Result<(), EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        state.counter = state.counter.max(share.counter);
+        state.count.skip_to(share.counter);
         for (key, _) in &share.rows {
             self.committed(key)?;
         }

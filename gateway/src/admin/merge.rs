@@ -5,7 +5,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::merges::{nearer, with_merge};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_types::encode_key;
+use quorate_types::{Mode, encode_key};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -63,9 +63,11 @@ fn told(keyspace: &KeyspaceView, at: &[u8]) -> Option<v1::MergeRangeResponse> {
     let mut served = keyspace.ranges.iter();
     let right = served.clone().find(|range| range.interval.start == at)?;
     let left = served.find(|range| range.interval.end == at)?;
-    right.lineage.merge?;
+    let merge = right.lineage.merge.as_ref()?;
+    let is_naming = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();
     let step = match nearer(right, left) {
         Some((from, to)) => format!("range {} moves from node {from} to node {to}", right.id),
+        None if is_naming => "every node is asked for its eventual writes".to_owned(),
         None => format!("the logs of ranges {} and {} are held", left.id, right.id),
     };
     answer(0, false, step)

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_cluster::catalog::{CatalogView, RangeView};
+use quorate_cluster::merges::{nearer, with_old_names};
 use quorate_cluster::transport::CallError;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
-    CommittedState, EventualError, EventualNode, EventualOptions, EventualSeams, KeysPage,
-    PeerFailure, Peers, Placements, Proposal, RangePlacement, WeakEventualNode,
+    CommittedState, Ending, EventualError, EventualNode, EventualOptions, EventualSeams, KeysPage,
+    Merge, PeerFailure, Peers, Placements, Proposal, RangePlacement, WeakEventualNode,
 };
 use quorate_proto::internal::{
     Absorb, EventualRequest, EventualResponse, Tentative, absorb, command, eventual_response,
@@ -169,8 +170,37 @@ impl CommittedState for RaftCommittedState {
         group.map_or((0, 0), |group| group.applied_and_durable())
     }
 
-    fn has_ended(&self, range: RangeId) -> Option<bool> {
-        Some(self.0.group(range)?.has_ended())
+    fn ending(&self, range: RangeId) -> Option<Ending> {
+        let group = self.0.group(range)?;
+        if !group.has_ended() {
+            return Some(Ending::Ahead);
+        }
+        Some(match group.joined() {
+            None => Ending::Split,
+            // While a parent is here, an heir is open only if it has begun from both.
+            Some((neighbour, heir)) if self.0.group(heir).is_some() => Ending::Joined(neighbour),
+            Some(_) => Ending::Ahead,
+        })
+    }
+
+    async fn note_old_names(
+        &self,
+        range: RangeId,
+        merge: u64,
+        names: &Dots,
+        deadline: Instant,
+    ) -> Result<(), EventualError> {
+        let names = names.to_bytes();
+        let noted = self
+            .0
+            .update_catalog(deadline, |base| with_old_names(base, merge, &names));
+        noted
+            .await
+            .map(drop)
+            .map_err(|error| EventualError::NotCommitted {
+                range,
+                why: error.to_string(),
+            })
     }
 
     fn leader(&self, range: RangeId) -> Option<NodeId> {
@@ -247,6 +277,8 @@ struct Known {
     aside: HashMap<RangeId, Arc<RangePlacement>>,
     /// Ranges held here that have taken the place of others, which are not forgotten yet.
     begun: Vec<RangeId>,
+    /// Those that are to be joined, and have no heir yet.
+    merging: Vec<RangeId>,
 }
 
 /// Placements by the Raft node's cached catalog.
@@ -307,6 +339,14 @@ impl Placements for CatalogPlaces {
     fn begun(&self) -> Vec<RangeId> {
         self.with_known(|known| known.begun.clone())
     }
+
+    fn merging(&self) -> Vec<RangeId> {
+        self.with_known(|known| known.merging.clone())
+    }
+
+    fn has_saved(&self, epoch: u64) -> bool {
+        self.raft.saved_catalog_epoch() >= epoch
+    }
 }
 
 fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
@@ -340,7 +380,11 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
                 policy: keyspace.options.conflict,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 before: range.lineage.before.clone(),
+                merge: merge_of(catalog, range),
             };
+            known
+                .merging
+                .extend(range.lineage.merge.is_some().then_some(range.id));
             let serves = catalog.serves(range.id);
             if serves && !range.lineage.parents.is_empty() && range.replicas.contains(&me) {
                 known.begun.push(range.id);
@@ -355,6 +399,29 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
     }
     known.catalog = view;
     known
+}
+
+/// How far a range is on its way to be joined, if it is.
+fn merge_of(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
+    let Some(merge) = &range.lineage.merge else {
+        let parents = catalog.joins(*range.lineage.heirs.first()?)?;
+        return Some(Merge {
+            with: parents.into_iter().find(|parent| *parent != range.id)?,
+            number: 0,
+            is_to_ask: false,
+            old_names: Dots::new(),
+        });
+    };
+    let (_, neighbour) = catalog.range(RangeId(merge.with))?;
+    let rests = |one: &RangeView| one.moves.current.is_none() && one.moves.leaving.is_empty();
+    let are_together = nearer(range, neighbour).is_none() && rests(range) && rests(neighbour);
+    let is_left = range.interval.end == neighbour.interval.start;
+    Some(Merge {
+        with: neighbour.id,
+        number: merge.number,
+        is_to_ask: is_left && are_together && merge.old_names.is_empty(),
+        old_names: Dots::from_bytes(&merge.old_names).unwrap_or_default(),
+    })
 }
 
 /// The walk's nodes that do not hold the range, in its order; those that are being drained last.
@@ -419,6 +486,11 @@ impl EventualHandler for Answers {
         self.0
             .upgrade()
             .is_none_or(|eventual| eventual.is_filled(range))
+    }
+
+    fn has_inherited(&self, range: RangeId) -> bool {
+        let eventual = self.0.upgrade();
+        eventual.is_some_and(|eventual| eventual.has_inherited(range))
     }
 
     fn has_handed_over(&self, range: RangeId) -> bool {

@@ -20,6 +20,7 @@ mod keys;
 mod leases;
 mod levels;
 mod merges;
+mod mixed_merges;
 mod mixed_splits;
 mod mixed_transactions;
 mod moves;

@@ -12,11 +12,12 @@ use quorate_proto::v1::{
 };
 use quorate_types::planted::Bug;
 
+use crate::merges::merge;
 use crate::splits::{KEYSPACE, settled, split};
 use crate::transactions::must_be_noticed;
 use crate::world::{PATIENCE, World, at_level, eventually, get, in_world, level, put, strong};
 
-fn mixed(conflict: &str) -> v1::KeyspaceOptions {
+pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
     v1::KeyspaceOptions {
         mode: "mixed".to_owned(),
         conflict: conflict.to_owned(),
@@ -25,7 +26,12 @@ fn mixed(conflict: &str) -> v1::KeyspaceOptions {
 }
 
 /// A put at this node alone, and the session's token after it.
-async fn put_here(world: &World, node: usize, (key, value): (&str, &str), token: &Bytes) -> Bytes {
+pub async fn put_here(
+    world: &World,
+    node: usize,
+    (key, value): (&str, &str),
+    token: &Bytes,
+) -> Bytes {
     let Request::Put(put) = at_level(put(KEYSPACE, key, value), "eventual:one") else {
         unreachable!("a put was made");
     };
@@ -117,7 +123,7 @@ async fn increment(world: &World, node: usize, key: &str, at: &str) {
 }
 
 #[test]
-fn each_increment_counts_once_while_ranges_are_cut() {
+fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
     in_world(62, |world| async move {
         world.create(KEYSPACE, mixed("counter")).await;
         let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
@@ -147,6 +153,11 @@ fn each_increment_counts_once_while_ranges_are_cut() {
             split(&world, KEYSPACE, at).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        for at in ["20", "30"] {
+            merge(&world, at).await;
+        }
+        split(&world, KEYSPACE, "20").await;
+        merge(&world, "10").await;
         over.store(true, Ordering::Relaxed);
         let mut sums = [0; 4];
         for writer in writers {

@@ -66,7 +66,7 @@ impl World {
         found.get(place as usize).map(|work| work.keyspace())
     }
 
-    /// Begins to join two ranges of a strong keyspace, wherever there are two.
+    /// Begins to join two ranges, wherever there are two.
     pub(crate) async fn begin_merge(&self, keyspace: u64, border: u64) {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return;
@@ -74,7 +74,7 @@ impl World {
         let catalog = process.raft.catalog();
         let has_border = |work: Work| {
             let keyspace = catalog.keyspace(work.keyspace());
-            work.mode() == "strong" && keyspace.is_some_and(|keyspace| keyspace.ranges.len() > 1)
+            keyspace.is_some_and(|keyspace| keyspace.ranges.len() > 1)
         };
         let name = self.divisible(keyspace, has_border);
         let Some(keyspace) = name.and_then(|name| catalog.keyspace(name)) else {

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::internal::{ClientWindow, Heir, KeySpan, RangeMeta};
+use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
 
+use super::causal::META_CLOCK;
 use super::heirs::heir_meta;
 use super::window::{joined, joined_parts};
 use super::{CorruptMeta, META_RECORD, WINDOW_PREFIX};
@@ -24,6 +26,8 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
     let mut windows: BTreeMap<Bytes, [Option<ClientWindow>; 2]> = BTreeMap::new();
     // Records of keys, leases and transactions: where both have one, it says the same.
     let mut others = BTreeMap::new();
+    // Old names are closed in both by now, and each new one is of one range alone.
+    let mut clock: Option<Clock> = None;
     let mut spans = Vec::with_capacity(2);
     for (side, (span, stored)) in ranges.into_iter().enumerate() {
         spans.push(span);
@@ -35,12 +39,18 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
                 let window = ClientWindow::decode(value).map_err(corrupt)?;
                 windows.entry(name).or_default()[side] =
                     (side == 0 || !is_planted(Bug::NamesOfLeft)).then_some(window);
+            } else if name.as_ref() == META_CLOCK {
+                let own = Clock::decode(&value).map_err(|_| CorruptMeta { name })?;
+                clock.get_or_insert_default().merge(&own);
             } else {
                 others.insert(name, value);
             }
         }
     }
-    let [left, right] = metas;
+    let [left, mut right] = metas;
+    if is_planted(Bug::RevisionsOfLeft) {
+        (right.last_revision, right.ceiling) = (0, 0);
+    }
     let wholes = <[KeySpan; 2]>::try_from(spans).unwrap_or_default();
     let [whole, other] = wholes;
     let (parts, numbers) = joined_parts([(whole, left.parts), (other, right.parts)]);
@@ -65,6 +75,7 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
         let window = joined(windows, &numbers);
         (name, Bytes::from(window.encode_to_vec()))
     }));
+    records.extend(clock.map(|clock| (Bytes::from_static(META_CLOCK), clock.encode())));
     records.extend(others);
     Ok(records)
 }
@@ -78,7 +89,7 @@ mod tests {
     };
     use quorate_types::{LeaseId, Revision};
 
-    use super::super::plain_store::Plain;
+    use super::super::plain_store::{Plain, must_be_noticed};
     use super::super::{ApplyOutcome, ApplyRefusal, Machine};
     use super::*;
 
@@ -199,6 +210,11 @@ mod tests {
         };
         assert!(apply(named(2, 0, Operation::DeleteInterval(rest))).replayed);
         machine.validate().unwrap();
+    }
+
+    #[test]
+    fn an_heir_that_goes_on_from_the_left_one_is_noticed() {
+        must_be_noticed(Bug::RevisionsOfLeft, the_heir_has_what_both_have_promised);
     }
 
     #[test]

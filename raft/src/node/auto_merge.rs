@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
-use quorate_cluster::merges::{MERGES_VERSION, with_merge};
+use quorate_cluster::merges::{MERGES_VERSION, MIXED_MERGES_VERSION, with_merge};
 use quorate_proto::internal as wire;
 use quorate_types::{Mode, Splitting};
 use tokio::time::Instant;
@@ -95,8 +95,14 @@ impl Inner {
         let after = self.options.merge_after;
         let small = self.options.range_max_bytes / SMALL_SHARE;
         let keyspaces = view.keyspaces().iter();
+        // Any node may have named eventual writes, and has to be asked.
+        let mut nodes = view.nodes().iter().filter(|node| !node.removed);
+        let joins_mixed = view.cluster_version() >= MIXED_MERGES_VERSION
+            && nodes.all(|node| self.reaches(node.id));
         let joins = |keyspace: &&KeyspaceView| {
-            keyspace.splitting == Splitting::Auto && keyspace.options.mode == Mode::Strong
+            let mode = keyspace.options.mode;
+            let can = mode == Mode::Strong || mode == Mode::Mixed && joins_mixed;
+            can && keyspace.splitting == Splitting::Auto
         };
         for keyspace in keyspaces.filter(joins) {
             for pair in keyspace.ranges.windows(2) {

@@ -31,6 +31,11 @@ impl RaftNode {
         ages.get(ages.len() / 2).copied().unwrap_or(uptime)
     }
 
+    /// The epoch of the catalog on this node's disk: no later start knows an older one.
+    pub fn saved_catalog_epoch(&self) -> u64 {
+        *self.inner.saved_epoch.lock()
+    }
+
     /// The catalog with all changes that were answered before this call; none: its range does not answer.
     pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
         let newest = self.inner.newest_catalog(None, 0, deadline).await?;

@@ -81,6 +81,9 @@ pub trait EventualHandler: Send + Sync {
     /// Whether this node has all of a range that it is to hold in the eventual store.
     fn is_filled(&self, range: RangeId) -> bool;
 
+    /// Whether the replica here has taken over what this node held of the ranges before it.
+    fn has_inherited(&self, range: RangeId) -> bool;
+
     /// Whether those who hold a range that has moved away from here have all that this node knew.
     fn has_handed_over(&self, range: RangeId) -> bool;
 

@@ -14,7 +14,9 @@ use quorate_cluster::moves::with_move;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Heir, Hold, KeySpan, RangeMerge, command};
-use quorate_types::RangeId;
+use quorate_types::causal::Dots;
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::members_record;
@@ -26,6 +28,8 @@ use crate::node::{Inner, StartError};
 /// So long all replicas have to come to where the log holds. Then it is given up: transactions over several
 /// ranges wait meanwhile.
 const HOLD_MAX: Duration = Duration::from_secs(5);
+/// So long the logs of `mixed` ranges have before that to close their old names, for which every node is asked.
+const NAMES_MAX: Duration = Duration::from_secs(15);
 /// A merge is given up if its ranges are not on the same nodes by then.
 const TOGETHER_MAX: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +45,8 @@ struct Begun {
     since: Instant,
     /// Since when the two are on the same nodes.
     together: Option<Instant>,
+    /// Since when they may hold.
+    ready: Option<Instant>,
     /// The log holds from no later entry on.
     held_at: Option<u64>,
 }
@@ -54,6 +60,7 @@ impl MergeState {
             number,
             since: Instant::now(),
             together: None,
+            ready: None,
             held_at: None,
         });
         change(&mut known);
@@ -68,9 +75,9 @@ impl Inner {
         self: &Arc<Self>,
         group: &Arc<Group>,
         view: &CatalogView,
-        (range, merge): (&RangeView, RangeMerge),
+        (range, merge): (&RangeView, &RangeMerge),
     ) {
-        let Some((_, neighbour)) = view.range(RangeId(merge.with)) else {
+        let Some((keyspace, neighbour)) = view.range(RangeId(merge.with)) else {
             return self.give_up_merge(group, merge.number, "its neighbour is gone");
         };
         let rests = |one: &RangeView| one.moves.current.is_none() && one.moves.leaving.is_empty();
@@ -93,15 +100,30 @@ impl Inner {
         if !rests(range) || !rests(neighbour) || merge.is_held {
             return;
         }
+        let is_mixed = keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeOpenNames);
+        if is_mixed
+            && ![range.id, neighbour.id]
+                .iter()
+                .all(|id| self.has_closed(*id, merge))
+        {
+            let known = group.merging.note(merge.number, |known| {
+                known.together.get_or_insert_with(Instant::now);
+            });
+            if known.together.is_some_and(|at| at.elapsed() >= NAMES_MAX) {
+                let why = "a node is away, or eventual writes wait for the log";
+                self.give_up_merge(group, merge.number, why);
+            }
+            return;
+        }
         let hold = group.shared.machine.lock().hold();
         let applied = group.applied().index;
         let known = group.merging.note(merge.number, |known| {
-            known.together.get_or_insert_with(Instant::now);
+            known.ready.get_or_insert_with(Instant::now);
             if hold.is_for(merge.number) {
                 known.held_at.get_or_insert(applied);
             }
         });
-        let since = known.together.unwrap_or(known.since);
+        let since = known.ready.unwrap_or(known.since);
         if since.elapsed() >= HOLD_MAX || hold.number() > merge.number {
             return self.give_up_merge(group, merge.number, "a replica is away, or far behind");
         }
@@ -115,12 +137,21 @@ impl Inner {
                 self.propose_hold(group, merge.number, false);
             }
             Some(held_at) if group.have_all_come_to(held_at, &voters) => {
-                let id = range.id;
-                let held = move |base: &wire::Catalog| with_held(base, id, merge.number);
+                let (id, number) = (range.id, merge.number);
+                let held = move |base: &wire::Catalog| with_held(base, id, number);
                 self.change_in_background(group, Box::new(held));
             }
             None | Some(_) => {}
         }
+    }
+
+    /// Whether the log of a range, as far as it is applied here, knows all old names of a merge.
+    fn has_closed(&self, range: RangeId, merge: &RangeMerge) -> bool {
+        let (Some(group), Ok(names)) = (self.group(range), Dots::from_bytes(&merge.old_names))
+        else {
+            return false;
+        };
+        names.is_within(group.shared.machine.lock().causal().absorbed())
     }
 
     fn all_are_near(&self, group: &Group, voters: &BTreeSet<u64>) -> bool {

@@ -165,11 +165,15 @@ impl Inner {
             if group.leads_in().is_none() || group.moving.is_busy.load(Ordering::Relaxed) {
                 continue;
             }
-            if let Some(merge) = known.lineage.merge {
+            if let Some(merge) = &known.lineage.merge {
                 self.prepare_merge(&group, view, (known, merge));
             } else if !known.lineage.heirs.is_empty() {
                 self.end_range(&group, view, known);
-            } else if !known.lineage.has_begun && group.has_own_entry() {
+            } else if !known.lineage.has_begun
+                && group.has_own_entry()
+                // Once the parents are gone, no eventual store can vouch for theirs.
+                && self.eventual.get().is_none_or(|it| it.has_inherited(*range))
+            {
                 let range = *range;
                 let begun = move |base: &wire::Catalog| with_heir_begun(base, range);
                 self.change_in_background(&group, Box::new(begun));
@@ -237,6 +241,14 @@ async fn campaign(heir: Arc<Group>) {
 }
 
 impl Group {
+    /// Where the log has ended the range to be joined: its neighbour, and their heir.
+    pub fn joined(&self) -> Option<(RangeId, RangeId)> {
+        let machine = self.shared.machine.lock();
+        let end = machine.ended()?;
+        let neighbour = end.joined.iter().find(|id| **id != self.range.0)?;
+        Some((RangeId(*neighbour), RangeId(end.heirs.first()?.range)))
+    }
+
     /// Whether this leader has committed an entry of its own: then a majority has the range.
     fn has_own_entry(&self) -> bool {
         let metrics = self.raft.metrics();

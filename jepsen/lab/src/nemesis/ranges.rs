@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::ScanOptions;
-use quorate_types::Mode;
 
 use super::disturb::Actor;
 use crate::cluster::{ASK_MAX, Cluster, LOOK_PAUSE};
@@ -62,8 +61,7 @@ impl Actor {
 }
 
 impl Cluster {
-    /// `choice`: whether to join, where there are several ranges, and any number. `None`: nothing now;
-    /// only ranges of `strong` keyspaces can be joined.
+    /// `choice`: whether to join, where there are several ranges, and any number. `None`: nothing now.
     async fn planned_change(
         &self,
         keyspace: &str,
@@ -74,10 +72,6 @@ impl Cluster {
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let (joins, choice) = choice;
         if ranges.len() > least && joins || ranges.len() >= least + RANGES_MORE_MAX {
-            let mode = client.admin().keyspace(keyspace).await.ok()??.options?.mode;
-            if mode != Mode::Strong.to_string() {
-                return None;
-            }
             let borders: Vec<Bytes> = ranges
                 .into_iter()
                 .map(|range| range.start)
