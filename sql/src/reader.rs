@@ -30,7 +30,7 @@ use crate::table::{Plan, Schema, Schemas, Span};
 /// Rows of a scan's first page: `LIMIT` often wants no more. Further pages grow eightfold.
 const PAGE_FIRST_ROWS: u32 = 128;
 /// A node reads a page without a break, and requests behind it wait.
-const PAGE_FULL_ROWS: u32 = 2_000;
+const PAGE_FULL_ROWS: u32 = 1_000;
 /// Rows that one query keeps in memory for its joins, bytes.
 const KEPT_MAX_BYTES: usize = 64 << 20;
 

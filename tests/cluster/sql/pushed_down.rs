@@ -241,7 +241,7 @@ async fn a_query_reads_no_more_than_it_needs() {
             "SELECT count(*) FROM default a JOIN default b ON b.n = a.n + 1",
             2999,
             9100,
-            12,
+            14,
         ),
         (
             "SELECT count(b.n) FROM default a LEFT JOIN default b ON b.key = a.key",
