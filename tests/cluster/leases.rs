@@ -218,7 +218,7 @@ async fn locks_apart(cluster: &Cluster) {
         cluster.expect(0, &[&create[..], more].concat()).await;
     }
     let put = ["put", "--lock", "job=7", "--keyspace"];
-    for keyspace in ["wide", "mixed-wide"] {
+    for keyspace in ["wide", "mixed-wide", "limited"] {
         let puts = format!(
             "for key in a b c d e f g h; do \
              {BINARY} --keyspace {keyspace} put $key new --lock $QUORATE_LOCK || exit 1; done"
@@ -242,14 +242,6 @@ async fn locks_apart(cluster: &Cluster) {
             assert_eq!(cluster.expect(0, &get).await.text(), "new");
         }
     }
-    let mut apart = 0;
-    for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
-        // Nothing could be promised here.
-        let refused = [&put[..], &["limited", key, "old"]].concat();
-        let refused = cluster.run(&refused).await;
-        apart += usize::from(refused.code == 1 && refused.stderr.contains("one range"));
-    }
-    assert!(apart > 0, "no key lies in another range than the lock");
 }
 
 fn number(fence: &str) -> u64 {
