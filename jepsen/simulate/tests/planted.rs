@@ -2,11 +2,13 @@
 //! seed that once showed it, and then by others.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
-use quorate_simulate::{Family, Options, Plan, Running, Work, run};
+use std::time::Duration;
+
+use quorate_simulate::{Family, Options, Plan, Running, Setting, Work, run};
 use quorate_types::planted::Bug;
 
-/// Seeds that are tried until one must have shown a mistake.
-const SEEDS_MAX: u64 = 60;
+/// Seeds that are tried until one must have shown a mistake. The rarest shows in one of some fifty.
+const SEEDS_MAX: u64 = 300;
 
 /// Plays seeds with a mistake until one shows it.
 fn must_be_noticed(first: u64, family: Family, work: Work, bug: Bug) {
@@ -16,8 +18,12 @@ fn must_be_noticed(first: u64, family: Family, work: Work, bug: Bug) {
         planted: bug.into(),
         ..Options::default()
     };
+    hunt(first, &options);
+}
+
+fn hunt(first: u64, options: &Options) {
     for seed in first..first + SEEDS_MAX {
-        let outcome = run(&Plan::of(seed, &options), &Running::new(false));
+        let outcome = run(&Plan::of(seed, options), &Running::new(false));
         if let Some(problem) = outcome.problems.first() {
             println!("seed {seed}: {problem}");
             return;
@@ -48,12 +54,18 @@ fn a_replica_that_comes_back_under_its_old_number_is_noticed() {
 
 #[test]
 fn keys_that_are_compared_and_not_reserved_are_noticed() {
-    must_be_noticed(
-        121,
-        Family::Network,
-        Work::Transactions,
-        Bug::ReserveOnlyWrites,
-    );
+    // Two transactions have to cross between their steps: many clients, few keys, each in a range of its own.
+    let settings = ["ranges=8", "keys=6", "pause-millis=10"];
+    let options = Options {
+        family: Family::Calm,
+        clients: Some(16),
+        time: Some(Duration::from_secs(2)),
+        work: vec![Work::Transactions],
+        settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
+        planted: Bug::ReserveOnlyWrites.into(),
+        ..Options::default()
+    };
+    hunt(44, &options);
 }
 
 #[test]
