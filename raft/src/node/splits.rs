@@ -27,6 +27,10 @@ use crate::node::{Inner, RaftNode, StartError};
 const NOTICE: Duration = Duration::from_millis(300);
 /// Nodes that do not learn of it are not waited for any longer.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
+/// A range that has more in memory flushes before it ends, for so long at the most.
+const FLUSH_AHEAD_BYTES: usize = 128 << 10;
+const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
+const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two attempts to lead an heir: the others begin theirs a moment later.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(20);
@@ -162,6 +166,9 @@ impl Inner {
             };
             // Nobody may use the range otherwise, and then nobody may lead it.
             group.wake_by_leader();
+            if !known.lineage.heirs.is_empty() {
+                group.flush_ahead();
+            }
             if group.leads_in().is_none() || group.moving.is_busy.load(Ordering::Relaxed) {
                 continue;
             }
@@ -209,6 +216,7 @@ impl Inner {
             joined: joined.iter().flatten().map(|parent| parent.0).collect(),
         };
         self.step(group, |_, group| async move {
+            group.await_flushed().await;
             let command = Command {
                 operation: Some(command::Operation::End(end)),
                 ..Command::default()
@@ -241,6 +249,28 @@ async fn campaign(heir: Arc<Group>) {
 }
 
 impl Group {
+    /// Whether little is in memory that the range's end has to wait for: its keys serve nobody meanwhile.
+    fn is_flushed_enough(&self) -> bool {
+        self.has_ended() || self.table().memory_bytes() < FLUSH_AHEAD_BYTES
+    }
+
+    /// Brings to the disk what has come in, while the range still serves.
+    fn flush_ahead(self: &Arc<Self>) {
+        if !self.is_flushed_enough() {
+            let group = self.clone();
+            tokio::spawn(async move { group.flush().await });
+        }
+    }
+
+    /// Waits for that, but not for writers that are faster than the disk.
+    async fn await_flushed(&self) {
+        let until = Instant::now() + FLUSH_AHEAD_MAX;
+        while !self.is_flushed_enough() && Instant::now() < until {
+            self.flush().await;
+            tokio::time::sleep(FLUSH_AHEAD_PAUSE).await;
+        }
+    }
+
     /// Where the log has ended the range to be joined: its neighbour, and their heir.
     pub fn joined(&self) -> Option<(RangeId, RangeId)> {
         let machine = self.shared.machine.lock();

@@ -238,6 +238,12 @@ impl RangeTable {
         Ok(self.durable())
     }
 
+    /// Memory that applied and not yet flushed data of this range takes, in
+    /// bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.range.state.read().memory_bytes()
+    }
+
     /// Memory that applied and not yet flushed data of all ranges takes, in
     /// bytes.
     pub fn backlog_bytes(&self) -> usize {
