@@ -60,6 +60,8 @@ pub struct PeerOptions {
     pub id: u64,
     /// Where it serves gRPC.
     pub address: HostPort,
+    /// Its region; empty: none.
+    pub region: String,
     /// Its failure domain.
     pub zone: String,
     /// Its weight on the ring.
@@ -95,6 +97,10 @@ pub struct ServerOptions {
     pub disk_fault_file: Option<PathBuf>,
     /// Entries that a range's log keeps for late followers; none: as many as is usual.
     pub kept_entries: Option<u64>,
+    /// This node's region; empty: none.
+    pub region: String,
+    /// What snapshots, repair and hand-over may send to other regions.
+    pub region_bytes_per_second: u64,
     /// This node's failure domain.
     pub zone: String,
     /// This node's weight on the ring.
@@ -627,6 +633,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
             .unwrap_or(&options.listen)
             .to_string(),
         http: options.reached_at(&options.http_listen).to_string(),
+        region: options.region.clone(),
         zone: options.zone.clone(),
         weight: options.weight,
         ..CatalogNode::default()
@@ -635,6 +642,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
     nodes.extend(options.peers.iter().map(|peer| CatalogNode {
         id: peer.id,
         endpoint: peer.address.to_string(),
+        region: peer.region.clone(),
         zone: peer.zone.clone(),
         weight: peer.weight,
         ..CatalogNode::default()
@@ -653,6 +661,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
     let election = options.election_ms.max(50);
     let usual = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
     RaftNodeOptions {
+        region_bytes_per_second: options.region_bytes_per_second,
         range_max_bytes: options.range_max_bytes,
         range_max_requests: options.range_max_requests,
         bootstrap,

@@ -53,6 +53,8 @@ pub struct Upkeep {
     pub together: String,
     /// See [`Admin::set_eviction`]; 0: no key is evicted.
     pub evict_above_bytes: u64,
+    /// See [`Admin::set_geography`].
+    pub geography: Option<v1::Geography>,
 }
 
 /// On the wire; what is usual is not said, since older programs do not know of it.
@@ -61,6 +63,16 @@ fn said(splitting: Splitting) -> String {
         Splitting::ByHand => String::new(),
         Splitting::Auto | Splitting::Never => splitting.to_string(),
     }
+}
+
+/// An older program passes over what it does not know: then the keyspace promises nothing of it.
+fn has_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
+    if keyspace.geography.is_none() {
+        return Err(ClientError::malformed(
+            "the keyspace's geography, which an older program does not keep",
+        ));
+    }
+    Ok(keyspace)
 }
 
 /// The operator's side of a [`Client`].
@@ -132,15 +144,21 @@ impl Admin {
             split: said(upkeep.splitting),
             together: Some(upkeep.together).filter(|separator| !separator.is_empty()),
             evict_above_bytes: Some(upkeep.evict_above_bytes).filter(|bytes| *bytes > 0),
+            geography: upkeep.geography.clone(),
         };
         let answer = self
             .ask(Repeat::IfUndone, request, async |mut admin, request| {
                 admin.create_keyspace(request).await
             })
             .await?;
-        answer
+        let made = answer
             .keyspace
-            .ok_or_else(|| ClientError::malformed("a keyspace"))
+            .ok_or_else(|| ClientError::malformed("a keyspace"))?;
+        if upkeep.geography.is_some() {
+            has_geography(made)
+        } else {
+            Ok(made)
+        }
     }
 
     /// Changes a keyspace.
@@ -157,9 +175,7 @@ impl Admin {
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
             options: Some(change_to_wire(change)),
-            split: String::new(),
-            together: None,
-            evict_above_bytes: None,
+            ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
     }
@@ -179,8 +195,7 @@ impl Admin {
             name: name.to_owned(),
             options: None,
             split: splitting.to_string(),
-            together: None,
-            evict_above_bytes: None,
+            ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
     }
@@ -222,6 +237,26 @@ impl Admin {
             ..v1::AlterKeyspaceRequest::default()
         };
         self.alter(request).await
+    }
+
+    /// Says what a keyspace survives, where its leaders are, and whether they serve reads by a lease; what is
+    /// not named stays as it is. Replicas and leaders follow by themselves.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` where the nodes are not spread for it.
+    pub async fn set_geography(
+        &self,
+        name: &str,
+        geography: v1::Geography,
+    ) -> Result<v1::Keyspace, ClientError> {
+        validate_keyspace_name(name)?;
+        let request = v1::AlterKeyspaceRequest {
+            name: name.to_owned(),
+            geography: Some(geography),
+            ..v1::AlterKeyspaceRequest::default()
+        };
+        has_geography(self.alter(request).await?)
     }
 
     async fn alter(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::Keyspace, ClientError> {

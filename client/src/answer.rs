@@ -90,6 +90,12 @@ pub struct Receipt {
     /// It came from this client's own copy (see [`cached`](crate::cached)), which was last known to
     /// be what servers have so long ago; none: a server answered.
     pub cached_age: Option<Duration>,
+    /// The region of the node that served; empty: it has none.
+    pub region: String,
+    /// The round trip to that region from the node that was asked; zero: it is the same one.
+    pub distance: Duration,
+    /// A linearizable read was served by the leader's lease: it rests on the clocks.
+    pub by_lease: bool,
 }
 
 /// The answer to a get.
@@ -307,6 +313,9 @@ pub(crate) fn receipt(wire: Option<v1::Receipt>) -> Receipt {
         failed: wire.failed,
         session_missing: wire.session_missing,
         cached_age: None,
+        region: wire.region,
+        distance: Duration::from_micros(wire.distance_us),
+        by_lease: wire.by_lease,
     }
 }
 

@@ -73,6 +73,7 @@ fn set_copies(wire: &mut v1::Rung, copies: Copies) {
     let (word, count) = match copies {
         Copies::One => (v1::Copies::One, 0),
         Copies::Quorum => (v1::Copies::Quorum, 0),
+        Copies::Local => (v1::Copies::Local, 0),
         Copies::LocalQuorum => (v1::Copies::LocalQuorum, 0),
         Copies::All => (v1::Copies::All, 0),
         Copies::Count(count) => (v1::Copies::Count, u32::from(count)),
@@ -104,6 +105,7 @@ pub fn level_from_wire(rung: &v1::Rung) -> Option<Level> {
                 v1::Copies::Unspecified => return None,
                 v1::Copies::One => Copies::One,
                 v1::Copies::Quorum => Copies::Quorum,
+                v1::Copies::Local => Copies::Local,
                 v1::Copies::LocalQuorum => Copies::LocalQuorum,
                 v1::Copies::All => Copies::All,
                 v1::Copies::Count => Copies::Count(u8::try_from(rung.copies_count).ok()?),
@@ -130,6 +132,7 @@ mod tests {
             "bounded:5s",
             "session",
             "stale",
+            "eventual:local",
             "eventual:local_quorum",
             "linearizable@200ms > eventual:quorum,strict,memory@100ms > eventual:3",
         ] {

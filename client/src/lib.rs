@@ -258,6 +258,7 @@ mod leader_cache;
 mod leases;
 mod level;
 pub mod limits;
+mod links;
 mod locks;
 mod operation;
 mod options;

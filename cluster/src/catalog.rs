@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::internal as wire;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
+use quorate_proto::{internal as wire, v1};
 use quorate_types::{
     KeyInterval, KeyspaceId, KeyspaceOptions, NodeId, RangeId, Ring, RingNode, Splitting,
     encode_key,
@@ -16,10 +16,11 @@ use quorate_types::{
 
 use crate::access::view::AccessView;
 use crate::indexes::{self, IndexView};
-use crate::moves;
+use crate::regions::{self, Geography};
 use crate::replica_ids::{incarnation_in, replica_in};
 use crate::restores::{self, Restore};
 use crate::splits::{self, Lineage};
+use crate::{links, moves};
 
 /// The key of the meta range that holds the catalog.
 pub const CATALOG_KEY: &[u8] = b"\0\0\0\0catalog";
@@ -86,6 +87,10 @@ pub struct KeyspaceView {
     pub indexes: Vec<IndexView>,
     /// Its oldest keys are deleted while keys and values take more; 0: none are.
     pub evict_above_bytes: u64,
+    /// Where it lives among regions and zones.
+    pub geography: Geography,
+    /// Its link to another cluster.
+    pub link: Option<v1::Link>,
     /// The restore that has made it.
     pub restore: Option<Restore>,
     /// Its ranges in the order of their intervals (and buckets).
@@ -122,7 +127,9 @@ pub struct NodeView {
     pub endpoint: String,
     /// Where it serves HTTP.
     pub http: String,
-    /// Its failure domain.
+    /// Its region; empty: it names none.
+    pub region: String,
+    /// Its failure domain, within that.
     pub zone: String,
     /// Its share of ranges, relative to the others'.
     pub weight: u32,
@@ -166,6 +173,8 @@ impl CatalogView {
             keyspaces.push(KeyspaceView {
                 indexes: indexes::of_keyspace(keyspace, &options)?,
                 evict_above_bytes: keyspace.evict_above_bytes,
+                geography: Geography::of(keyspace),
+                link: keyspace.link.clone(),
                 id: KeyspaceId(keyspace.id),
                 name: keyspace.name.clone(),
                 options,
@@ -378,6 +387,7 @@ fn node_view(node: &wire::CatalogNode) -> NodeView {
         id: NodeId(node.id),
         endpoint: node.endpoint.clone(),
         http: node.http.clone(),
+        region: node.region.clone(),
         zone: node.zone.clone(),
         weight: node.weight,
         removed: node.removed,
@@ -471,6 +481,7 @@ pub(crate) fn with_ranges(
     if next.ranges.len() > RANGES_MAX {
         return Err(CatalogError::TooManyRanges);
     }
+    regions::place_new(&mut next, name)?;
     Ok(next)
 }
 
@@ -505,7 +516,9 @@ pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalo
     let mut next = advance(base);
     let missing = || CatalogError::KeyspaceMissing(name.to_string());
     let found = base.keyspaces.iter().find(|k| k.name == name);
-    remove_keyspace(&mut next, found.ok_or_else(missing)?.id);
+    let found = found.ok_or_else(missing)?;
+    links::before_drop(&mut next, found)?;
+    remove_keyspace(&mut next, found.id);
     Ok(next)
 }
 

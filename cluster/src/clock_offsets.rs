@@ -56,6 +56,21 @@ impl Clocks {
         !self.0.is_empty()
     }
 
+    /// How far the own clock surely is from those of a majority, microseconds. A beat tells a peer's clock
+    /// to within the `round_trip` to it.
+    pub fn apart(&self, round_trip: impl Fn(NodeId) -> i64) -> u64 {
+        let surely = self.0.iter().filter_map(|(peer, beats)| {
+            let least = *beats.iter().max()?;
+            Some(
+                0.clamp(least, least.saturating_add(round_trip(*peer)))
+                    .unsigned_abs(),
+            )
+        });
+        let mut offsets: Vec<u64> = surely.chain([0]).collect();
+        offsets.sort_unstable();
+        offsets[offsets.len() / 2]
+    }
+
     /// What the clocks that were heard lately say of the own one.
     pub fn verdict(&self) -> Verdict {
         let nearest = self.0.values().filter_map(|beats| beats.iter().max());
@@ -114,6 +129,20 @@ mod tests {
         assert_eq!(verdict(&[HOUR]), (0, 0, HOUR));
         assert_eq!(verdict(&[-HOUR]), (0, -HOUR, HOUR));
         assert_eq!(verdict(&[-HOUR, -HOUR, 0]), (0, -HOUR, HOUR));
+    }
+
+    #[test]
+    fn the_way_of_a_beat_is_not_held_against_a_clock() {
+        let apart = |offsets: [i64; 2]| {
+            let mut clocks = Clocks::default();
+            clocks.hear(NodeId(2), offsets[0]);
+            clocks.hear(NodeId(3), offsets[1]);
+            clocks.apart(|_| 150)
+        };
+        assert_eq!(apart([-75, -75]), 0);
+        assert_eq!(apart([HOUR, -75]), 0, "another one is wrong");
+        assert_eq!(apart([200, 210]), 200);
+        assert_eq!(apart([-400, -400]), 250);
     }
 
     #[test]

@@ -246,11 +246,25 @@ fn are_together(one: &[u64], other: &[u64]) -> bool {
 
 /// The move that brings a range that is to be joined nearer to its neighbour: from where to where.
 /// `None`: they are on the same nodes.
-pub fn nearer(range: &RangeView, neighbour: &RangeView) -> Option<(NodeId, NodeId)> {
-    let lacks = |of: &RangeView, node: &NodeId| !of.replicas.contains(node);
-    let from = range.replicas.iter().find(|node| lacks(neighbour, node));
-    let to = neighbour.replicas.iter().find(|node| lacks(range, node));
-    Some((*from?, *to?))
+pub fn nearer(
+    view: &CatalogView,
+    range: &RangeView,
+    neighbour: &RangeView,
+) -> Option<(NodeId, NodeId)> {
+    let only = |of: &RangeView, other: &RangeView| {
+        Vec::from_iter(
+            of.replicas
+                .iter()
+                .copied()
+                .filter(|node| !other.replicas.contains(node)),
+        )
+    };
+    let (givers, takers) = (only(range, neighbour), only(neighbour, range));
+    let ways = givers
+        .iter()
+        .flat_map(|from| takers.iter().map(|to| (*from, *to)));
+    // On its way there it survives as much as it can.
+    ways.min_by_key(|way| view.crowding(range.id, Some(*way)))
 }
 
 /// Whether a move does so. No other is begun for a range that is to be joined.
@@ -269,6 +283,11 @@ pub(crate) fn brings_nearer(
 }
 
 impl RangeView {
+    /// Whether no replica of it is on its way, or still hands over what it knows.
+    pub fn rests(&self) -> bool {
+        self.moves.current.is_none() && self.moves.leaving.is_empty()
+    }
+
     /// Whether it is this range, or an earlier one that had its keys or stood beside them.
     pub fn knows(&self, former: RangeId) -> bool {
         self.id == former || self.lineage.before.contains(&former)
@@ -444,7 +463,7 @@ mod tests {
         assert!(with_held(&both, pair[1], number).is_err(), "they are apart");
         let now = view(&apart, &[]);
         let [one, other] = pair.map(|range| now.range(range).unwrap().1);
-        assert_eq!(nearer(other, one), Some((free, from)));
+        assert_eq!(nearer(&now, other, one), Some((free, from)));
         let together = moved(&apart, free, from).unwrap();
         held_for(&together, pair, number);
     }

@@ -72,6 +72,25 @@ fn all_know_moves(base: &wire::Catalog) -> Result<(), CatalogError> {
     all_know(base, MOVES_VERSION, "moves")
 }
 
+/// No move takes from what a keyspace is to survive.
+fn keeps_promise(
+    base: &wire::Catalog,
+    range: RangeId,
+    from: NodeId,
+    to: NodeId,
+) -> Result<(), CatalogError> {
+    if base.keyspaces.iter().all(|it| it.geography.is_none()) {
+        return Ok(());
+    }
+    let view = CatalogView::new(base.clone())?;
+    match view.geography(range).survive {
+        Some(what) if !view.keeps_promise(range, from, to) => Err(refused(format!(
+            "range {range} would not survive the loss of node {to}'s {what} any more: choose a node elsewhere"
+        ))),
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// A node of the cluster, to be changed.
 fn present(catalog: &mut wire::Catalog, node: NodeId) -> Result<&mut CatalogNode, CatalogError> {
     let known = catalog.nodes.iter_mut().find(|known| known.id == node.0);
@@ -101,6 +120,7 @@ pub fn with_move(
     all_know_moves(base)?;
     if !merges::brings_nearer(base, range, from, to) {
         splits::stays(base, range)?;
+        keeps_promise(base, range, from, to)?;
     }
     let mut next = advance(base);
     if present(&mut next, to)?.draining {

@@ -2,7 +2,8 @@
 //! strictly increasing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
@@ -25,6 +26,8 @@ pub struct NodeClock {
     correction: AtomicI64,
     cautious: AtomicI64,
     is_judged: AtomicBool,
+    /// See [`Clocks::apart`].
+    apart: AtomicU64,
 }
 
 impl NodeClock {
@@ -40,6 +43,7 @@ impl NodeClock {
             correction: AtomicI64::new(0),
             cautious: AtomicI64::new(0),
             is_judged: AtomicBool::new(false),
+            apart: AtomicU64::new(0),
         }
     }
 
@@ -98,6 +102,18 @@ impl NodeClock {
         self.base.store(self.look().1, Ordering::Relaxed);
         known.keep(peers);
         self.judge(&known)
+    }
+
+    /// To be called often: works out anew how far this clock is from the others, by the round trips to them.
+    pub fn compare(&self, round_trip: impl Fn(NodeId) -> Duration) {
+        let micros = |peer| i64::try_from(round_trip(peer).as_micros()).unwrap_or(i64::MAX);
+        let apart = self.peers.lock().apart(micros);
+        self.apart.store(apart, Ordering::Relaxed);
+    }
+
+    /// How far this node's own clock surely is from those of a majority.
+    pub fn apart(&self) -> Duration {
+        Duration::from_micros(self.apart.load(Ordering::Relaxed))
     }
 
     fn look(&self) -> (Timestamp, i64) {

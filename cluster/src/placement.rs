@@ -107,8 +107,8 @@ impl<'a> Placement<'a> {
         (self.held(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
-    /// Who takes a replica of a range that leaves `from`: of those who can, first whoever is in a zone
-    /// without one, then whoever has least.
+    /// Who takes a replica of a range that leaves `from`: of those who can, and with whom it survives as
+    /// much, first whoever spreads it best over regions and zones, then whoever has least.
     pub fn target(
         &self,
         range: RangeId,
@@ -116,19 +116,15 @@ impl<'a> Placement<'a> {
         can: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let (holders, moves) = (self.view.replicas(range), self.view.moves(range));
-        let staying = holders.iter().filter(|node| **node != from);
-        let zones: Vec<&str> = staying
-            .filter_map(|node| self.view.node(*node))
-            .map(|node| node.zone.as_str())
-            .collect();
         let takes = |node: &&NodeView| {
             let is_apart = !holders.contains(&node.id) && !moves.leaving.contains(&node.id.0);
-            is_apart && !node.removed && !node.draining && can(node.id)
+            let is_open = is_apart && !node.removed && !node.draining;
+            is_open && can(node.id) && self.view.keeps_promise(range, from, node.id)
         };
         let candidates = self.view.nodes().iter().filter(takes);
         let best = candidates.min_by_key(|node| {
-            let is_crowded = zones.contains(&node.zone.as_str());
-            (is_crowded, self.share(node), node.id)
+            let crowding = self.view.crowding(range, Some((from, node.id)));
+            (crowding, self.share(node), node.id)
         });
         best.map(|node| node.id)
     }
@@ -148,8 +144,8 @@ pub fn held_by(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
     ranges
 }
 
-/// The moves to begin now: first nodes that are being drained get empty, then all others get their
-/// shares. `lives`: who can be reached.
+/// The moves to begin now: first nodes that are being drained get empty, then ranges come to the
+/// regions and zones that they want, then all nodes get their shares. `lives`: who can be reached.
 pub fn moves_to_begin(
     view: &CatalogView,
     costs: &Costs,
@@ -157,10 +153,59 @@ pub fn moves_to_begin(
 ) -> Vec<PlannedMove> {
     let is_draining = |node: &NodeView| node.draining && !node.removed;
     if view.nodes().iter().any(is_draining) {
-        moves_of_drained(view, costs, lives)
-    } else {
-        moves_for_balance(view, costs, lives)
+        return moves_of_drained(view, costs, lives);
     }
+    let for_spread = moves_for_spread(view, costs, &lives);
+    if for_spread.is_empty() {
+        moves_for_balance(view, costs, lives)
+    } else {
+        for_spread
+    }
+}
+
+/// Replicas that go where their range is better spread, in a cluster with regions or of a keyspace that is to
+/// survive something.
+fn moves_for_spread(
+    view: &CatalogView,
+    costs: &Costs,
+    lives: &impl Fn(NodeId) -> bool,
+) -> Vec<PlannedMove> {
+    let has_regions = view.has_regions();
+    let keyspaces = view
+        .keyspaces()
+        .iter()
+        .filter(|it| has_regions || it.geography.survive.is_some());
+    let alike =
+        keyspaces.map(|keyspace| Vec::from_iter(keyspace.ranges.iter().map(|range| range.id)));
+    let mut loads = Placement::with_costs(view, costs);
+    let mut planned = Vec::new();
+    for ranges in has_regions
+        .then(|| vec![RangeId::META])
+        .into_iter()
+        .chain(alike)
+    {
+        let least = ranges.first().map(|range| view.least_crowding(*range));
+        for range in ranges {
+            let now = view.crowding(range, None);
+            if Some(now) <= least || is_busy(view, range) {
+                continue;
+            }
+            let can = |node: NodeId| lives(node) && loads.is_free(node);
+            let givers = view
+                .replicas(range)
+                .iter()
+                .copied()
+                .filter(|from| can(*from));
+            let ways = givers.filter_map(|from| Some((from, loads.target(range, from, can)?)));
+            let best = ways.map(|way| (view.crowding(range, Some(way)), way)).min();
+            if let Some((_, (from, to))) = best.filter(|(then, _)| *then < now) {
+                let begun = PlannedMove { range, from, to };
+                loads.begin(begun);
+                planned.push(begun);
+            }
+        }
+    }
+    planned
 }
 
 /// Whether a range moves or splits, and has to come to rest first.
@@ -217,13 +262,8 @@ fn moves_for_balance(
             takers.iter().any(|taker| taker.id == node) && loads.is_free(node) && helps(node)
         };
         let to = loads.target(range, from, can);
-        // A zone that has a replica already gets another one only from itself.
-        let zone = |node: NodeId| view.node(node).map(|node| node.zone.as_str());
-        let others = holders.iter().filter(|node| **node != from);
-        let is_apart = |to: &NodeId| {
-            let crowds = |other: &NodeId| zone(*other) == zone(*to);
-            zone(*to) == zone(from) || !others.clone().any(crowds)
-        };
+        let is_apart =
+            |to: &NodeId| view.crowding(range, Some((from, *to))) <= view.crowding(range, None);
         if let Some(to) = to.filter(is_apart) {
             let begun = PlannedMove { range, from, to };
             loads.begin(begun);
@@ -316,12 +356,10 @@ mod tests {
                 return (catalog, count);
             };
             assert!(count < 100, "it does not come to rest");
-            for range in catalog.ranges.iter_mut().filter(|r| r.id == one.range.0) {
-                let replicas = range.replicas.iter_mut();
-                replicas
-                    .filter(|n| **n == one.from.0)
-                    .for_each(|n| *n = one.to.0);
-            }
+            let range = catalog.ranges.iter_mut().find(|r| r.id == one.range.0);
+            let replicas = range.map_or(&mut catalog.meta_voters, |range| &mut range.replicas);
+            let leaving = replicas.iter_mut().filter(|node| **node == one.from.0);
+            leaving.for_each(|node| *node = one.to.0);
         }
         unreachable!("it counts on")
     }
@@ -363,6 +401,22 @@ mod tests {
             let holders: std::collections::BTreeSet<_> =
                 heavy.iter().map(|id| view.replicas(*id)).collect();
             assert_eq!(holders.len(), heavy.len());
+        }
+    }
+
+    #[test]
+    fn replicas_go_where_their_keyspace_wants_them_and_come_to_rest() {
+        use crate::regions::set_geography;
+        use crate::regions::tests::{by_region, catalog, wanting};
+        let mut base = catalog(3);
+        for (survive, leaders, wanted) in [("zone", "us", [0, 3, 0]), ("region", "", [1, 1, 1])] {
+            set_geography(&mut base, "k", &wanting(survive, leaders)).unwrap();
+            base = settle(base, &EQUAL).0;
+            let view = CatalogView::new(base.clone()).unwrap();
+            for range in &view.keyspace("k").unwrap().ranges {
+                assert_eq!(by_region(&view, range.id), wanted);
+            }
+            assert_eq!(by_region(&view, RangeId::META), [2, 2, 1]);
         }
     }
 

@@ -35,7 +35,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this program knows. A release that adds a log command, or a field that
 /// must not be lost, has a higher one than the release before it.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know of disks that take the place of lost ones.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 /// From this version on all nodes know of transactions over several ranges.
@@ -49,6 +49,8 @@ pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on all nodes know of indexes, aggregates and eviction.
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
+/// From this version on all nodes know of regions, leases for reads, and links.
+pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.

@@ -54,8 +54,16 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 /// Says how much of each range is beside its log, and for how long. `shown`: ranges of which
 /// anything was said to be.
 fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
+    let set = |range: RangeId, rows: usize, age: Duration| {
+        let range = range.0.to_string();
+        metrics::gauge!("quorate_overlay_rows", "range" => range.clone()).set(rows as f64);
+        metrics::gauge!("quorate_overlay_age_seconds", "range" => range).set(age.as_secs_f64());
+    };
+    // A range that has ended, or moved away, has nothing here any more.
+    let mut gone = shown.clone();
     for replica in replicas {
         let (range, rows) = (replica.range, replica.overlay_rows());
+        gone.remove(&range);
         let is_shown = match rows {
             0 => shown.remove(&range),
             _ => {
@@ -64,11 +72,12 @@ fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
             }
         };
         if is_shown {
-            let age = replica.overlay_age().unwrap_or_default().as_secs_f64();
-            let range = range.0.to_string();
-            metrics::gauge!("quorate_overlay_rows", "range" => range.clone()).set(rows as f64);
-            metrics::gauge!("quorate_overlay_age_seconds", "range" => range).set(age);
+            set(range, rows, replica.overlay_age().unwrap_or_default());
         }
+    }
+    for range in gone {
+        shown.remove(&range);
+        set(range, 0, Duration::ZERO);
     }
 }
 

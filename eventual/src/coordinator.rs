@@ -19,13 +19,13 @@ use crate::dedup::{Begun, Remembered};
 use crate::error::EventualError;
 use crate::log_entry::Step;
 use crate::node::{EventualNode, Inner};
-use crate::quorum::{Reach, Spread, Tally};
+use crate::quorum::{Holders, Reach, Spread, Tally};
 use crate::read::{ReadRequest, Wanted};
 use crate::replica::{Replica, Stamp, Written};
 use crate::replicate::{Progress, Replication, Stored, Waiter};
 use crate::seam::RangePlacement;
 
-/// Where a level still lacks holders after this, stand-ins are asked as well.
+/// Where a level still lacks holders after this, and the way to their regions, stand-ins are asked as well.
 const STAND_IN_PATIENCE: Duration = Duration::from_millis(50);
 /// One rung of an eventual write.
 #[derive(Clone, Copy, Debug)]
@@ -113,8 +113,14 @@ impl EventualNode {
         let replica = inner.replica(request.range)?;
         let me = inner.node;
         let primary = place.holders.is_primary(me);
-        let spread = place.holders.spread(me, |node| inner.reach(node));
-        let rungs = match meetable(&place, primary, &spread, request) {
+        let spread = inner.spread(&place.holders);
+        let farthest = spread
+            .primaries
+            .iter()
+            .map(|node| inner.peers.distance(*node))
+            .max();
+        let patience = STAND_IN_PATIENCE + farthest.unwrap_or_default();
+        let rungs = match meetable(&place, me, &spread, request) {
             Err(_) if !request.strong.is_empty() => Vec::new(),
             rungs => rungs?,
         };
@@ -154,21 +160,19 @@ impl EventualNode {
         // What the log has committed travels on, too: clocks stay without gaps.
         let met = match strong.met {
             Some((at, _)) => Some(at),
-            None => wait_for_rung(&waiter, &rungs)
+            None => wait_for_rung(&waiter, &rungs, patience)
                 .await
                 .map(|at| request.strong.len() + at),
         };
-        let tally = waiter.tally();
-        drop(waiter);
         let Some(rung) = met else {
-            let last = rungs
-                .last()
-                .map_or((1, false), |rung| (rung.wanted, rung.strict));
+            let last = rungs.last();
             return Err(EventualError::TooFewHolders {
-                wanted: last.0,
-                stored: tally.count(last.1),
+                wanted: last.map_or(1, |rung| rung.wanted),
+                stored: last.map_or(1, |rung| waiter.count(rung.copies, rung.strict)),
             });
         };
+        let tally = waiter.tally();
+        drop(waiter);
         let mut failed = strong.failed;
         failed.extend(unmet_above(rung, request, &rungs));
         Ok(WriteDone {
@@ -318,6 +322,12 @@ impl EventualNode {
 }
 
 impl Inner {
+    /// Whom this node asks of a range, and in which order.
+    pub(crate) fn spread(&self, holders: &Holders) -> Spread {
+        let spread = holders.spread(self.node, |node| self.reach(node));
+        holders.nearest_first(spread, |node| self.peers.distance(node))
+    }
+
     /// What is known of the way to another node.
     pub(crate) fn reach(&self, node: NodeId) -> Reach {
         match (self.peers.reachable(node), self.peers.steady(node)) {
@@ -425,6 +435,7 @@ fn planned(
 struct Meetable {
     /// Its place in the request.
     at: usize,
+    copies: Copies,
     wanted: usize,
     strict: bool,
     memory: bool,
@@ -434,7 +445,7 @@ struct Meetable {
 /// The rungs that can be met with who is reachable.
 fn meetable(
     place: &RangePlacement,
-    primary: bool,
+    me: NodeId,
     spread: &Spread,
     request: &WriteRequest,
 ) -> Result<Vec<Meetable>, EventualError> {
@@ -442,8 +453,13 @@ fn meetable(
     let mut unmet = None;
     for (at, rung) in request.rungs.iter().enumerate() {
         let wanted = place.holders.wanted(rung.copies)?;
-        let primaries = usize::from(primary) + spread.primaries.len();
-        let stand_ins = usize::from(!primary) + spread.stand_ins.len();
+        let counted = |nodes: &[NodeId]| {
+            let counts = |node: &&NodeId| place.holders.counts(rung.copies, me, **node);
+            nodes.iter().filter(counts).count()
+        };
+        let primary = place.holders.is_primary(me);
+        let primaries = usize::from(primary) + counted(&spread.primaries);
+        let stand_ins = usize::from(!primary) + counted(&spread.stand_ins);
         let strict = rung.strict && !is_planted(Bug::SloppyAsStrict);
         let reachable = primaries + if strict { 0 } else { stand_ins };
         if reachable < wanted {
@@ -457,6 +473,7 @@ fn meetable(
         }
         rungs.push(Meetable {
             at,
+            copies: rung.copies,
             wanted,
             strict,
             memory: rung.ack == Ack::Memory,
@@ -471,11 +488,16 @@ fn meetable(
 
 /// Waits until a rung is met: the first one until its deadline, then the next one. Stand-ins are
 /// asked where primaries are slow.
-async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable]) -> Option<usize> {
+async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable], patience: Duration) -> Option<usize> {
     for rung in rungs {
-        let mut impatient = Instant::now() + STAND_IN_PATIENCE;
+        let mut impatient = Instant::now()
+            + if rung.copies.is_local() {
+                STAND_IN_PATIENCE
+            } else {
+                patience
+            };
         loop {
-            match waiter.progress(rung.wanted, rung.strict) {
+            match waiter.progress(rung.wanted, rung.copies, rung.strict) {
                 Progress::Met => return Some(rung.at),
                 Progress::Ended if rung.strict || !waiter.ask_stand_in() => break,
                 Progress::UnderWay | Progress::Ended => {}

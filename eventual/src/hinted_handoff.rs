@@ -116,12 +116,13 @@ impl Inner {
                 .fetch_add(count, Ordering::Relaxed);
             let dots = handed;
             replica.do_step(&Step::Held { node, dots })?;
-            self.pace(bytes).await;
+            self.pace(node, bytes).await;
         }
     }
 
     /// Keeps background traffic within its budget.
-    pub(crate) async fn pace(&self, bytes: usize) {
+    pub(crate) async fn pace(&self, node: NodeId, bytes: usize) {
+        self.peers.pace(node, bytes).await;
         let budget = self.options.background_bytes_per_second.max(1) as f64;
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / budget)).await;
     }

@@ -2,6 +2,10 @@
 //!
 //! Pure code over names of nodes; reachability is an argument.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use quorate_types::{Copies, NodeId};
 use thiserror::Error;
 
@@ -12,8 +16,10 @@ pub struct Holders {
     pub primaries: Vec<NodeId>,
     /// All others, in the order in which they stand in.
     pub stand_ins: Vec<NodeId>,
-    /// Primaries in the zone of this node.
+    /// Primaries in the region of this node; in its zone, where there are no regions.
     pub local: usize,
+    /// Of each node; empty where there are none.
+    pub regions: Arc<BTreeMap<NodeId, String>>,
 }
 
 /// The level wants more than there is. No effect.
@@ -34,9 +40,9 @@ impl Holders {
     pub fn wanted(&self, copies: Copies) -> Result<usize, TooMany> {
         let primaries = self.primaries.len();
         let wanted = match copies {
-            Copies::One => 1,
+            Copies::One | Copies::Local => 1,
             Copies::Quorum => primaries / 2 + 1,
-            // Without a primary in this zone the level is a plain quorum's.
+            // Without a primary near this node the level is a plain quorum's.
             Copies::LocalQuorum if self.local == 0 => primaries / 2 + 1,
             Copies::LocalQuorum => self.local / 2 + 1,
             Copies::All => primaries,
@@ -46,6 +52,34 @@ impl Holders {
             return Err(TooMany { wanted, primaries });
         }
         Ok(wanted)
+    }
+
+    /// Whether a node's word counts for a level that `me` coordinates: for a local one only within the
+    /// region, if the range lives there at all.
+    pub fn counts(&self, copies: Copies, me: NodeId, node: NodeId) -> bool {
+        !copies.is_local() || self.local == 0 || self.regions.get(&me) == self.regions.get(&node)
+    }
+
+    /// Has the nearest be asked first, where there are regions. Stand-ins beside a primary that is away come
+    /// before all others: what they keep for it then crosses no ocean a second time.
+    pub fn nearest_first(
+        &self,
+        mut spread: Spread,
+        distance: impl Fn(NodeId) -> Duration,
+    ) -> Spread {
+        if self.regions.is_empty() {
+            return spread;
+        }
+        let steady = spread.primaries.len() - spread.flapping;
+        spread.primaries[..steady].sort_by_cached_key(|node| distance(*node));
+        let missing = &spread.missing;
+        spread.stand_ins.sort_by_cached_key(|node| {
+            let is_beside = missing
+                .iter()
+                .any(|it| self.regions.get(it) == self.regions.get(node));
+            (!is_beside, distance(*node))
+        });
+        spread
     }
 
     /// Whether a node holds the range.
@@ -147,7 +181,37 @@ mod tests {
             primaries: vec![NodeId(1), NodeId(2), NodeId(3)],
             stand_ins: vec![NodeId(4), NodeId(5)],
             local,
+            regions: Arc::default(),
         }
+    }
+
+    #[test]
+    fn local_levels_count_within_the_region_and_the_nearest_are_asked_first() {
+        let regions = (1..)
+            .map(NodeId)
+            .zip(["eu", "asia", "us", "eu", "asia"].map(str::to_owned));
+        let holders = Holders {
+            regions: Arc::new(regions.collect()),
+            ..holders(1)
+        };
+        let counts = |copies, node| holders.counts(copies, NodeId(1), NodeId(node));
+        assert!(counts(Copies::LocalQuorum, 4) && counts(Copies::Quorum, 2));
+        assert!(!counts(Copies::LocalQuorum, 2) && !counts(Copies::Local, 3));
+        let distance =
+            |node: NodeId| Duration::from_millis([0, 150, 20, 0, 150][node.0 as usize - 1]);
+        let without = |away: u64| {
+            let reach = |node: NodeId| {
+                if node.0 == away {
+                    Reach::Away
+                } else {
+                    Reach::Steady
+                }
+            };
+            holders.nearest_first(holders.spread(NodeId(1), reach), distance)
+        };
+        assert_eq!(without(0).primaries, [NodeId(3), NodeId(2)]);
+        assert_eq!(without(0).stand_ins, [NodeId(4), NodeId(5)]);
+        assert_eq!(without(2).stand_ins, [NodeId(5), NodeId(4)]);
     }
 
     #[test]

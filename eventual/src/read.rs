@@ -88,7 +88,7 @@ impl EventualNode {
         let place = inner.place(request.range)?;
         let copies = place.holders.wanted(request.copies)?;
         let me = inner.node;
-        let spread = place.holders.spread(me, |node| inner.reach(node));
+        let spread = inner.spread(&place.holders);
         let mut others: Vec<NodeId> = spread.stand_ins.iter().rev().copied().collect();
         others.extend(spread.primaries.iter().rev());
         let mut reading = Reading {
@@ -104,6 +104,9 @@ impl EventualNode {
             everyone: others.clone(),
             others,
         };
+        reading
+            .others
+            .retain(|node| place.holders.counts(request.copies, me, *node));
         reading.look_here(spread.primaries.is_empty())?;
         let reachable = reading.known.len() + reading.others.len();
         if reachable < copies {

@@ -53,6 +53,11 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_PAUSE: Duration = Duration::from_millis(20);
 /// What a log is to absorb is left to it this long; then it is compared as well.
 const ABSORBED_WITHIN: Duration = Duration::from_secs(2);
+/// So much longer for each row that waits on this node beyond a few, up to a limit. Replicas let absorbed rows
+/// go at different moments: a comparison would bring them back, and make a backlog grow.
+const ABSORBING_A_ROW: Duration = Duration::from_millis(10);
+const BACKLOG_ROWS: usize = 256;
+const ABSORBED_WITHIN_MAX: Duration = Duration::from_secs(60);
 
 /// What a repair of one range with one peer came to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,15 +112,28 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 
 impl Inner {
     async fn compare_all(&self) {
-        for replica in self.all_replicas() {
+        let replicas = self.all_replicas();
+        let rows: usize = replicas.iter().map(|replica| replica.overlay_rows()).sum();
+        let backlog = u32::try_from(rows.saturating_sub(BACKLOG_ROWS)).unwrap_or(u32::MAX);
+        let with_backlog = (ABSORBED_WITHIN + ABSORBING_A_ROW * backlog).min(ABSORBED_WITHIN_MAX);
+        for replica in replicas {
             let Ok(place) = self.place(replica.range) else {
                 continue;
             };
-            let primaries = &place.holders.primaries;
+            // What a replica nearby has given need not come from afar.
+            let mut primaries = place.holders.primaries.clone();
+            primaries.sort_by_cached_key(|node| self.peers.distance(*node));
             if place.holders.is_primary(self.node) {
                 // A log brings all replicas what it absorbs: only what it does not is compared.
                 let has_log = replica.has_log() && replica.is_filled();
-                if has_log && !replica.lingers(ABSORBED_WITHIN) {
+                let leader = self.committed_state.leader(replica.range);
+                let is_led = leader.is_some_and(|it| it == self.node || self.peers.reachable(it));
+                let within = if is_led {
+                    with_backlog
+                } else {
+                    ABSORBED_WITHIN
+                };
+                if has_log && !replica.lingers(within) {
                     continue;
                 }
                 let leaving = place.leaving.iter().filter(|_| !replica.is_filled());
@@ -401,7 +419,7 @@ impl Session<'_> {
         self.owed_bytes += bytes;
         if self.owed_bytes >= PACE_BYTES {
             let owed = std::mem::take(&mut self.owed_bytes);
-            self.inner.pace(owed).await;
+            self.inner.pace(self.peer, owed).await;
         }
         Ok(answer)
     }

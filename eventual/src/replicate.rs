@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::internal::Store;
 use quorate_types::causal::Dot;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{Copies, NodeId, RangeId};
 use tokio::sync::Notify;
 
 use crate::node::Inner;
@@ -198,24 +198,38 @@ impl Waiter {
         self.write.state.lock().tally.clone()
     }
 
-    /// Whether `wanted` holders have it, and whether more may come.
-    pub(crate) fn progress(&self, wanted: usize, strict: bool) -> Progress {
+    /// How many of those who have it count for a level.
+    pub(crate) fn count(&self, copies: Copies, strict: bool) -> usize {
+        if !strict && !copies.is_local() {
+            return self.write.state.lock().tally.count(false);
+        }
         // Some may have said that they hold the range before it has moved: of two sets of holders none
         // would have a majority.
-        let place = strict.then(|| self.inner.place(self.write.range));
-        let state = self.write.state.lock();
-        let count = match place {
-            None => state.tally.count(false),
-            Some(Err(_)) => 0,
-            Some(Ok(place)) => {
-                let primaries = state.tally.primaries.iter();
-                let holding = primaries.filter(|node| place.holders.is_primary(**node));
-                holding.count()
-            }
+        let Ok(place) = self.inner.place(self.write.range) else {
+            return if strict {
+                0
+            } else {
+                self.write.state.lock().tally.count(false)
+            };
         };
-        if count >= wanted {
+        let (holders, state) = (&place.holders, self.write.state.lock());
+        let primaries = state
+            .tally
+            .primaries
+            .iter()
+            .filter(|node| !strict || holders.is_primary(**node));
+        let all = primaries.chain(state.tally.stand_ins.iter().filter(|_| !strict));
+        all.filter(|node| holders.counts(copies, self.inner.node, **node))
+            .count()
+    }
+
+    /// Whether `wanted` holders of a level have it, and whether more may come.
+    pub(crate) fn progress(&self, wanted: usize, copies: Copies, strict: bool) -> Progress {
+        // In this order: who answers in between is counted, or still under way.
+        let under_way = self.write.state.lock().under_way;
+        if self.count(copies, strict) >= wanted {
             Progress::Met
-        } else if state.under_way > 0 {
+        } else if under_way > 0 {
             Progress::UnderWay
         } else {
             Progress::Ended

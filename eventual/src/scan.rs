@@ -154,13 +154,15 @@ impl EventualNode {
         let place = inner.place(request.range)?;
         let wanted = place.holders.wanted(request.copies)?;
         let me = inner.node;
-        let spread = place.holders.spread(me, |node| inner.reach(node));
+        let spread = inner.spread(&place.holders);
         // The last in the list is asked first.
         let mut others: Vec<NodeId> = spread.primaries.iter().rev().copied().collect();
         if place.holders.is_primary(me) {
             // It costs nothing.
             others.push(me);
         }
+        let everyone = others.clone();
+        others.retain(|node| place.holders.counts(request.copies, me, *node));
         if others.len() < wanted {
             return Err(EventualError::Unreachable {
                 range: request.range,
@@ -169,7 +171,6 @@ impl EventualNode {
                 missing: spread.missing,
             });
         }
-        let everyone = others.clone();
         let wanted_by = request.wanted.best_by.unwrap_or(request.deadline);
         let mut pause = SESSION_PAUSE;
         loop {

@@ -66,6 +66,14 @@ pub trait Peers: Send + Sync {
     /// another can be asked.
     fn steady(&self, node: NodeId) -> bool;
 
+    /// The round trip to a node of another region; zero within the own one.
+    fn distance(&self, _node: NodeId) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Waits for as long as so many bytes of background work take of the bandwidth to a node's region.
+    async fn pace(&self, _node: NodeId, _bytes: usize) {}
+
     /// The wall clock.
     fn now(&self) -> Timestamp;
 

@@ -27,8 +27,9 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::opaque::ClusterTag;
+use crate::request::receipt::as_micros;
 use crate::request::request_ids::RequestIds;
-use crate::request::response::{Answer, effect_of, hold, payload_bytes};
+use crate::request::response::{Answer, effect_of, hold, payload_bytes, receipt_in};
 use crate::request::schema::Schemas;
 use crate::request::validate;
 use crate::watch::limits::Watches;
@@ -200,18 +201,22 @@ impl Gateway {
                     // Past it the request is refused by what is known here.
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
-                self.execute_through_splits(request, context).await
+                match self.may_change(&request, &context) {
+                    Ok(()) => self.execute_through_splits(request, context).await,
+                    Err(refused) => Err(refused),
+                }
             }
             Err(error) => Err(error),
         };
-        let result = result.and_then(|response| self.make_room(response));
+        let mut result = result.and_then(|response| self.make_room(response));
         if context.forwarded.is_some() {
             // Counted as a request where its client is.
             self.meters().forwarded();
             return result;
         }
-        match &result {
+        match &mut result {
             Ok(response) => {
+                self.name_region(response);
                 let took = context.arrived.elapsed();
                 self.meters().served(operation, response, took);
                 self.costs().served(response, took);
@@ -219,6 +224,18 @@ impl Gateway {
             Err(error) => self.meters().failed(operation, error.code()),
         }
         result
+    }
+
+    /// Has a receipt say where the node is that served, and how far that is from here.
+    fn name_region(&self, response: &mut Response) {
+        let distances = self.node().distances();
+        if distances.has_regions()
+            && let Some(receipt) = receipt_in(response)
+        {
+            let node = NodeId(receipt.node);
+            receipt.region = self.node().catalog().region_of(node).to_owned();
+            receipt.distance_us = as_micros(distances.to(node));
+        }
     }
 
     fn admit(&self, request: &Request, context: &Context) -> Result<Admitted, GatewayError> {

@@ -20,6 +20,7 @@ mod console;
 mod etcd;
 mod eventual;
 mod gateway;
+mod links;
 mod metrics;
 mod monitoring;
 mod planted_bugs;
@@ -33,7 +34,7 @@ mod watch;
 
 pub use access::rules::http_paths;
 pub use access::{AuditPolicy, AuditSink, JwtKeys, JwtKeysError, JwtOptions};
-pub use admin::as_json::{advice_as_json, explain_as_json, status_as_json};
+pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
 pub use etcd::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
 pub use eventual::raft_adapter::start_eventual;
 pub use gateway::{Gateway, GatewayOptions};

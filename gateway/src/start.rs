@@ -7,6 +7,7 @@ use quorate_raft::RaftNode;
 
 use crate::background::{clock_check, eviction, foreign_leases, indexes, transactions};
 use crate::gateway::{Gateway, GatewayOptions};
+use crate::links;
 use crate::server::peer;
 
 impl Gateway {
@@ -20,6 +21,7 @@ impl Gateway {
         tokio::spawn(transactions::watch(gateway.downgrade()));
         tokio::spawn(indexes::watch(gateway.downgrade()));
         tokio::spawn(eviction::watch(gateway.downgrade()));
+        tokio::spawn(links::watch(gateway.downgrade()));
         gateway
     }
 }

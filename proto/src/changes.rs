@@ -8,7 +8,7 @@ use quorate_types::causal::{MAP_DEPTH_MAX, Update};
 
 use crate::v1::{self, change::Change, change::Elements, change::Field, change::Fields};
 
-/// An update as it travels.
+/// An update as it travels. A link's does not travel: it becomes a change that says nothing, and is refused.
 pub fn to_wire(update: Update) -> v1::Change {
     let change = match update {
         Update::Put(value) => Change::Put(value),
@@ -26,6 +26,7 @@ pub fn to_wire(update: Update) -> v1::Change {
                 fields: fields.collect(),
             })
         }
+        Update::Linked(_) => return v1::Change { change: None },
     };
     v1::Change {
         change: Some(change),

@@ -76,6 +76,25 @@ fn age(level: &v1::LevelOutlook) -> String {
     bound.or(estimate).unwrap_or_else(|| "-".to_owned())
 }
 
+/// What the keyspace wants of regions and zones; none: there is nothing to say.
+fn geography(geography: &v1::Geography, has_regions: bool) -> Option<String> {
+    let mut said = Vec::new();
+    if !geography.survive().is_empty() {
+        said.push(format!("survives the loss of a {}", geography.survive()));
+    }
+    match geography.leaders() {
+        "" if has_regions => said.push("leaders go where the writes come from".to_owned()),
+        "" => {}
+        region => said.push(format!("leaders are in {region}")),
+    }
+    if let Some(bound) = geography.lease_reads_ms.filter(|bound| *bound > 0) {
+        said.push(format!(
+            "they read by a lease, trusting clocks to {bound} ms"
+        ));
+    }
+    (!said.is_empty()).then(|| said.join("; "))
+}
+
 /// Why the range of a key is busy.
 fn busy_with(hot: &v1::HotKey) -> String {
     let (share, requests) = (percent(hot.share), hot.range_requests_per_second);
@@ -93,6 +112,17 @@ fn print(output: &mut Output, answer: &v1::ExplainResponse) -> Result<(), CliErr
     output.line(format!(
         "range {range}, mode {mode}, as node {node} sees it now"
     ))?;
+    let has_regions = answer
+        .holders
+        .iter()
+        .any(|holder| !holder.region.is_empty());
+    if let Some(text) = answer
+        .geography
+        .as_ref()
+        .and_then(|it| geography(it, has_regions))
+    {
+        output.line(text)?;
+    }
     if let Some(hot) = &answer.hot_key {
         output.line(busy_with(hot))?;
     }
@@ -109,8 +139,13 @@ fn print(output: &mut Output, answer: &v1::ExplainResponse) -> Result<(), CliErr
             (false, true) => "in reach",
             (false, false) => "out of reach",
         };
+        let node = match (holder.region.as_str(), holder.distance_us) {
+            ("", _) => holder.node.to_string(),
+            (region, 0) => format!("{} in {region}", holder.node),
+            (region, micros) => format!("{} in {region}, {} away", holder.node, millis(micros)),
+        };
         [
-            holder.node.to_string(),
+            node,
             role.to_owned(),
             state.to_owned(),
             latency(holder.read_p50_us, holder.read_p99_us),

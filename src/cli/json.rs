@@ -182,6 +182,13 @@ pub fn receipt(receipt: &Receipt) -> Value {
     if let (Some(age), Some(object)) = (receipt.cached_age, value.as_object_mut()) {
         object.insert("cached_age_ms".to_owned(), json!(age.as_millis() as u64));
     }
+    if !receipt.region.is_empty() {
+        value["region"] = json!(receipt.region);
+        value["distance_us"] = json!(receipt.distance.as_micros() as u64);
+    }
+    if receipt.by_lease {
+        value["by_lease"] = json!(true);
+    }
     value
 }
 
@@ -217,6 +224,15 @@ pub fn receipt_line(receipt: &Receipt) -> String {
             .collect::<Vec<_>>(),
         receipt.revision.0,
     );
+    if !receipt.region.is_empty() {
+        line.push_str(&format!(", in region {}", receipt.region));
+    }
+    if !receipt.distance.is_zero() {
+        line.push_str(&format!(" {:.0?} away", receipt.distance));
+    }
+    if receipt.by_lease {
+        line.push_str(", by the leader's lease");
+    }
     if let Some(age) = receipt.staleness {
         line.push_str(&format!(", at most {} ms old", age.as_millis()));
     }
@@ -328,6 +344,9 @@ mod tests {
             context: Bytes::new(),
             staleness: Some(Duration::from_millis(3)),
             visible_after: Some(Duration::from_micros(700)),
+            region: String::new(),
+            distance: Duration::ZERO,
+            by_lease: false,
             tentative: false,
             siblings: 0,
             replaced_unseen: 0,

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::{Client, KeyspaceChange, Upkeep};
+use quorate_gateway::geography_as_json;
 use quorate_proto::v1;
 use quorate_types::{
-    Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, format_duration,
+    Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, Survive, format_duration,
     parse_duration,
 };
 use serde_json::{Value, json};
@@ -64,7 +65,7 @@ pub(super) struct CreateArgs {
     /// ordered, or hash(N)
     #[arg(long)]
     partitioning: Option<Partitioning>,
-    /// Copies of each key [default: 3, or as many as there are nodes]
+    /// Copies of each key [default: 3, or as many as there are nodes; 5 to survive a region]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
     #[command(flatten)]
@@ -111,6 +112,15 @@ struct LimitArgs {
     /// A cache, of mode eventual: above so many bytes the keys written longest ago are deleted; 0: none are
     #[arg(long = "evict-above", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     evict_above_bytes: Option<u64>,
+    /// zone or region: what may be lost as a whole, and the keyspace goes on; none: no promise
+    #[arg(long, value_name = "WHAT", value_parser = ["zone", "region", "none"])]
+    survive: Option<String>,
+    /// The region of its leaders; auto: where the writes come from [new keyspaces: auto]
+    #[arg(long, value_name = "REGION")]
+    leaders: Option<String>,
+    /// Linearizable reads without a round trip, right while no two clocks are farther apart than this; 0: off
+    #[arg(long, value_name = "CLOCK_BOUND", value_parser = parse_duration)]
+    lease_reads: Option<Duration>,
 }
 
 impl CreateArgs {
@@ -139,6 +149,21 @@ impl CreateArgs {
 }
 
 impl LimitArgs {
+    fn geography(&self) -> Option<v1::Geography> {
+        let unless = |said: &Option<String>, nothing: &str| {
+            said.clone()
+                .map(|it| if it == nothing { String::new() } else { it })
+        };
+        let millis =
+            |bound: Duration| u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
+        let geography = v1::Geography {
+            survive: unless(&self.survive, "none"),
+            leaders: unless(&self.leaders, "auto"),
+            lease_reads_ms: self.lease_reads.map(millis),
+        };
+        (geography != v1::Geography::default()).then_some(geography)
+    }
+
     fn change(&self) -> KeyspaceChange {
         KeyspaceChange {
             history: self.history,
@@ -159,10 +184,20 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
             let admin = client.admin();
             let mut options = args.options();
             if args.replication.is_none() {
-                let nodes = u8::try_from(admin.status().await?.nodes.len()).unwrap_or(u8::MAX);
-                options.replication = options.replication.min(nodes).max(1);
+                let nodes = admin.status().await?.nodes;
+                let survive: Option<Survive> =
+                    args.limits.survive.as_ref().and_then(|it| it.parse().ok());
+                options.replication = match survive {
+                    Some(survive) => {
+                        survive.replication(nodes.iter().map(|node| node.region.as_str()))
+                    }
+                    None => u8::try_from(nodes.len())
+                        .unwrap_or(u8::MAX)
+                        .clamp(1, options.replication),
+                };
             }
             let upkeep = Upkeep {
+                geography: args.limits.geography(),
                 splitting: args.limits.split.unwrap_or_default(),
                 together: args.limits.together.unwrap_or_default(),
                 evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
@@ -212,9 +247,12 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
     if let Some(bytes) = args.limits.evict_above_bytes {
         altered = Some(admin.set_eviction(name, bytes).await?);
     }
+    if let Some(geography) = args.limits.geography() {
+        altered = Some(admin.set_geography(name, geography).await?);
+    }
     let Some(altered) = altered else {
         let hint = "what can be changed: --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
-                    --split, --together, --evict-above";
+                    --split, --together, --evict-above, --survive, --leaders, --lease-reads";
         return Err(CliError::usage("nothing to change", hint));
     };
     print_one(output, &altered, "altered")
@@ -278,6 +316,7 @@ fn as_json(keyspace: &v1::Keyspace) -> Value {
         "ranges": keyspace.ranges,
         "split": split_of(keyspace),
         "together": keyspace.together,
+        "geography": keyspace.geography.as_ref().map(geography_as_json),
     })
 }
 
@@ -314,6 +353,9 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
         0 => "none".to_owned(),
         bytes => super::table::bytes(bytes),
     };
+    let geography = keyspace.geography.clone().unwrap_or_default();
+    let or =
+        |said: &str, otherwise: &str| if said.is_empty() { otherwise } else { said }.to_owned();
     let rows = [
         ("name", keyspace.name.clone()),
         ("id", keyspace.id.to_string()),
@@ -321,15 +363,14 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
         ("conflict", options.conflict),
         ("partitioning", options.partitioning),
         ("api", api),
-        (
-            "together",
-            if keyspace.together.is_empty() {
-                "none".to_owned()
-            } else {
-                keyspace.together.clone()
-            },
-        ),
+        ("together", or(&keyspace.together, "none")),
         ("copies", options.replication.to_string()),
+        ("survives", or(geography.survive(), "no promise")),
+        ("leaders", or(geography.leaders(), "auto")),
+        (
+            "lease reads",
+            or_none(geography.lease_reads_ms.map(u64::from)),
+        ),
         ("history", history(options.history_ms)),
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),
@@ -370,7 +411,7 @@ mod tests {
             json!({"name":"orders","id":3,"mode":"strong","conflict":"siblings",
                    "partitioning":"hash(2)","replication":3,"api":"quorate","history_ms":0,"ttl_ms":0,
                    "key_max_bytes":4096,"value_max_bytes":1_048_576,"quota_bytes":0,"evict_above_bytes":0,
-                   "ranges":[4,5],"split":"by-hand","together":""})
+                   "ranges":[4,5],"split":"by-hand","together":"","geography":null})
         );
     }
 }

@@ -40,6 +40,7 @@ mod job;
 pub mod json;
 mod keyspace;
 mod lease;
+mod link;
 mod lock;
 mod metrics;
 mod moment;
@@ -155,6 +156,9 @@ enum Command {
     /// Create, list and drop secondary indexes
     #[command(subcommand)]
     Index(index::IndexCommand),
+    /// Link keyspaces with those of other clusters: both ways, or as a copy to read
+    #[command(subcommand)]
+    Link(link::LinkCommand),
     /// Make, keep, end and show leases: keys that go when nobody keeps them
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
@@ -362,6 +366,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Resolve(args) => resolve::run(args, global.session()?).await,
         Command::Outcome(args) => outcome::run(args, global.session()?).await,
         Command::Keyspace(command) => keyspace::run(command, global.session()?).await,
+        Command::Link(command) => link::run(command, global.session()?).await,
         Command::Lease(command) => lease::run(command, global.session()?).await,
         Command::Lock(args) => lock::lock(args, global.session()?).await,
         Command::Elect(args) => lock::elect(args, global.session()?).await,
@@ -537,6 +542,10 @@ mod tests {
             "quorate outcome r7-00c0ffee00000001-42",
             "quorate keyspace create n --mode strong --partitioning hash(16) --replication 3 --history 5m",
             "quorate keyspace alter n --history 1h",
+            "quorate keyspace create n --survive region --leaders eu --lease-reads 100ms",
+            "quorate link create east a:1,b:2 --keyspace k",
+            "quorate link promote east --force --yes",
+            "quorate server --id 1 --dir d --locality region=eu,zone=a",
             "quorate keyspace list",
             "quorate keyspace show n",
             "quorate keyspace drop n",

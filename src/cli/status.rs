@@ -79,7 +79,10 @@ fn row(node: &v1::NodeStatus, seen: &HashMap<u64, v1::PeerView>) -> [String; 16]
         node.id.to_string(),
         node.endpoint.clone(),
         node.http.clone(),
-        node.zone.clone(),
+        match node.region.as_str() {
+            "" => node.zone.clone(),
+            region => format!("{region}/{}", node.zone),
+        },
         state(node),
         known(node.ranges.to_string()),
         known(node.leaders.to_string()),

@@ -32,6 +32,8 @@ static RUNNING: RwLock<()> = RwLock::new(());
 pub enum Turn {
     /// Others may have one as well.
     Beside(#[expect(dead_code, reason = "held, not read")] RwLockReadGuard<'static, ()>),
+    /// It has the right by another cluster: to ask again would wait for one that waits for it.
+    Again,
     /// No other test has one.
     Alone(#[expect(dead_code, reason = "held, not read")] RwLockWriteGuard<'static, ()>),
 }
@@ -130,6 +132,13 @@ impl Cluster {
     /// Starts a cluster, and waits for nothing.
     pub fn launch(nodes: u64) -> Cluster {
         Cluster::launch_with(nodes, None, beside())
+    }
+
+    /// Starts a second cluster for the same test, and waits until it serves.
+    pub async fn another(&self, nodes: u64) -> Cluster {
+        let cluster = Cluster::launch_with(nodes, None, Turn::Again);
+        cluster.ready().await;
+        cluster
     }
 
     fn launch_with(nodes: u64, fault: Option<&'static str>, turn: Turn) -> Cluster {
@@ -347,6 +356,11 @@ impl Cluster {
         let ran = self.run(arguments).await;
         assert_eq!(ran.code, code, "{arguments:?}: {ran:?}");
         ran
+    }
+
+    /// The same for a line of words without spaces in them.
+    pub async fn typed(&self, code: i32, line: &str) -> Ran {
+        self.expect(code, &Vec::from_iter(line.split(' '))).await
     }
 
     /// Runs a command with bytes on its standard input.

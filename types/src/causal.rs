@@ -51,7 +51,7 @@ pub use encoding::DecodeError;
 pub use evaluate::{EvaluateError, Field, KeyReading, Reading, Shown, evaluate};
 pub use intervals::Intervals;
 pub use join::{Outcome, accept, expire, join_key, join_range, settle};
-pub use part::{MAP_DEPTH_MAX, Part, PartError};
+pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use record::{KeyState, Record, Value};
 pub use store::{RangeImage, RangeStore};
 pub use unsettled::Unsettled;

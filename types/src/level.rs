@@ -14,7 +14,7 @@ use crate::duration::{format_duration, parse_duration};
 use crate::error::ParseError;
 
 const LEVELS_ALLOWED: &str = "linearizable, bounded:DURATION (above 0), session, stale, \
-     eventual:R with R one of one, quorum, local_quorum, all or 1 to 255; for writes an \
+     eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an \
      eventual level may go on with ,strict and ,memory";
 
 /// How many nodes an eventual read asks, or an eventual write is stored on.
@@ -24,7 +24,9 @@ pub enum Copies {
     One,
     /// More than half of the primaries' number.
     Quorum,
-    /// More than half of the primaries' number in the own zone.
+    /// One in the own region.
+    Local,
+    /// More than half of the primaries' number in the own region; without regions, in the own zone.
     LocalQuorum,
     /// As many as there are primaries.
     All,
@@ -32,11 +34,19 @@ pub enum Copies {
     Count(u8),
 }
 
+impl Copies {
+    /// Whether only holders in the own region count.
+    pub const fn is_local(self) -> bool {
+        matches!(self, Self::Local | Self::LocalQuorum)
+    }
+}
+
 impl fmt::Display for Copies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::One => f.write_str("one"),
             Self::Quorum => f.write_str("quorum"),
+            Self::Local => f.write_str("local"),
             Self::LocalQuorum => f.write_str("local_quorum"),
             Self::All => f.write_str("all"),
             Self::Count(count) => count.fmt(f),
@@ -51,6 +61,7 @@ impl FromStr for Copies {
         match text {
             "one" => Ok(Self::One),
             "quorum" => Ok(Self::Quorum),
+            "local" | "local_one" => Ok(Self::Local),
             "local_quorum" => Ok(Self::LocalQuorum),
             "all" => Ok(Self::All),
             number => Some(number)
@@ -59,7 +70,7 @@ impl FromStr for Copies {
                 .filter(|count| *count > 0)
                 .map(Self::Count)
                 .ok_or_else(|| {
-                    let allowed = "one, quorum, local_quorum, all, or 1 to 255";
+                    let allowed = "one, quorum, local, local_quorum, all, or 1 to 255";
                     ParseError::new("number of copies", text, allowed)
                 }),
         }

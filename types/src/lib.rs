@@ -37,7 +37,8 @@ pub use key::{
 pub use ladder::{Ladder, Rung};
 pub use level::{Ack, Copies, Level, LevelError, ReadLevel, WriteLevel};
 pub use options::{
-    Api, ConflictPolicy, KeyspaceOptions, Mode, PrefixQuota, Splitting, validate_keyspace_name,
+    Api, ConflictPolicy, KeyspaceOptions, Mode, PrefixQuota, Splitting, Survive,
+    validate_keyspace_name,
 };
 pub use percentile::per_mille;
 pub use ring::{Placement, Ring, RingNode};

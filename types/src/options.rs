@@ -109,6 +109,33 @@ words!(
     Never = "never"
 );
 
+/// What a keyspace may lose as a whole, and keep its majorities. Can be changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Survive {
+    /// Any one zone.
+    Zone,
+    /// Any one region.
+    Region,
+}
+
+words!(Survive, "survive", Zone = "zone", Region = "region");
+
+impl Survive {
+    /// Primaries of each range where a keyspace names no number, among nodes in these regions. Against the
+    /// loss of a region five (2 + 2 + 1) where they fit: then one more node may fail while it is gone.
+    pub fn replication<'a>(self, regions: impl IntoIterator<Item = &'a str>) -> u8 {
+        let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
+        for region in regions {
+            *nodes.entry(region).or_default() += 1;
+        }
+        let places: usize = nodes.values().map(|count| (*count).min(2)).sum();
+        match self {
+            Survive::Region if places >= 5 => 5,
+            Survive::Region | Survive::Zone => REPLICATION_DEFAULT,
+        }
+    }
+}
+
 /// What happens to values written concurrently. Fixed at the keyspace's creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

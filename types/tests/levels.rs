@@ -14,6 +14,7 @@ fn copies() -> impl Strategy<Value = Copies> {
     prop_oneof![
         Just(Copies::One),
         Just(Copies::Quorum),
+        Just(Copies::Local),
         Just(Copies::LocalQuorum),
         Just(Copies::All),
         (1..=u8::MAX).prop_map(Copies::Count),

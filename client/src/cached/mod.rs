@@ -413,5 +413,8 @@ fn receipt(revision: Revision, age: Duration, rung: u32, failed: Vec<String>) ->
         failed,
         session_missing: String::new(),
         cached_age: Some(age),
+        region: String::new(),
+        distance: Duration::ZERO,
+        by_lease: false,
     }
 }

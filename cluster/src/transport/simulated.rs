@@ -74,6 +74,8 @@ struct State {
     quality: Quality,
     /// What every message takes at the least, one way.
     distance: Duration,
+    /// And between two nodes so much more.
+    oceans: BTreeMap<(NodeId, NodeId), Duration>,
     handlers: HashMap<NodeId, Weak<dyn PeerHandler>>,
     cut: HashSet<(NodeId, NodeId)>,
     /// Messages under way. A timer delivers the first, so that order holds whatever timer fires.
@@ -325,6 +327,11 @@ impl SimulatedNetwork {
         self.state.lock().distance = distance;
     }
 
+    /// Has every message from one node to another take this longer.
+    pub fn set_ocean(&self, from: NodeId, to: NodeId, one_way: Duration) {
+        self.state.lock().oceans.insert((from, to), one_way);
+    }
+
     /// Makes all links so bad from now on.
     pub fn set_quality(&self, quality: Quality) {
         self.state.lock().quality = quality;
@@ -389,7 +396,8 @@ impl SimulatedNetwork {
             .flatten()
             .fold(Instant::now(), Instant::max);
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);
-        let arrival = begin + state.distance + delay;
+        let ocean = state.oceans.get(&(from, to)).copied().unwrap_or_default();
+        let arrival = begin + state.distance + ocean + delay;
         let busy = state.busy_until.entry((from, to, class)).or_insert(arrival);
         *busy = (*busy).max(arrival);
         Some((*busy, number))

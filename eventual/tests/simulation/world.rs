@@ -95,7 +95,7 @@ impl Placements for Catalog {
             holders: Holders {
                 primaries: nodes[..PRIMARIES].to_vec(),
                 stand_ins: nodes[PRIMARIES..].to_vec(),
-                local: 0,
+                ..Holders::default()
             },
             founders: (1..=PRIMARIES as u64).map(NodeId).collect(),
             comes: None,

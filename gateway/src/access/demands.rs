@@ -153,6 +153,7 @@ impl Demands for v1::AlterKeyspaceRequest {
         let is_whole = others != v1::KeyspaceOptions::default()
             || !self.split.is_empty()
             || self.together.is_some()
+            || self.geography.is_some()
             || self.evict_above_bytes.is_some();
         if is_whole || prefixes.peek().is_none() {
             return whole(&self.name, Admin, of);
@@ -167,6 +168,18 @@ impl Demands for v1::AlterKeyspaceRequest {
 impl Demands for v1::DropKeyspaceRequest {
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         whole(&self.name, Admin, of)
+    }
+}
+
+impl Demands for v1::LinkStepRequest {
+    /// A link writes values as they are, past schemas and with any timestamp.
+    fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
+        use v1::link_step_request::Step;
+        let permission = match self.step {
+            Some(Step::Describe(_) | Step::List(_) | Step::Sum(_) | Step::Read(_)) => Read,
+            Some(Step::Join(_) | Step::Leave(_) | Step::Write(_)) | None => Admin,
+        };
+        whole(&self.keyspace, permission, of)
     }
 }
 
@@ -327,6 +340,7 @@ mod tests {
             schema: String::new(),
         };
         let mut alter = v1::AlterKeyspaceRequest {
+            geography: None,
             name: "k".to_owned(),
             options: Some(v1::KeyspaceOptions {
                 schemas: vec![schema],

@@ -34,9 +34,11 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::EtcdMaintenanceStatus
         | Rpc::EtcdAuthAuthStatus => Rule::User,
 
-        Rpc::BackupSurvey | Rpc::BackupKeepHistory | Rpc::BackupSettle | Rpc::BackupReadRows => {
-            Rule::Everything(Read)
-        }
+        Rpc::BackupSurvey
+        | Rpc::BackupKeepHistory
+        | Rpc::BackupSettle
+        | Rpc::BackupReadRows
+        | Rpc::AdminListLinks => Rule::Everything(Read),
         Rpc::BackupBeginRestore
         | Rpc::BackupLoadRows
         | Rpc::BackupEndRestore
@@ -47,6 +49,8 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminDrainNode
         | Rpc::AdminRemoveNode
         | Rpc::AdminFinishUpgrade
+        | Rpc::AdminCreateLink
+        | Rpc::AdminDropLink
         | Rpc::EtcdAuthAuthEnable
         | Rpc::EtcdAuthAuthDisable
         | Rpc::EtcdAuthUserAdd
@@ -100,6 +104,7 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminExplain
         | Rpc::AdminSplitRange
         | Rpc::AdminMergeRange
+        | Rpc::AdminLinkStep
         | Rpc::WatchWatch
         | Rpc::LeaseGrant
         | Rpc::LeaseKeepAlive

@@ -41,6 +41,7 @@ pub fn status_as_json(status: &v1::StatusResponse) -> Value {
             "id": node.id,
             "endpoint": node.endpoint,
             "http": node.http,
+            "region": node.region,
             "zone": node.zone,
             "weight": node.weight,
             "reachable": node.reachable,
@@ -114,6 +115,16 @@ pub fn advice_as_json(advice: &v1::AdviseResponse) -> Value {
     })
 }
 
+/// Where a keyspace lives among regions and zones; null: it does not say.
+pub fn geography_as_json(geography: &v1::Geography) -> Value {
+    let said = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    json!({
+        "survive": said(geography.survive()),
+        "leaders": said(geography.leaders()),
+        "lease_reads_ms": geography.lease_reads_ms.filter(|bound| *bound > 0),
+    })
+}
+
 /// A level as people write it.
 fn level_text(level: &v1::LevelOutlook) -> String {
     let rung = level.level.unwrap_or_default();
@@ -125,6 +136,8 @@ pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
     let holders = answer.holders.iter().map(|holder| {
         json!({
             "node": holder.node,
+            "region": holder.region,
+            "distance_us": holder.distance_us,
             "primary": holder.primary,
             "reachable": holder.reachable,
             "leader": holder.leader,
@@ -149,6 +162,7 @@ pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
         "answered_by": answer.answered_by,
         "mode": answer.mode,
         "range": answer.range,
+        "geography": answer.geography.as_ref().map(geography_as_json),
         "holders": holders.collect::<Vec<_>>(),
         "levels": levels.collect::<Vec<_>>(),
         "hot_key": answer.hot_key.as_ref().map(hot_key_as_json),

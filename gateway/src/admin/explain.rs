@@ -95,7 +95,7 @@ impl Asked {
         match self.copies {
             v1::Copies::All => primaries,
             v1::Copies::Quorum | v1::Copies::LocalQuorum => primaries / 2 + 1,
-            v1::Copies::Unspecified | v1::Copies::One | v1::Copies::Count => 1,
+            v1::Copies::Unspecified | v1::Copies::One | v1::Copies::Local | v1::Copies::Count => 1,
         }
     }
 }
@@ -235,16 +235,47 @@ impl Gateway {
         let levels = all_levels()
             .into_iter()
             .filter(|asked| asked.is_served_by(mode));
+        let mut levels: Vec<_> = levels.map(|asked| self.level(&asked, &seen)).collect();
+        levels.extend(self.local_levels(mode, &seen));
+        levels.sort_by_key(|level| level.operation == "put");
         let holders = seen.holders.iter().map(|holder| self.holder(holder, &seen));
         v1::ExplainResponse {
             answered_by: self.node_id().0,
             mode: mode.to_string(),
             range: range.id.0,
             holders: holders.collect(),
-            levels: levels.map(|asked| self.level(&asked, &seen)).collect(),
+            levels,
             // Nobody else is asked here.
             hot_key: None,
+            geography: Some(keyspace.geography.to_wire()),
         }
+    }
+
+    /// What levels would get that count within this node's region, where the range has primaries there.
+    fn local_levels(&self, mode: Mode, seen: &Seen) -> Vec<v1::LevelOutlook> {
+        let distances = self.node().distances();
+        let mut near = seen.clone();
+        near.holders
+            .retain(|holder| distances.to(holder.node).is_zero());
+        if !distances.has_regions() || mode == Mode::Strong || near.primaries() == 0 {
+            return Vec::new();
+        }
+        let of = |is_put| {
+            [v1::Copies::Local, v1::Copies::LocalQuorum].map(|copies| {
+                let asked = Asked {
+                    is_put,
+                    level: v1::Level::Eventual,
+                    copies,
+                    strict: false,
+                };
+                v1::LevelOutlook {
+                    // Writes of other regions take their way first.
+                    visible_after_us: None,
+                    ..self.level(&asked, &near)
+                }
+            })
+        };
+        [false, true].into_iter().flat_map(of).collect()
     }
 
     pub(super) fn range_seen(&self, range: RangeId, replicas: &[NodeId]) -> Seen {
@@ -283,6 +314,8 @@ impl Gateway {
         let micros = |latencies: &[Duration], p| per_mille(latencies.to_vec(), p).map(as_micros);
         v1::HolderOutlook {
             node: holder.node.0,
+            region: self.node().catalog().region_of(holder.node).to_owned(),
+            distance_us: as_micros(self.node().distances().to(holder.node)),
             primary: holder.is_primary,
             reachable: holder.reachable,
             leader: seen.leader == Some(holder.node),

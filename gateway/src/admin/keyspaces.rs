@@ -12,12 +12,13 @@ use quorate_cluster::catalog::{
 };
 use quorate_cluster::eviction::set_eviction;
 use quorate_cluster::indexes::IndexView;
+use quorate_cluster::regions::{place_new, set_geography};
 use quorate_cluster::splits::set_splitting;
 use quorate_cluster::together::set_together;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
-use quorate_types::{Effect, KeyspaceOptions, Splitting, validate_keyspace_name};
+use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::access::Asker;
@@ -45,13 +46,21 @@ impl Gateway {
         validate_keyspace_name(&request.name)?;
         let catalog = self.node().catalog();
         let wire = request.options.unwrap_or_default();
-        let options = from_wire(&wire, defaults(&catalog)).map_err(bad_options)?;
+        let survive = request
+            .geography
+            .as_ref()
+            .and_then(|it| it.survive().parse().ok());
+        let options = from_wire(&wire, defaults(&catalog, survive)).map_err(bad_options)?;
         self.schemas().check_all(&options)?;
         let name = request.name.as_str();
         let splitting = splitting(&request.split)?;
         let catalog = self
             .change(deadline, name, |base| {
                 let mut next = with_keyspace(base, name, &options)?;
+                if let Some(geography) = &request.geography {
+                    set_geography(&mut next, name, geography)?;
+                    place_new(&mut next, name)?;
+                }
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)?;
                 }
@@ -99,6 +108,9 @@ impl Gateway {
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
                 let present = view.keyspace(name).ok_or_else(missing)?.options.clone();
                 let mut next = with_options(base, name, &from_wire(&wire, present)?)?;
+                if let Some(geography) = &request.geography {
+                    set_geography(&mut next, name, geography)?;
+                }
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)?;
                 }
@@ -226,13 +238,15 @@ impl Gateway {
 }
 
 /// The options of a keyspace whose maker names none: as many replicas as there are nodes, up to
-/// the usual number.
-fn defaults(catalog: &CatalogView) -> KeyspaceOptions {
+/// the usual number; or as many as it takes to survive something.
+pub(crate) fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
-    let nodes = catalog.nodes().iter().filter(|node| !node.removed).count();
-    let replication = u8::try_from(nodes)
-        .unwrap_or(u8::MAX)
-        .clamp(1, options.replication);
+    let present = || catalog.nodes().iter().filter(|node| !node.removed);
+    let nodes = u8::try_from(present().count()).unwrap_or(u8::MAX);
+    let replication = match survive {
+        Some(survive) => survive.replication(present().map(|node| node.region.as_str())),
+        None => nodes.clamp(1, options.replication),
+    };
     KeyspaceOptions {
         replication,
         ..options
@@ -260,7 +274,7 @@ fn bad_options(error: OptionsError) -> GatewayError {
     }
 }
 
-fn refusal(error: CatalogError) -> GatewayError {
+pub(crate) fn refusal(error: CatalogError) -> GatewayError {
     match error {
         CatalogError::KeyspaceExists(name) => GatewayError::KeyspaceExists { name },
         CatalogError::KeyspaceMissing(name) => GatewayError::KeyspaceNotFound { name },
@@ -313,6 +327,7 @@ fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
         together: keyspace.together.clone(),
         indexes: keyspace.indexes.iter().map(without_problem).collect(),
         evict_above_bytes: keyspace.evict_above_bytes,
+        geography: Some(keyspace.geography.to_wire()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Joining two neighbouring ranges, as operators ask for it. The call begins it, or says how far it is; the
 //! work goes on without whoever asked: see `quorate_cluster::merges`.
 
-use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::{nearer, with_merge};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
@@ -31,18 +31,23 @@ impl Gateway {
         is_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let at = encode_key(keyspace.id, &keyspace.options.partitioning, &request.key);
-        if let Some(told) = told(keyspace, &at) {
+        if let Some(told) = told(&catalog, keyspace, &at) {
             return Ok(told);
         }
         let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &at);
         let changed = self.change_topology(deadline, "key", change).await?;
         let keyspace = any_keyspace(&changed, &request.keyspace)?;
-        told(keyspace, &at).ok_or_else(|| GatewayError::internal("a merge without ranges"))
+        told(&changed, keyspace, &at)
+            .ok_or_else(|| GatewayError::internal("a merge without ranges"))
     }
 }
 
 /// How far the merge at a key is; `None`: none has begun, and there is one to begin.
-fn told(keyspace: &KeyspaceView, at: &[u8]) -> Option<v1::MergeRangeResponse> {
+fn told(
+    catalog: &CatalogView,
+    keyspace: &KeyspaceView,
+    at: &[u8],
+) -> Option<v1::MergeRangeResponse> {
     let answer =
         |range: u64, done: bool, step: String| Some(v1::MergeRangeResponse { range, done, step });
     // One that is being cut here has halves, and those can be joined again.
@@ -65,7 +70,7 @@ fn told(keyspace: &KeyspaceView, at: &[u8]) -> Option<v1::MergeRangeResponse> {
     let left = served.find(|range| range.interval.end == at)?;
     let merge = right.lineage.merge.as_ref()?;
     let is_naming = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();
-    let step = match nearer(right, left) {
+    let step = match nearer(catalog, right, left) {
         Some((from, to)) => format!("range {} moves from node {from} to node {to}", right.id),
         None if is_naming => "every node is asked for its eventual writes".to_owned(),
         None => format!("the logs of ranges {} and {} are held", left.id, right.id),

@@ -216,6 +216,7 @@ fn silent(node: &NodeView) -> v1::NodeStatus {
         id: node.id.0,
         endpoint: node.endpoint.clone(),
         http: node.http.clone(),
+        region: node.region.clone(),
         zone: node.zone.clone(),
         weight: node.weight,
         reachable: false,

@@ -24,7 +24,8 @@ impl Gateway {
             | Update::Increment(_)
             | Update::Add(_)
             | Update::Remove(_)
-            | Update::Fields(_) => false,
+            | Update::Fields(_)
+            | Update::Linked(_) => false,
         };
         let is_holder = write.place.range.replicas.contains(&self.node_id());
         let is_ladder = !write.plan.strong.is_empty();

@@ -89,7 +89,7 @@ fn seen_by_writer(update: &Update, done: &WriteDone) -> SessionSeen {
         is_coarse: false,
     };
     match update {
-        Update::Put(_) | Update::Delete => {}
+        Update::Put(_) | Update::Delete | Update::Linked(_) => {}
         Update::PutLatest(_)
         | Update::Increment(_)
         | Update::Add(_)
@@ -266,7 +266,7 @@ impl Gateway {
 
     /// Writes, and again where the range ends meanwhile: this node knows under which name it has taken
     /// the write in, and no other one does.
-    async fn write_through_splits(
+    pub(crate) async fn write_through_splits(
         &self,
         mut request: WriteRequest,
         context: &Context,

@@ -1,7 +1,7 @@
 //! Where the two stores meet: the eventual path's view of other nodes and of the catalog, made of
 //! what the Raft node has. Neither crate knows the other.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +87,14 @@ impl Peers for RaftPeers {
 
     fn steady(&self, node: NodeId) -> bool {
         self.0.peer_steady(node)
+    }
+
+    fn distance(&self, node: NodeId) -> Duration {
+        self.0.distances().to(node)
+    }
+
+    async fn pace(&self, node: NodeId, bytes: usize) {
+        self.0.distances().pace(node, bytes).await;
     }
 
     fn now(&self) -> Timestamp {
@@ -352,7 +360,19 @@ impl Placements for CatalogPlaces {
 fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
     let catalog = &*view;
     let ring = catalog.ring();
-    let zone_of = |node: NodeId| catalog.node(node).map(|node| node.zone.as_str());
+    let has_regions = catalog.has_regions();
+    let regions = catalog.nodes().iter().filter(|_| has_regions);
+    let regions: Arc<BTreeMap<_, _>> =
+        Arc::new(regions.map(|node| (node.id, node.region.clone())).collect());
+    let place_of = |node: NodeId| {
+        catalog.node(node).map(|node| {
+            if has_regions {
+                &node.region
+            } else {
+                &node.zone
+            }
+        })
+    };
     let mut known = Known::default();
     for keyspace in catalog.keyspaces() {
         if keyspace.options.mode == Mode::Strong {
@@ -360,7 +380,9 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
         }
         for range in keyspace.all_ranges() {
             let local = range.replicas.iter();
-            let local = local.filter(|node| zone_of(**node) == zone_of(me)).count();
+            let local = local
+                .filter(|node| place_of(**node) == place_of(me))
+                .count();
             let founds = |node: &NodeId| {
                 range
                     .founders
@@ -370,6 +392,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
                 primaries: range.replicas.clone(),
                 stand_ins: stand_ins(catalog, &ring, range),
                 local,
+                regions: regions.clone(),
             };
             let place = RangePlacement {
                 holders,
@@ -413,8 +436,8 @@ fn merge_of(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
         });
     };
     let (_, neighbour) = catalog.range(RangeId(merge.with))?;
-    let rests = |one: &RangeView| one.moves.current.is_none() && one.moves.leaving.is_empty();
-    let are_together = nearer(range, neighbour).is_none() && rests(range) && rests(neighbour);
+    let are_together =
+        nearer(catalog, range, neighbour).is_none() && range.rests() && neighbour.rests();
     let is_left = range.interval.end == neighbour.interval.start;
     Some(Merge {
         with: neighbour.id,

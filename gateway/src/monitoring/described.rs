@@ -159,6 +159,21 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     ),
     (
         Counter,
+        "quorate_region_background_bytes_total",
+        "Bytes of snapshots, repair and hand-over between this node and other regions.",
+    ),
+    (
+        Counter,
+        "quorate_snapshots_from_nearby_total",
+        "Snapshots that a follower in the receiver's region sent in this leader's place.",
+    ),
+    (
+        Gauge,
+        "quorate_link_lag_seconds",
+        "How far a link that this node works is behind the other cluster.",
+    ),
+    (
+        Counter,
         "quorate_keys_evicted_total",
         "Keys deleted because their keyspace had grown past its size.",
     ),

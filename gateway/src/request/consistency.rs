@@ -20,7 +20,7 @@ use crate::request::errors::GatewayError;
 pub struct ReadRung {
     /// What is promised.
     pub level: ReadLevel,
-    /// How long it is tried; none: for what is left.
+    /// How long it is tried; none: see [`rung_deadline`].
     pub budget: Option<Duration>,
 }
 
@@ -48,10 +48,14 @@ impl ReadPlan {
     }
 }
 
-/// When a rung ends: at its budget's end, or the request's, whichever is earlier.
-pub fn rung_deadline(rung: ReadRung, now: Instant, deadline: Instant) -> Instant {
-    rung.budget
-        .map_or(deadline, |budget| deadline.min(now + budget))
+/// When a rung ends: at its budget's end, or the request's, whichever is earlier. One without a budget
+/// leaves half of the time to the rungs below it, if there are any.
+pub fn rung_deadline(rung: ReadRung, is_last: bool, now: Instant, deadline: Instant) -> Instant {
+    match rung.budget {
+        Some(budget) => deadline.min(now + budget),
+        None if is_last => deadline,
+        None => now + deadline.saturating_duration_since(now) / 2,
+    }
 }
 
 /// The rungs of a read (`operation` is `Read` or `Snapshot`) in a keyspace.
@@ -355,6 +359,7 @@ fn copies_of(rung: &v1::Rung) -> Result<Copies, String> {
     Ok(match v1::Copies::try_from(rung.copies) {
         Ok(v1::Copies::One) => Copies::One,
         Ok(v1::Copies::Unspecified | v1::Copies::Quorum) => Copies::Quorum,
+        Ok(v1::Copies::Local) => Copies::Local,
         Ok(v1::Copies::LocalQuorum) => Copies::LocalQuorum,
         Ok(v1::Copies::All) => Copies::All,
         Ok(v1::Copies::Count) => match u8::try_from(rung.copies_count) {
@@ -421,6 +426,7 @@ fn copies_to_wire(copies: Copies) -> (i32, u32) {
     match copies {
         Copies::One => (v1::Copies::One as i32, 0),
         Copies::Quorum => (v1::Copies::Quorum as i32, 0),
+        Copies::Local => (v1::Copies::Local as i32, 0),
         Copies::LocalQuorum => (v1::Copies::LocalQuorum as i32, 0),
         Copies::All => (v1::Copies::All as i32, 0),
         Copies::Count(count) => (v1::Copies::Count as i32, u32::from(count)),
@@ -562,6 +568,20 @@ mod tests {
         assert!(
             matches!(plan, WritePlan::Eventual(plan) if plan.rungs[0].copies == Copies::Quorum)
         );
+    }
+
+    #[test]
+    fn a_rung_without_a_budget_leaves_time_for_those_below() {
+        let rung = ReadRung {
+            level: ReadLevel::Stale,
+            budget: None,
+        };
+        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        assert_eq!(
+            rung_deadline(rung, false, now, now + second),
+            now + second / 2
+        );
+        assert_eq!(rung_deadline(rung, true, now, now + second), now + second);
     }
 
     #[test]

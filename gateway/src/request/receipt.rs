@@ -95,6 +95,7 @@ pub fn joined(mut all: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
     all.staleness_ms = larger(all.staleness_ms, other.staleness_ms);
     all.visible_after_us = larger(all.visible_after_us, other.visible_after_us);
     all.tentative |= other.tentative;
+    all.by_lease |= other.by_lease;
     all.replayed |= other.replayed;
     all.siblings = all.siblings.saturating_add(other.siblings);
     all.replaced_unseen = all.replaced_unseen.saturating_add(other.replaced_unseen);

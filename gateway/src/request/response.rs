@@ -34,6 +34,14 @@ macro_rules! answers {
                 self.receipt.get_or_insert_default()
             }
         })*
+
+        /// The receipt of an answer of any kind, where it has one.
+        pub fn receipt_in(response: &mut Response) -> Option<&mut v1::Receipt> {
+            match response {
+                $(Response::$variant(answer) => answer.receipt.as_mut(),)*
+                Response::Error(_) => None,
+            }
+        }
     };
 }
 

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use quorate_cluster::catalog::RangeView;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_raft::{ProposeError, ReadError};
 use quorate_types::{NodeId, ReadLevel};
 use tokio::time::Instant;
@@ -88,6 +88,14 @@ pub enum Prefer {
 }
 
 impl Prefer {
+    /// For a get: where leaders hold leases, they alone serve a linearizable one without a round trip.
+    pub(crate) fn of_get(keyspace: &KeyspaceView, level: ReadLevel) -> Prefer {
+        match (level, keyspace.geography.lease_reads) {
+            (ReadLevel::Linearizable, Some(_)) => Prefer::Leader,
+            _ => Prefer::of(level),
+        }
+    }
+
     /// For a read at a level.
     pub(crate) fn of(level: ReadLevel) -> Prefer {
         match level {
@@ -165,6 +173,7 @@ impl Search<'_> {
                 return None;
             }
             match self.order.step() {
+                Step::Try(node) if self.is_beyond_reach(node) => {}
                 Step::Try(node) => {
                     self.has_tried = true;
                     return Some(node);
@@ -194,6 +203,14 @@ impl Search<'_> {
         self.has_tried
     }
 
+    /// A region that is cut off does not wait for others where any replica will do: a lower rung may serve.
+    fn is_beyond_reach(&self, node: NodeId) -> bool {
+        let here = self.gateway.node();
+        self.policy.prefer == Prefer::AnyReplica
+            && !here.distances().to(node).is_zero()
+            && !here.peer_reachable(node)
+    }
+
     fn lacks_majority(&self) -> bool {
         let is_due = |deadline| Instant::now() >= deadline;
         self.policy.majority_deadline.is_some_and(is_due)
@@ -211,17 +228,23 @@ impl Gateway {
     /// Begins a search for a replica of a range.
     pub(crate) fn search<'a>(&'a self, range: &'a RangeView, policy: Policy) -> Search<'a> {
         let first = self.first_choice(range, policy.prefer);
+        let mut order = ReplicaOrder::new(&range.replicas, first);
+        let distances = self.node().distances();
+        if distances.has_regions() {
+            order.nearest_first(|node| distances.to(node));
+        }
         Search {
             gateway: self,
             range,
             policy,
-            order: ReplicaOrder::new(&range.replicas, first),
+            order,
             has_tried: false,
         }
     }
 
     fn first_choice(&self, range: &RangeView, prefer: Prefer) -> Option<NodeId> {
         let group = self.node().group(range.id);
+        let distance = |node| self.node().distances().to(node);
         match (prefer, group) {
             (Prefer::Follower, group) => {
                 // The first replica is the one that leads unless something has happened.
@@ -229,14 +252,22 @@ impl Gateway {
                 let others = range.replicas.iter().copied();
                 let others =
                     others.filter(|it| Some(*it) != leader && self.node().peer_reachable(*it));
-                others.min_by_key(|node| *node != self.node_id()).or(leader)
+                others
+                    .min_by_key(|node| (*node != self.node_id(), distance(*node)))
+                    .or(leader)
             }
             (Prefer::Here | Prefer::AnyReplica, Some(_)) => Some(self.node_id()),
             (Prefer::Leader, Some(group)) => group.leader(),
             (Prefer::Leader | Prefer::Here | Prefer::AnyReplica, None) => {
                 let is_reachable = |node: &&NodeId| self.node().peer_reachable(**node);
-                let reachable = || range.replicas.iter().find(is_reachable).copied();
-                self.last_served(range.id).or_else(reachable)
+                let reachable = range.replicas.iter().filter(is_reachable).copied();
+                let nearest = || reachable.min_by_key(|node| distance(*node));
+                // Of another region it is worth the way only as the leader.
+                let is_of_use =
+                    |node: &NodeId| prefer == Prefer::Leader || distance(*node).is_zero();
+                self.last_served(range.id)
+                    .filter(is_of_use)
+                    .or_else(nearest)
             }
         }
     }

@@ -50,8 +50,9 @@ impl Gateway {
             let first = usize::try_from(self.node().random() % others.len() as u64).unwrap_or(0);
             others.rotate_left(first);
         }
-        // Who comes and goes is tried last.
-        others.sort_by_key(|node| !self.node().peer_steady(*node));
+        // The nearest first; who comes and goes is tried last.
+        let node = self.node();
+        others.sort_by_cached_key(|other| (!node.peer_steady(*other), node.distances().to(*other)));
         others
     }
 

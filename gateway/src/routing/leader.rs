@@ -206,10 +206,14 @@ impl Gateway {
         let Some(group) = self.node().group(errand.range.id) else {
             return Err(Unserved::Elsewhere { hint: None });
         };
-        if errand.prefer == Prefer::Leader && !group.is_leader() {
-            return Err(Unserved::Elsewhere {
-                hint: group.leader(),
-            });
+        if errand.prefer == Prefer::Leader {
+            if !group.is_leader() {
+                return Err(Unserved::Elsewhere {
+                    hint: group.leader(),
+                });
+            }
+            let forwarded = errand.context.forwarded;
+            group.count_writer(forwarded.map_or(self.node_id(), |it| it.from));
         }
         here(group).await
     }
@@ -289,7 +293,10 @@ impl Gateway {
             Some(Response::Error(error)) => GatewayError::Remote(Box::new(error)),
             Some(response) => {
                 let answer = T::unpack(response).ok_or_else(|| unexpected(node))?;
-                self.served_by(errand.range.id, node);
+                // Over oceans a follower nearby must not take the place of the leader.
+                if errand.prefer == Prefer::Leader || !self.node().distances().has_regions() {
+                    self.served_by(errand.range.id, node);
+                }
                 return Ok(answer);
             }
             None => return Err(unexpected(node)),

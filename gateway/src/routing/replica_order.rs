@@ -3,6 +3,7 @@
 //! A hint is followed first, then the replicas in turn. After as many hops as there are replicas
 //! (and as many hints again) a pause is due, so that nodes that point at each other cost nothing.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use quorate_types::NodeId;
@@ -24,7 +25,7 @@ pub enum Step {
 /// The search for a replica that serves one request.
 #[derive(Debug)]
 pub struct ReplicaOrder<'a> {
-    replicas: &'a [NodeId],
+    replicas: Cow<'a, [NodeId]>,
     hint: Option<NodeId>,
     last: Option<NodeId>,
     next: usize,
@@ -36,13 +37,20 @@ impl<'a> ReplicaOrder<'a> {
     /// A search that begins with `first`, where one is known.
     pub fn new(replicas: &'a [NodeId], first: Option<NodeId>) -> ReplicaOrder<'a> {
         ReplicaOrder {
-            replicas,
+            replicas: Cow::Borrowed(replicas),
             hint: first,
             last: None,
             next: 0,
             hops: 0,
             rounds: 0,
         }
+    }
+
+    /// Has the nearest come first in each round.
+    pub fn nearest_first(&mut self, distance: impl Fn(NodeId) -> Duration) {
+        self.replicas
+            .to_mut()
+            .sort_by_cached_key(|node| distance(*node));
     }
 
     /// Takes note of who may serve it. The one that was tried last is no hint.

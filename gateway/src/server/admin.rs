@@ -126,6 +126,43 @@ impl Admin for AdminService {
         Ok(Response::new(answer.await?))
     }
 
+    async fn create_link(
+        &self,
+        request: Request<v1::CreateLinkRequest>,
+    ) -> Result<Response<v1::CreateLinkResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let answer = self.gateway.create_link(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn list_links(
+        &self,
+        request: Request<v1::ListLinksRequest>,
+    ) -> Result<Response<v1::ListLinksResponse>, Status> {
+        let answer = self.gateway.list_links(deadline_of(&request)?);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn drop_link(
+        &self,
+        request: Request<v1::DropLinkRequest>,
+    ) -> Result<Response<v1::DropLinkResponse>, Status> {
+        let answer = self
+            .gateway
+            .drop_link(request.get_ref(), deadline_of(&request)?);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn link_step(
+        &self,
+        request: Request<v1::LinkStepRequest>,
+    ) -> Result<Response<v1::LinkStepResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self.gateway.link_step(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,

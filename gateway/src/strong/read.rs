@@ -154,7 +154,7 @@ impl Gateway {
             };
             let errand = Errand {
                 range: read.range,
-                prefer: Prefer::of(level),
+                prefer: Prefer::of_get(keyspace, level),
                 handle: None,
                 context: &context,
             };
@@ -252,6 +252,7 @@ impl Gateway {
             .staleness
             .map(|staleness| u64::try_from(staleness.as_millis()).unwrap_or(u64::MAX));
         receipt.session_missing = standing.missing;
+        receipt.by_lease = standing.by_lease;
         receipt.session_token = session.after_log(group, revision, saw);
         receipt
     }
@@ -272,7 +273,8 @@ impl Gateway {
         let last = plan.len() - 1;
         let mut failed = Vec::new();
         for (at, rung) in plan.rungs().enumerate() {
-            let limit = consistency::rung_deadline(rung, Instant::now(), context.deadline);
+            let limit =
+                consistency::rung_deadline(rung, at == last, Instant::now(), context.deadline);
             match attempt(rung, context.until(limit)).await {
                 Ok(mut answer) => {
                     let receipt = answer.receipt();

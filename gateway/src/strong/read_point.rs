@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::Spent;
+use crate::routing::attempt::has_majority;
 use crate::routing::leader::Unserved;
 
 /// How long one replica is given to confirm a read before another one is tried, among near nodes.
@@ -45,6 +46,8 @@ pub(crate) struct ReadSnapshot {
     pub(crate) spent: Spent,
     /// What the session has seen and it lacks, in words; usually nothing.
     pub(crate) missing: String,
+    /// It rests on the leader's lease.
+    pub(crate) by_lease: bool,
 }
 
 impl Gateway {
@@ -62,7 +65,7 @@ impl Gateway {
         match want {
             ReadRequirement::At(at) => Box::pin(self.stand_at(group, at, spent, deadline)).await,
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
-                confirm(group, key, spent, deadline).await
+                self.confirm(group, key, spent, deadline).await
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
                 close(group, wanted, deadline).await?;
@@ -84,6 +87,38 @@ impl Gateway {
                 )))
             }
         }
+    }
+
+    /// Makes sure that the replica has all that was acknowledged: by its lease, where it has one that the
+    /// keyspace trusts, or else by a majority.
+    async fn confirm(
+        &self,
+        group: &Group,
+        key: Option<&[u8]>,
+        spent: Spent,
+        deadline: Instant,
+    ) -> Result<ReadSnapshot, Unserved> {
+        let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
+        let range = group.range_id();
+        let bound = self.node().catalog().geography(range).lease_reads;
+        let leased = match bound.and_then(|bound| Some((bound, self.node().group(range)?))) {
+            Some((bound, group)) => Box::pin(group.read_by_lease(key, bound, limit)).await,
+            None => None,
+        };
+        let by_lease = leased.is_some();
+        let point = match (leased, key) {
+            (Some(point), _) => point?,
+            (None, Some(key)) => group.read_barrier_of(key, limit).await?,
+            (None, None) => group.read_barrier(limit).await?,
+        };
+        Ok(ReadSnapshot {
+            at: None,
+            revision: point.revision,
+            staleness: Some(Duration::ZERO),
+            spent: spent.confirmed(),
+            missing: String::new(),
+            by_lease,
+        })
     }
 
     /// Whether others had the range's keys before: a replica without any state has yet to get theirs.
@@ -110,6 +145,7 @@ impl Gateway {
             staleness,
             spent: spent.confirmed(),
             missing: String::new(),
+            by_lease: false,
         })
     }
 
@@ -140,16 +176,26 @@ impl Gateway {
             .filter(|left| !left.is_zero())
         else {
             // Closer than clocks are: only a confirmed read is known to be as fresh.
-            return confirm(group, key, spent, deadline).await;
+            return self.confirm(group, key, spent, deadline).await;
         };
         let now = self.node().now();
-        if age_of(now, group.closed()) <= allowed || is_planted(Bug::ServePastBound) {
+        let age_now = age_of(now, group.closed());
+        if age_now <= allowed || is_planted(Bug::ServePastBound) {
+            // Over an ocean the next read must not have to wait for it.
+            if age_now > allowed / 2 && self.node().distances().has_regions() {
+                let ahead = self.node().group(group.range_id());
+                ahead.inspect(|group| group.close_in_background(Revision(now.0), CATCH_UP_MAX));
+            }
             return Ok(self.newest(group, spent));
         }
         // Half-way, so that the reads that follow need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
         let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
-        let closed = group.close_at(target, limit).await;
+        let closed = if self.is_in_lone_region(group) {
+            Err(ReadError::NoMajority)
+        } else {
+            group.close_at(target, limit).await
+        };
         let now = self.node().now();
         if age_of(now, group.closed()) <= allowed {
             return Ok(self.newest(group, spent.confirmed()));
@@ -168,6 +214,15 @@ impl Gateway {
         }))
     }
 
+    /// Whether this node's region is cut off from a range's majority: no wait would make its state newer.
+    fn is_in_lone_region(&self, group: &Group) -> bool {
+        let catalog = self.node().catalog();
+        let range = catalog
+            .range(group.range_id())
+            .filter(|_| catalog.has_regions());
+        range.is_some_and(|(_, range)| !has_majority(range, &self.missing(range)))
+    }
+
     /// The newest state here: a prefix of the log that has at least all that is closed.
     pub(crate) fn newest(&self, group: &Group, spent: Spent) -> ReadSnapshot {
         let staleness = Some(age_bound(self.node().now(), group.closed()));
@@ -177,6 +232,7 @@ impl Gateway {
             staleness,
             spent,
             missing: String::new(),
+            by_lease: false,
         }
     }
 }
@@ -192,26 +248,6 @@ async fn close(group: &Group, wanted: Revision, deadline: Instant) -> Result<(),
         }));
     }
     Ok(())
-}
-
-async fn confirm(
-    group: &Group,
-    key: Option<&[u8]>,
-    spent: Spent,
-    deadline: Instant,
-) -> Result<ReadSnapshot, Unserved> {
-    let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
-    let point = match key {
-        Some(key) => group.read_barrier_of(key, limit).await?,
-        None => group.read_barrier(limit).await?,
-    };
-    Ok(ReadSnapshot {
-        at: None,
-        revision: point.revision,
-        staleness: Some(Duration::ZERO),
-        spent: spent.confirmed(),
-        missing: String::new(),
-    })
 }
 
 fn age_of(now: Timestamp, closed: Revision) -> Duration {

@@ -359,6 +359,8 @@ mod tests {
             restore: None,
             indexes: Vec::new(),
             evict_above_bytes: 0,
+            geography: Default::default(),
+            link: None,
             id: quorate_types::KeyspaceId(9),
             name: "k".to_owned(),
             options: Default::default(),

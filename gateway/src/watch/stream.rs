@@ -87,7 +87,11 @@ impl Watch for WatchService {
 
 impl Gateway {
     /// Begins a watch; it ends when its messages are dropped.
-    fn watch(&self, request: v1::WatchRequest, opened: Opened) -> Result<Messages, GatewayError> {
+    pub(crate) fn watch(
+        &self,
+        request: v1::WatchRequest,
+        opened: Opened,
+    ) -> Result<Messages, GatewayError> {
         if self.is_stopping() {
             return Err(GatewayError::Stopping);
         }

@@ -17,6 +17,7 @@ const READS_AT_ONCE: u64 = 10;
 
 async fn create(world: &World, name: &str) {
     let request = v1::CreateKeyspaceRequest {
+        geography: None,
         name: name.to_owned(),
         options: Some(strong("ordered")),
         split: "auto".to_owned(),

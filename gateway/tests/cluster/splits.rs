@@ -348,6 +348,7 @@ fn known_after_a_split(seed: u64) {
 fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
     in_world(54, |world| async move {
         let request = |name: &str, split: &str| v1::CreateKeyspaceRequest {
+            geography: None,
             name: name.to_owned(),
             options: Some(strong("ordered")),
             split: split.to_owned(),
@@ -522,6 +523,7 @@ fn keys_that_stay_together_are_never_parted() {
         world.create(KEYSPACE, strong("ordered")).await;
         let alter = async || {
             let request = v1::AlterKeyspaceRequest {
+                geography: None,
                 evict_above_bytes: None,
                 name: KEYSPACE.to_owned(),
                 options: None,

@@ -241,6 +241,7 @@ fn rung(level: &Level) -> v1::Rung {
             rung.copies = match copies {
                 Copies::One => v1::Copies::One,
                 Copies::Quorum => v1::Copies::Quorum,
+                Copies::Local => v1::Copies::Local,
                 Copies::LocalQuorum => v1::Copies::LocalQuorum,
                 Copies::All => v1::Copies::All,
                 Copies::Count(count) => {

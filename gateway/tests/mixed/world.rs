@@ -356,6 +356,7 @@ impl World {
         let named = move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().named(deltas);
         NodeSettings {
             nodes: NODES,
+            has_regions: false,
             seed: self.seed,
             segment_bytes: settings.segment_bytes,
             memory_bytes: settings.memory_bytes,

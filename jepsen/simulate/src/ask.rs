@@ -128,6 +128,7 @@ pub(crate) fn level_told(rung: &v1::Rung) -> String {
         v1::Level::Eventual => {
             let copies = match rung.copies() {
                 v1::Copies::Quorum => "quorum".to_owned(),
+                v1::Copies::Local => "local".to_owned(),
                 v1::Copies::LocalQuorum => "local_quorum".to_owned(),
                 v1::Copies::All => "all".to_owned(),
                 v1::Copies::Count => rung.copies_count.to_string(),

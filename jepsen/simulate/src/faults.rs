@@ -92,6 +92,10 @@ pub enum Fault {
         /// To which of the nodes without one.
         to: u64,
     },
+    /// The region of a node is cut off from the others.
+    CutRegion(Node),
+    /// The leader of a range, which is drawn as any number, is cut off, and all other clocks go ahead.
+    Overtake(u64),
     /// A node is drained for a while.
     Drain(Node),
     /// The last node is no founder: it joins now.
@@ -374,6 +378,8 @@ pub(crate) async fn inject(world: Shared, planned: Planned) {
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
         Fault::MergeRange { keyspace, border } => world.begin_merge(keyspace, border).await,
         Fault::Join => world.join(),
+        Fault::CutRegion(node) => world.cut_region(at(node), planned.lasts).await,
+        Fault::Overtake(range) => world.overtake_leader(range, planned.lasts).await,
         Fault::Drain(node) => {
             world.drain(at(node), true).await;
             tokio::time::sleep(planned.lasts).await;
@@ -456,6 +462,11 @@ impl Fault {
             Fault::Move { .. } => "a replica is to move".to_owned(),
             Fault::SplitRange { .. } => "a range is to be cut in two".to_owned(),
             Fault::MergeRange { .. } => "two ranges are to be one".to_owned(),
+            Fault::CutRegion(node) => format!("the region of node {} is cut off", name(node)),
+            Fault::Overtake(_) => {
+                let millis = world.plan.settings.clock_error_ms;
+                format!("a leader is cut off, and other clocks go ahead by {millis} ms")
+            }
             Fault::Join => "the last node joins".to_owned(),
             Fault::Drain(node) => format!("node {} is drained for a while", name(node)),
             Fault::HandOver(node) => format!("ranges are handed over to node {}", name(node)),

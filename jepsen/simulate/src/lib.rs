@@ -17,6 +17,7 @@ mod invariants;
 mod message;
 mod node;
 mod plan;
+mod regions;
 mod run;
 mod run_thread;
 mod settings;

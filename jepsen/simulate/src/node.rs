@@ -21,6 +21,8 @@ use quorate_types::{ClientId, NodeId, Timestamp, chain};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::regions::region_of;
+
 /// When every run begins.
 pub const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 
@@ -29,6 +31,8 @@ pub const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 pub struct NodeSettings {
     /// How many nodes found the cluster. Others join it.
     pub nodes: usize,
+    /// They stand in three regions.
+    pub has_regions: bool,
     /// Decides what each start of each node draws.
     pub seed: u64,
     /// Of a file of the log.
@@ -143,6 +147,7 @@ impl NodeSettings {
         let node = |at| CatalogNode {
             id: id_of(at).0,
             weight: 1,
+            region: if self.has_regions { region_of(at) } else { "" }.to_owned(),
             ..CatalogNode::default()
         };
         let usual = RaftNodeOptions::new(node(at), "simulated", dir);
@@ -156,6 +161,8 @@ impl NodeSettings {
             )
         };
         RaftNodeOptions {
+            // The usual one is nearly over when a new leader is elected, and little would be left to wait out.
+            read_lease: usual.read_lease * 2,
             bootstrap,
             join,
             purge_entries: self.purge_entries,

@@ -19,6 +19,9 @@ const FAULTS: (u64, u64) = (2, 24);
 const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
 const MERGES: (u64, u64) = (2, 16);
+const REGIONS: (u64, u64) = (1, 4);
+/// How far leases trust clocks, where nothing else is said.
+const LEASE_BOUND_MS: u64 = 200;
 /// Kinds of work at one time: with more, each has too few clients to meet.
 const WORK_MAX: usize = 4;
 /// Simulated time that clients work.
@@ -42,11 +45,14 @@ pub enum Family {
     /// Replicas that move, nodes that are drained, ranges that split or are joined, beside cuts
     /// and crashes.
     Topology,
+    /// Three regions with oceans between them, one of which is cut off at times, beside all that
+    /// `Topology` has. In every other seed leaders hold leases, and clocks are wrong within their bound.
+    Regions,
 }
 
 impl Family {
     /// All of them.
-    pub const ALL: [Family; 7] = [
+    pub const ALL: [Family; 8] = [
         Family::All,
         Family::Calm,
         Family::Network,
@@ -54,6 +60,7 @@ impl Family {
         Family::Disks,
         Family::Clocks,
         Family::Topology,
+        Family::Regions,
     ];
 
     /// The family of a name.
@@ -77,6 +84,7 @@ impl Family {
             Family::Disks => "disks",
             Family::Clocks => "clocks",
             Family::Topology => "topology",
+            Family::Regions => "regions",
         }
     }
 }
@@ -190,8 +198,17 @@ impl Plan {
         let work = work(seed);
         let settings = Settings::draw(&mut dice, pause_max, flush_interval(seed), ranges(seed));
         let nodes = options.nodes.unwrap_or(nodes);
+        let has_regions = options.family == Family::Regions;
+        let bound_ms = if has_regions && seed.is_multiple_of(2) {
+            LEASE_BOUND_MS
+        } else {
+            0
+        };
         let settings = Settings {
             replication: settings.replication.min(nodes as u32),
+            has_regions,
+            lease_bound_ms: bound_ms,
+            clock_error_ms: bound_ms,
             ..settings
         };
         let changes = options.settings.iter();
@@ -203,6 +220,7 @@ impl Plan {
         drawn.extend(changes_of_topology(seed, options.family, drawn.len()));
         drawn.extend(splits(seed, options.family, drawn.len()));
         drawn.extend(merges(seed, options.family, drawn.len()));
+        drawn.extend(of_regions(seed, options.family, drawn.len()));
         if nodes > settings.replication.max(3) as usize {
             drawn.extend(join(seed, options.family, drawn.len()));
         }
@@ -282,7 +300,7 @@ fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> 
     let mut dice = Dice::new(seed ^ 0x70b0);
     let moves = match family {
         Family::Topology => true,
-        Family::All => dice.percent(40),
+        Family::All | Family::Regions => dice.percent(40),
         _ => false,
     };
     let count = between(&mut dice, TOPOLOGY) as usize;
@@ -302,6 +320,23 @@ fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> 
         }
     });
     planned.filter(|_| moves).collect()
+}
+
+/// Regions that are cut off, and leaders that are overtaken, by dice of their own likewise.
+fn of_regions(seed: u64, family: Family, first: usize) -> Vec<Planned> {
+    let mut dice = Dice::new(seed ^ 0x0cea);
+    let count = between(&mut dice, REGIONS) as usize;
+    let planned = (0..count).map(|number| Planned {
+        number: first + number,
+        at: Duration::from_micros(dice.below(TIME_DEFAULT.as_micros() as u64)),
+        lasts: Duration::from_millis(1_000 + dice.below(2_000)),
+        fault: if number % 2 == 0 {
+            Fault::Overtake(dice.any())
+        } else {
+            Fault::CutRegion(dice.any())
+        },
+    });
+    planned.filter(|_| family == Family::Regions).collect()
 }
 
 /// A node that joins early enough to get ranges, in every other seed.
@@ -345,7 +380,7 @@ fn changes_of_ranges(
     let mut dice = Dice::new(seed);
     let is_wanted = match family {
         Family::Topology => dice.percent(80),
-        Family::All => dice.percent(30),
+        Family::All | Family::Regions => dice.percent(30),
         _ => false,
     };
     let count = between(&mut dice, count) as usize;
@@ -379,7 +414,9 @@ fn faults(dice: &mut Dice, family: Family, time: Duration) -> Vec<Planned> {
         .filter(|kind| match family {
             Family::All => true,
             // Nodes are cut off and killed while replicas move.
-            Family::Topology => matches!(kind.family, Family::Network | Family::Crashes),
+            Family::Topology | Family::Regions => {
+                matches!(kind.family, Family::Network | Family::Crashes)
+            }
             _ => kind.family == family,
         })
         .copied()

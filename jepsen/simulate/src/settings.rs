@@ -34,6 +34,12 @@ pub struct Settings {
     pub keys: i64,
     /// Ranges of the keyspaces that have transactions.
     pub ranges: u64,
+    /// Nodes stand in three regions, with oceans between them.
+    pub has_regions: bool,
+    /// Leaders serve reads by leases, and trust clocks to so many milliseconds; 0: they do not.
+    pub lease_bound_ms: u64,
+    /// By so many milliseconds other clocks go ahead of that of a leader that is cut off.
+    pub clock_error_ms: u64,
 }
 
 /// One of them, as a number with a name.
@@ -134,6 +140,27 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| settings.ranges,
         set: |settings, value| settings.ranges = value,
     },
+    Setting {
+        name: "regions",
+        bounds: (0, 1),
+        plain: 0,
+        get: |settings| u64::from(settings.has_regions),
+        set: |settings, value| settings.has_regions = value == 1,
+    },
+    Setting {
+        name: "lease-bound-millis",
+        bounds: (0, 500),
+        plain: 0,
+        get: |settings| settings.lease_bound_ms,
+        set: |settings, value| settings.lease_bound_ms = value,
+    },
+    Setting {
+        name: "clock-error-millis",
+        bounds: (0, 60_000),
+        plain: 0,
+        get: |settings| settings.clock_error_ms,
+        set: |settings, value| settings.clock_error_ms = value,
+    },
 ];
 
 impl Setting {
@@ -210,6 +237,9 @@ impl Settings {
             keys: KEYS,
             ranges,
             flush_interval,
+            has_regions: false,
+            lease_bound_ms: 0,
+            clock_error_ms: 0,
         }
     }
 }

@@ -77,6 +77,7 @@ fn consistency(text: &str, fence: bool) -> Result<v1::Consistency, String> {
                 let (copies, count) = match copies {
                     Copies::One => (v1::Copies::One, 0),
                     Copies::Quorum => (v1::Copies::Quorum, 0),
+                    Copies::Local => (v1::Copies::Local, 0),
                     Copies::LocalQuorum => (v1::Copies::LocalQuorum, 0),
                     Copies::All => (v1::Copies::All, 0),
                     Copies::Count(count) => (v1::Copies::Count, u32::from(count)),

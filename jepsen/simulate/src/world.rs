@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::environment::SimulatedClock;
 use quorate_cluster::transport::{Passage, Quality, SimulatedNetwork};
+use quorate_cluster::version::REGIONS_VERSION;
 use quorate_eventual::EventualOptions;
 use quorate_gateway::Limits;
 use quorate_proto::internal::envelope::Body;
@@ -155,6 +156,7 @@ impl World {
             joins: AtomicBool::new(false),
             over: AtomicBool::new(false),
         });
+        world.lay_oceans();
         for at in world.all() {
             world.restart(at).await;
         }
@@ -180,7 +182,15 @@ impl World {
             if knows(0, name) {
                 continue;
             }
+            let geography = self.geography(*work);
+            let is_known =
+                |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
+            self.eventually("all nodes know of regions", READY_MAX, || {
+                geography.is_none() || self.process(0).is_some_and(is_known)
+            })
+            .await?;
             let request = v1::CreateKeyspaceRequest {
+                geography,
                 name: name.to_owned(),
                 options: Some(v1::KeyspaceOptions {
                     mode: work.mode().to_owned(),
@@ -489,6 +499,7 @@ impl World {
         let usual = EventualOptions::default();
         NodeSettings {
             nodes: self.plan.founders(),
+            has_regions: settings.has_regions,
             seed: self.plan.course,
             segment_bytes: settings.segment_bytes,
             memory_bytes: settings.memory_bytes,

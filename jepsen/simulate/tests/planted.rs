@@ -69,6 +69,18 @@ fn keys_that_are_compared_and_not_reserved_are_noticed() {
 }
 
 #[test]
+fn reads_by_a_lease_go_wrong_where_clocks_are_beyond_its_bound() {
+    let settings = ["lease-bound-millis=200", "clock-error-millis=2000"];
+    let options = Options {
+        family: Family::Regions,
+        work: vec![Work::Registers],
+        settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
+        ..Options::default()
+    };
+    hunt(0, &options);
+}
+
+#[test]
 fn indexes_that_do_not_agree_with_their_values_are_noticed() {
     must_be_noticed(0, Family::All, Work::Index, Bug::IndexAfterValue);
     must_be_noticed(0, Family::All, Work::EventualIndex, Bug::TrustEntries);

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::Stream;
 use openraft::OptionalSend;
@@ -27,6 +28,8 @@ const READ_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Debug)]
 pub struct LogStore {
     log: GroupLog,
+    /// The term of its vote, from before that is on disk.
+    pub(crate) voted: Arc<AtomicU64>,
     /// For a planted bug: the first entry that was truncated last.
     truncated: Arc<Mutex<Option<Entry>>>,
 }
@@ -35,6 +38,7 @@ impl LogStore {
     /// Wraps one group of a node log.
     pub fn new(log: GroupLog) -> LogStore {
         LogStore {
+            voted: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
             log,
             truncated: Arc::default(),
         }
@@ -218,6 +222,8 @@ impl RaftLogStorage<Consensus> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.voted
+            .fetch_max(vote_to_disk(vote).term, Ordering::Release);
         if is_planted(Bug::ForgetVotes) {
             return Ok(());
         }

@@ -3,10 +3,12 @@
 
 pub(crate) mod append_batching;
 pub(crate) mod contradiction;
+pub(crate) mod lease_wait;
 pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
+pub(crate) mod snapshot_nearby;
 pub(crate) mod snapshot_transfer;
 pub(crate) mod state_machine;
 pub(crate) mod types;

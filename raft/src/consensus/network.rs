@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -17,6 +17,7 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
+use quorate_cluster::distances::Distances;
 use quorate_cluster::replica_ids::{added_of, node_of};
 use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
@@ -48,6 +49,7 @@ pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Consensus, S
 pub(crate) struct Factory {
     pub(crate) range: RangeId,
     pub(crate) calls: Arc<Calls>,
+    pub(crate) distances: Arc<Distances>,
     pub(crate) acknowledged: Arc<Acknowledged>,
 }
 
@@ -61,9 +63,15 @@ pub(crate) struct Acknowledged {
     memory: Mutex<BTreeMap<NodeId, u32>>,
     /// How full it is at most at the followers that make a majority with the leader.
     majority_memory: AtomicU32,
+    told_committed: AtomicU64,
 }
 
 impl Acknowledged {
+    /// The last entry that any follower may have been told from here to be committed.
+    pub(crate) fn told_committed(&self) -> u64 {
+        self.told_committed.load(Ordering::SeqCst)
+    }
+
     /// Takes note of how full a follower's memory for unflushed data is.
     fn note_memory(&self, node: NodeId, percent: u32) {
         let mut memory = self.memory.lock();
@@ -82,6 +90,11 @@ impl Acknowledged {
     /// majority with the leader. One that is slower alone catches up later.
     pub(crate) fn majority_memory(&self) -> u32 {
         self.majority_memory.load(Ordering::Relaxed)
+    }
+
+    /// The last entry that a follower has acknowledged to any leader here.
+    pub(super) fn upto(&self, node: NodeId) -> u64 {
+        self.upto.lock().get(&node).map_or(0, |id| id.index)
     }
 
     fn note(&self, node: NodeId, upto: LogId) {
@@ -104,8 +117,17 @@ impl RaftNetworkFactory<Consensus> for Factory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> Network {
+        self.network(target)
+    }
+}
+
+impl Factory {
+    /// The way to a member of the group.
+    pub(crate) fn network(&self, target: u64) -> Network {
         Network {
             range: self.range,
+            member: target,
+            distances: self.distances.clone(),
             target: node_of(target),
             added: added_of(target),
             calls: self.calls.clone(),
@@ -119,11 +141,13 @@ impl RaftNetworkFactory<Consensus> for Factory {
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     pub(crate) range: RangeId,
+    pub(crate) member: u64,
     pub(crate) target: NodeId,
+    pub(crate) distances: Arc<Distances>,
     /// How many disks it had before the one that is meant.
     added: u32,
     pub(crate) calls: Arc<Calls>,
-    acknowledged: Arc<Acknowledged>,
+    pub(super) acknowledged: Arc<Acknowledged>,
     /// Whether somebody waits for commits there, as its last answer said.
     is_followed: Arc<AtomicBool>,
 }
@@ -146,6 +170,10 @@ impl Network {
         request: AppendEntriesRequest<Consensus>,
     ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
         let request = append_to_wire(&request);
+        let committed = request.committed.map_or(0, |id| id.index);
+        self.acknowledged
+            .told_committed
+            .fetch_max(committed, Ordering::SeqCst);
         let bytes: usize = request.entries.iter().map(|e| e.payload.len()).sum();
         let way = Duration::from_millis((bytes / APPEND_BYTES_A_MILLISECOND) as u64);
         let body = Body::Append(request);
@@ -360,7 +388,7 @@ impl RaftNetworkV2<Consensus> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Consensus>, StreamingError<Consensus>> {
-        let sending = self.send_snapshot(vote, snapshot);
+        let sending = self.send_snapshot_from_nearby(vote, snapshot);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = sending => sent,

@@ -118,6 +118,10 @@ impl Sending<'_> {
         number: u64,
     ) -> Result<Option<wire::SnapshotResponse>, StreamingError<Consensus>> {
         let chunk = self.chunk(number).map_err(|e| unreachable(&e))?;
+        self.network
+            .distances
+            .pace(self.network.target, chunk.data.len())
+            .await;
         let body = Body::Snapshot(Box::new(chunk));
         match self.network.call(Class::Bulk, body, CHUNK_TIMEOUT).await {
             Ok(Body::SnapshotResponse(answer)) => {

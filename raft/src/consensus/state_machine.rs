@@ -20,6 +20,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, LeaseId, Revision};
 use tokio::sync::watch;
 
+use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
@@ -99,6 +100,8 @@ pub struct RangeMachine {
     applied: Option<LogId>,
     /// Taken once the range has ended.
     on_end: Option<EndHook>,
+    /// None: it is no replica that serves.
+    pub(crate) lease_wait: Option<LeaseWait>,
     /// For planted bugs: the node's clock.
     clock: Option<Arc<NodeClock>>,
     /// For planted bugs: entries applied since this start.
@@ -119,6 +122,7 @@ impl RangeMachine {
             membership: StoredMembership::default(),
             applied: None,
             on_end: None,
+            lease_wait: None,
             clock: None,
             since_start: 0,
         };
@@ -263,6 +267,23 @@ impl RangeMachine {
         };
         drop(machine);
         self.shared.applied.send_replace(at);
+    }
+
+    /// Applies a run of entries once no former leader serves reads without them.
+    async fn apply_in_time(
+        &mut self,
+        batch: &mut Vec<EntryResponder<Consensus>>,
+    ) -> Result<(), io::Error> {
+        let lease = self.shared.machine.lock().read_lease();
+        if let Some(left) = self
+            .lease_wait
+            .as_mut()
+            .and_then(|wait| wait.before(lease, batch))
+        {
+            tokio::time::sleep(left).await;
+        }
+        self.apply_batch(batch)?;
+        self.make_room().await
     }
 
     /// Applies a run of entries, makes them visible, then answers who waits.
@@ -592,13 +613,11 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         while let Some(item) = entries.try_next().await? {
             batch.push(item);
             if batch.len() >= APPLY_BATCH_ENTRIES_MAX {
-                self.apply_batch(&mut batch)?;
-                self.make_room().await?;
+                self.apply_in_time(&mut batch).await?;
             }
         }
         if !batch.is_empty() {
-            self.apply_batch(&mut batch)?;
-            self.make_room().await?;
+            self.apply_in_time(&mut batch).await?;
         }
         if self.shared.table.wants_flush() {
             self.freeze();

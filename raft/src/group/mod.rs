@@ -1,6 +1,7 @@
 //! One replica of one range, as the gateway sees it: propose, read, and how far it is.
 
 pub(crate) mod claims;
+mod closing;
 pub(crate) mod committed_view;
 pub(crate) mod compare;
 pub(crate) mod lease_renewals;
@@ -8,6 +9,7 @@ pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod pace;
 pub(crate) mod read_index;
+pub(crate) mod read_lease;
 pub(crate) mod recent_events;
 pub(crate) mod reserved;
 pub(crate) mod saving;
@@ -24,20 +26,19 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use parking_lot::Mutex;
+use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
-use quorate_cluster::transport::{Calls, Class, ENTRY_MAX_BYTES};
-use quorate_proto::internal as wire;
-use quorate_proto::internal::envelope::Body;
-use quorate_proto::internal::{Command, command};
+use quorate_cluster::transport::{Calls, ENTRY_MAX_BYTES};
+use quorate_proto::internal::Command;
 use quorate_storage::engine::RangeTable;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::consensus::network::Acknowledged;
+use crate::consensus::snapshot_nearby::Errands;
 use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
 use crate::consensus::types::{CommandBytes, Consensus, LogId, Waiting};
 use crate::group::claims::Claims;
@@ -46,6 +47,7 @@ use crate::group::lease_timer::{Due, LeaseTimer};
 use crate::group::load::Load;
 use crate::group::pace::Pace;
 use crate::group::read_index::{Barrier, Rounds};
+use crate::group::read_lease::OwnLease;
 use crate::group::recent_events::Subscriber;
 use crate::group::reserved::{Queue, Turn};
 use crate::machine::etcd::Revisions;
@@ -57,6 +59,7 @@ use crate::node::backlog::{Backlog, is_held};
 use crate::node::merges::MergeState;
 use crate::node::moves::MoveState;
 use crate::node::splits::SplitState;
+use crate::node::spread_leaders::Writers;
 
 pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 
@@ -174,8 +177,16 @@ pub struct Group {
     pub(crate) raft: RangeRaft,
     pub(crate) shared: Shared,
     pub(crate) calls: Arc<Calls>,
+    pub(crate) distances: Arc<Distances>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) rounds: Rounds,
+    pub(crate) lease: OwnLease,
+    /// A revision is being closed that no read waits for.
+    pub(crate) is_closing: AtomicBool,
+    /// From where it is asked as the leader.
+    pub(crate) writers: Writers,
+    /// Snapshots that it sends in its leader's place.
+    pub(crate) errands: Errands,
     pub(crate) acknowledged: Arc<Acknowledged>,
     /// How much longer than its settings say everything takes here.
     pub(crate) pace: Arc<Pace>,
@@ -533,76 +544,6 @@ impl Group {
         }
     }
 
-    /// Makes reads at `revision` complete here: waits until it is closed, and has the leader close
-    /// it where nothing else does.
-    pub async fn close_at(&self, revision: Revision, deadline: Instant) -> Result<(), ReadError> {
-        if self.closed() >= revision {
-            return Ok(());
-        }
-        self.wake();
-        match self.leader() {
-            Some(leader) if leader == self.node => self.raise_ceiling(revision, deadline).await?,
-            Some(leader) => {
-                let body = Body::CloseAt(wire::CloseAt {
-                    revision: revision.0,
-                });
-                let left = deadline.saturating_duration_since(Instant::now());
-                let asked = self
-                    .calls
-                    .call(leader, Class::Consensus, self.range.0, body, left)
-                    .await;
-                match asked {
-                    Ok(Body::ReadIndexResponse(answer)) if answer.ok => {}
-                    Ok(_) | Err(_) => return Err(ReadError::NotLeader { hint: Some(leader) }),
-                }
-            }
-            None => return Err(ReadError::NotLeader { hint: None }),
-        }
-        let closed = self.applied_once(|at| at.closed >= revision, deadline);
-        closed.await.map(|_| ())
-    }
-
-    /// The leader's part of [`Group::close_at`].
-    pub(crate) async fn raise_ceiling(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<(), ReadError> {
-        if self.closed() >= revision {
-            return Ok(());
-        }
-        // All later revisions of the range are above it, and whoever asks may have a wrong clock: its
-        // time has not come.
-        if revision.0 > self.clock.now().saturating_add(CLOCK_OFFSET_MAX).0 {
-            return Err(ReadError::TimedOut);
-        }
-        self.propose_ceiling(revision, deadline).await
-    }
-
-    pub(super) async fn propose_ceiling(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<(), ReadError> {
-        let operation = Some(command::Operation::Ceiling(revision.0));
-        let command = Command {
-            operation,
-            ..Command::default()
-        };
-        match self.propose(command, deadline).await {
-            Ok(_) => Ok(()),
-            Err(ProposeError::NotLeader { hint }) => Err(ReadError::NotLeader { hint }),
-            Err(ProposeError::NoMajority) => Err(ReadError::NoMajority),
-            Err(
-                ProposeError::Unknown
-                | ProposeError::TooLarge { .. }
-                | ProposeError::Reserved
-                | ProposeError::Overloaded { .. },
-            ) => Err(ReadError::TimedOut),
-            Err(ProposeError::Stopped) => Err(ReadError::Stopped),
-        }
-    }
-
     /// A lease that this range keeps, as far as is applied here, and what the leader has left of
     /// it.
     pub fn lease(&self, id: LeaseId) -> Option<(Lease, Duration)> {
@@ -680,6 +621,7 @@ impl Group {
 
     /// As [`Group::move_leader`], to a member of the group.
     pub(crate) async fn hand_to(&self, member: u64, deadline: Instant) -> Result<(), ProposeError> {
+        self.give_up_lease(deadline).await;
         self.rounds.end_with_term();
         let asked = self.raft.trigger().transfer_leader(member).await;
         asked.map_err(|_| ProposeError::Stopped)?;

@@ -35,6 +35,10 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// A voter that has not answered by then is asked again, among near nodes.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// Where a majority is so far away, a round does not wait for the one before it, and so many begin in one
+/// round trip: else a read would take two.
+const FAR: Duration = Duration::from_millis(15);
+const FAR_ROUNDS: u32 = 8;
 
 type Waiter = oneshot::Sender<Result<Barrier, ReadError>>;
 
@@ -163,10 +167,10 @@ impl Rounds {
 }
 
 impl Inner {
-    /// Rounds, one after the other, until nobody waits.
+    /// Rounds, one after the other or overlapping, until nobody waits.
     async fn run(self: Arc<Self>) {
         loop {
-            let mut waiting = {
+            let waiting = {
                 let mut state = self.state.lock();
                 state.running = !state.waiting.is_empty();
                 std::mem::take(&mut state.waiting)
@@ -174,14 +178,26 @@ impl Inner {
             if waiting.is_empty() {
                 return;
             }
-            let result = self.confirm().await;
-            if is_planted(Bug::JoinRunningRound) {
-                waiting.append(&mut self.state.lock().waiting);
+            let round_trip = self.pace.majority();
+            if round_trip < FAR {
+                self.serve(waiting).await;
+            } else {
+                let rounds = self.clone();
+                tokio::spawn(async move { rounds.serve(waiting).await });
+                tokio::time::sleep(round_trip / FAR_ROUNDS).await;
             }
-            for waiter in waiting {
-                // Who ran out of time does not wait any more.
-                let _ = waiter.send(result.clone());
-            }
+        }
+    }
+
+    /// One round, for reads that came before it.
+    async fn serve(&self, mut waiting: Vec<Waiter>) {
+        let result = self.confirm().await;
+        if is_planted(Bug::JoinRunningRound) {
+            waiting.append(&mut self.state.lock().waiting);
+        }
+        for waiter in waiting {
+            // Who ran out of time does not wait any more.
+            let _ = waiter.send(result.clone());
         }
     }
 

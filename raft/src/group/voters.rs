@@ -25,7 +25,7 @@ use crate::node::Inner;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const FILL_POLL: Duration = Duration::from_millis(20);
 /// Entries that a replica may lack and still lead soon.
-const NEARLY_ENTRIES: u64 = 1_000;
+pub(crate) const NEARLY_ENTRIES: u64 = 1_000;
 /// A new replica that cannot be reached for so long is not waited for.
 const AWAY_MAX: Duration = Duration::from_secs(10);
 

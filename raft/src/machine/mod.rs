@@ -16,6 +16,7 @@ mod past_leases;
 #[cfg(test)]
 pub(crate) mod plain_store;
 mod quota;
+pub(crate) mod read_lease;
 mod store;
 pub mod transactions;
 mod unique;
@@ -24,7 +25,7 @@ pub mod window;
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::internal::{
-    ClientWindow, CloseRequest, Command, End, RangeMeta, RangeOptions, command,
+    ClientWindow, CloseRequest, Command, End, RangeMeta, RangeOptions, ReadLease, command,
 };
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::Committed;
@@ -68,6 +69,8 @@ pub struct Machine {
     loaded: u64,
     /// Puts must have been held against unique indexes under it; 0: they need not.
     guard: u64,
+    /// Of the leader whose entries were applied last.
+    read_lease: Option<ReadLease>,
     ended: Option<End>,
 }
 
@@ -95,6 +98,7 @@ impl Default for Machine {
             hold: heirs::LogHold::default(),
             loaded: 0,
             guard: 0,
+            read_lease: None,
             ended: None,
         }
     }
@@ -135,6 +139,7 @@ impl Machine {
                 machine.ended = meta.ended;
                 machine.loaded = meta.loaded;
                 machine.guard = meta.guard;
+                machine.read_lease = meta.read_lease;
                 machine.transactions.set_drains(meta.drains);
             } else if name.first() == Some(&WINDOW_PREFIX) {
                 windows.push(ClientWindow::decode(value).map_err(|_| corrupt())?);
@@ -176,6 +181,8 @@ impl Machine {
             parts: self.windows.parts(),
             loaded: self.loaded,
             guard: self.guard,
+            // Heirs count their terms anew, and the end has waited for it.
+            read_lease: self.read_lease.filter(|_| self.ended.is_none()),
         };
         let mut records = vec![(
             Bytes::from_static(META_RECORD),
@@ -223,6 +230,11 @@ impl Machine {
         &self.options
     }
 
+    /// The last lease for reads, unless it was given up or another leader's entry has followed.
+    pub(crate) fn read_lease(&self) -> Option<ReadLease> {
+        self.read_lease
+    }
+
     /// Keys whose values expire, soonest first.
     pub fn expiry(&self) -> &ExpiryIndex {
         &self.expiry
@@ -249,6 +261,7 @@ impl Machine {
             checked,
         } = command;
         store.set_author(Author(author));
+        self.read_lease.take_if(|lease| lease.term != store.term());
         let least = least_revision(operation.as_ref());
         let revision = self.next_revision(Revision(proposed).max(least));
         self.leases.past.now = revision;

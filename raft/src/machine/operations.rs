@@ -68,6 +68,7 @@ impl Machine {
                 | Operation::Forget(_)
                 | Operation::Hold(_)
                 | Operation::Guard(_)
+                | Operation::ReadLease(_)
         );
         if !upkeep {
             self.last_change = revision;
@@ -145,6 +146,10 @@ impl Machine {
             }
             Operation::Guard(guard) => {
                 self.guard = self.guard.max(guard);
+                ApplyOutcome::Nothing
+            }
+            Operation::ReadLease(said) => {
+                self.read_lease = super::read_lease::after(self.read_lease, said, store.term());
                 ApplyOutcome::Nothing
             }
             Operation::Absorb(absorb) => self.absorb(revision, absorb, store)?,

@@ -166,6 +166,7 @@ impl Machine {
             | Operation::End(_)
             | Operation::Hold(_)
             | Operation::Guard(_)
+            | Operation::ReadLease(_)
             | Operation::Prepare(_)
             | Operation::Decide(_)
             | Operation::Forget(_)

@@ -178,6 +178,7 @@ pub(crate) fn is_held(operation: Option<&Operation>) -> bool {
             | Operation::End(_)
             | Operation::Hold(_)
             | Operation::Guard(_)
+            | Operation::ReadLease(_)
             | Operation::LeaseGrant(_)
             | Operation::LeaseRenew(_)
             | Operation::LeaseRevoke(_)

@@ -251,7 +251,11 @@ fn is_of_replicas(body: &Body) -> bool {
 fn is_for_one(body: &Body) -> bool {
     matches!(
         body,
-        Body::Append(_) | Body::Vote(_) | Body::TransferLeader(_) | Body::Snapshot(_)
+        Body::Append(_)
+            | Body::Vote(_)
+            | Body::TransferLeader(_)
+            | Body::Snapshot(_)
+            | Body::SendSnapshot(_)
     )
 }
 
@@ -274,6 +278,7 @@ impl Inner {
             | Body::TransferLeader(_)
             | Body::ReadIndex(_)
             | Body::CloseAt(_)
+            | Body::SendSnapshot(_)
             | Body::ReplaceVoter(_) => self.serve_group(from, range, id, body),
             Body::CatalogUpdate(update) => {
                 self.meet(from, &update);
@@ -620,6 +625,7 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
             let barrier = at.map(|AppliedAt { term, index, .. }| Barrier { term, index });
             read_index_answer(group, barrier)
         }
+        Body::SendSnapshot(asked) => Body::SnapshotResponse(group.send_snapshot_for(asked)),
         Body::ReplaceVoter(request) => {
             Body::ReplaceVoterResponse(group.serve_replace(&request).await)
         }

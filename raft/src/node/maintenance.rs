@@ -91,12 +91,22 @@ impl Inner {
                 }
             }
             self.set_paces();
+            self.follow_distances();
             if beats.is_multiple_of(BEATS_A_GAUGE) {
                 self.gauge_peers();
             }
             beats += 1;
             tokio::time::sleep(BEAT_INTERVAL).await;
         }
+    }
+
+    /// Takes over the round trips that beats have measured, and what follows from them for this node's clock.
+    fn follow_distances(&self) {
+        let view = self.catalog.borrow().clone();
+        let round_trip = |peer| self.inbound.round_trip(peer);
+        self.distances.follow(&view, self.node, round_trip);
+        self.clock
+            .compare(|peer| round_trip(peer).unwrap_or_default());
     }
 
     /// Has each group follow the round trips to its voters.

@@ -80,9 +80,8 @@ impl Inner {
         let Some((keyspace, neighbour)) = view.range(RangeId(merge.with)) else {
             return self.give_up_merge(group, merge.number, "its neighbour is gone");
         };
-        let rests = |one: &RangeView| one.moves.current.is_none() && one.moves.leaving.is_empty();
         let known = group.merging.note(merge.number, |_| ());
-        if let Some((from, to)) = nearer(range, neighbour) {
+        if let Some((from, to)) = nearer(view, range, neighbour) {
             let takes = view
                 .node(to)
                 .is_some_and(|node| !node.draining && !node.removed);
@@ -90,14 +89,14 @@ impl Inner {
                 return self.give_up_merge(group, merge.number, "the ranges stay on other nodes");
             }
             // The right one comes to the left one.
-            if neighbour.interval.end == range.interval.start && rests(range) {
+            if neighbour.interval.end == range.interval.start && range.rests() {
                 let id = range.id;
                 let moved = move |base: &wire::Catalog| with_move(base, id, from, to);
                 self.change_in_background(group, Box::new(moved));
             }
             return;
         }
-        if !rests(range) || !rests(neighbour) || merge.is_held {
+        if !range.rests() || !neighbour.rests() || merge.is_held {
             return;
         }
         let is_mixed = keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeOpenNames);

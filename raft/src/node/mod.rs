@@ -36,6 +36,7 @@ use futures::future::BoxFuture;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::{Mutex, RwLock};
 use quorate_cluster::catalog::{CATALOG_KEY, CatalogView};
+use quorate_cluster::distances::{Distances, REGION_BYTES_PER_SECOND_DEFAULT};
 use quorate_cluster::environment::{Clock, Randomness};
 use quorate_cluster::failure_detector::{PHI_MAX_DEFAULT, PeerLiveness};
 use quorate_cluster::node_clock::NodeClock;
@@ -51,8 +52,10 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Factory;
+use crate::consensus::snapshot_nearby::Errands;
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
 use crate::group::claims::Claims;
 use crate::group::lease_renewals::Renewals;
@@ -60,6 +63,7 @@ use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
 use crate::group::pace::{self, Pace};
 use crate::group::read_index::Rounds;
+use crate::group::read_lease::OwnLease;
 use crate::group::reserved::Queue;
 use crate::group::{Group, RangeRaft};
 use crate::node::alarms::{Alarms, Subject};
@@ -72,6 +76,7 @@ use crate::node::merges::MergeState;
 use crate::node::moves::MoveState;
 use crate::node::range_sizes::SizesAsked;
 use crate::node::splits::SplitState;
+use crate::node::spread_leaders::Writers;
 use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
 /// Entries in one append to a follower.
@@ -103,6 +108,9 @@ pub struct RaftNodeOptions {
     pub election_min_ms: u64,
     /// And at most this long. Also the leader's lease.
     pub election_max_ms: u64,
+    /// So long a lease for reads serves; the next leader waits for as long at the most, and for the bound
+    /// of the clocks.
+    pub read_lease: Duration,
     /// A group that was not used for so long stops its ticks.
     pub quiet_after: Duration,
     /// A peer counts as away once its phi is above this: `PHI_MAX_BOUNDS`.
@@ -128,6 +136,8 @@ pub struct RaftNodeOptions {
     pub range_max_requests: u64,
     /// Two neighbours that are small, and have hardly been written to for so long, are joined there.
     pub merge_after: Duration,
+    /// What snapshots, repair and hand-over may send from here to other regions.
+    pub region_bytes_per_second: u64,
 }
 
 impl RaftNodeOptions {
@@ -142,6 +152,7 @@ impl RaftNodeOptions {
             heartbeat_ms: 60,
             election_min_ms: 250,
             election_max_ms: 450,
+            read_lease: Duration::from_secs(1),
             quiet_after: Duration::from_secs(3),
             phi_max: PHI_MAX_DEFAULT,
             flush_entries: u64::MAX,
@@ -153,6 +164,7 @@ impl RaftNodeOptions {
             range_max_bytes: RANGE_MAX_BYTES_DEFAULT,
             range_max_requests: RANGE_MAX_REQUESTS_DEFAULT,
             merge_after: Duration::from_secs(3600),
+            region_bytes_per_second: REGION_BYTES_PER_SECOND_DEFAULT,
         }
     }
 }
@@ -226,6 +238,7 @@ pub(crate) struct Inner {
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) calls: Arc<Calls>,
+    pub(crate) distances: Arc<Distances>,
     pub(crate) config: Arc<Config>,
     pub(crate) groups: RwLock<BTreeMap<RangeId, Arc<Group>>>,
     /// Taken by whoever opens groups, or closes them.
@@ -327,6 +340,7 @@ impl RaftNode {
                 node,
                 clock: Arc::new(NodeClock::new(seams.clock.clone())),
                 calls: Arc::new(Calls::new(seams.transport.clone(), first_call)),
+                distances: Arc::new(Distances::new(options.region_bytes_per_second)),
                 config,
                 groups: RwLock::default(),
                 opening: tokio::sync::Mutex::default(),
@@ -497,6 +511,11 @@ impl RaftNode {
         self.inner.time_for(near)
     }
 
+    /// How far other nodes are.
+    pub fn distances(&self) -> &Distances {
+        &self.inner.distances
+    }
+
     /// Whether a peer is taken to live: its silence is not suspicious.
     pub fn peer_reachable(&self, node: NodeId) -> bool {
         self.inner.reaches(node)
@@ -607,6 +626,7 @@ impl Inner {
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
         machine.share_room(&self.feeds);
         machine.know_clock(&self.clock);
+        machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted.clone()));
         machine.tell_end(self.end_hook(range));
         // A crash may have come between the range's last entry and its heirs.
         machine.begin_heirs().await.map_err(restore)?;
@@ -615,6 +635,7 @@ impl Inner {
         let factory = Factory {
             range,
             calls: self.calls.clone(),
+            distances: self.distances.clone(),
             acknowledged: Arc::clone(&acknowledged),
         };
         let pace = Arc::<Pace>::default();
@@ -652,7 +673,12 @@ impl Inner {
             shared,
             calls: self.calls.clone(),
             clock: self.clock.clone(),
+            distances: self.distances.clone(),
             rounds,
+            lease: OwnLease::new(self.options.read_lease),
+            is_closing: AtomicBool::new(false),
+            writers: Writers::default(),
+            errands: Errands::default(),
             acknowledged,
             pace,
             quiet: AtomicBool::new(false),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogError, CatalogView};
+use quorate_cluster::regions::as_all_know;
 use quorate_cluster::replica_ids::{DISKS_MAX, disk_in, set_disk};
 use quorate_cluster::version::{DISKS_VERSION, version_of};
 use quorate_proto::internal as wire;
@@ -71,6 +72,7 @@ fn with_member(
     if base.epoch == 0 {
         return Err(refused("there is no catalog yet"));
     }
+    let node = &as_all_know(base, node);
     let id = NodeId(node.id);
     // A member from before disks were told holds ranges already.
     let is_told = disk_in(base, id).is_some();

@@ -9,6 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use tokio::time::Instant;
 
+use crate::group::voters::NEARLY_ENTRIES;
 use crate::group::{Group, ProposeError};
 use crate::node::{Inner, RaftNode};
 
@@ -106,18 +107,22 @@ impl Inner {
         }
     }
 
-    /// The reachable voter that is farthest.
+    /// The reachable voter that is farthest in the log; first of those in this region that could lead at once.
     fn successor(&self, group: &Arc<Group>) -> Option<u64> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
+        let last = metrics.last_log_index.unwrap_or(0);
         let voters: Vec<u64> = group.raft.voter_ids().collect();
         replication
             .iter()
             .filter(|(id, _)| **id != group.id && voters.contains(id))
             .filter(|(id, _)| self.inbound.heard_lately(node_of(**id)))
             .filter_map(|(id, matched)| matched.as_ref().map(|m| (m.index, *id)))
-            .max()
+            .max_by_key(|(index, id)| {
+                let is_near = self.distances.to(node_of(*id)).is_zero();
+                (is_near && index + NEARLY_ENTRIES >= last, *index, *id)
+            })
             .map(|(_, id)| id)
     }
 }

@@ -1,17 +1,20 @@
-//! Leaderships are spread over the nodes: whoever leads many ranges hands some to nodes that hold
-//! them and lead few. Each node decides by itself, from what the others' beats say.
+//! Where leaders are: in the region that their keyspace wants, or else in the one that writes come from; and
+//! there spread over the nodes: whoever leads many ranges hands some to nodes that hold them and lead few.
+//! Each node decides by itself, from what the others' beats say.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::group::Group;
 use crate::node::Inner;
 
 /// Between two looks: by then the others have told what the last one has changed.
@@ -25,6 +28,57 @@ const LEADS_TIMES_MIN: f64 = 1.2;
 const HAND_OVERS_MAX: usize = 4;
 /// A hand-over that takes longer is given up.
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
+
+/// Ranges handed to other regions at one look.
+const REGION_HAND_OVERS_MAX: usize = 32;
+/// Leaders follow a region that asks so many times as much as their own, at least so often, at so many looks in
+/// a row: two that ask about as much do not pass them to and fro.
+const WRITES_TIMES_MIN: u32 = 2;
+const WRITES_MIN: u32 = 3;
+const LOOKS_MIN: u32 = 3;
+
+/// From where a leader is asked for what only it can do.
+#[derive(Default)]
+pub(crate) struct Writers(Mutex<Asked>);
+
+#[derive(Default)]
+struct Asked {
+    /// Since the last look, by the node that has the client.
+    by_node: BTreeMap<NodeId, u32>,
+    /// Another region that has asked most, and at how many looks in a row.
+    ahead: Option<(String, u32)>,
+}
+
+impl Asked {
+    /// The region that the leader should go to, if not `own`. Begins to count anew.
+    fn look<'a>(&mut self, own: &str, region_of: impl Fn(NodeId) -> &'a str) -> Option<String> {
+        let mut by_region: BTreeMap<&str, u32> = BTreeMap::new();
+        for (node, count) in std::mem::take(&mut self.by_node) {
+            *by_region.entry(region_of(node)).or_default() += count;
+        }
+        let here = by_region.remove(own).unwrap_or(0);
+        let most = by_region.into_iter().max_by_key(|(_, count)| *count);
+        let before = self.ahead.take();
+        let (region, _) =
+            most.filter(|(_, count)| *count >= WRITES_MIN.max(here * WRITES_TIMES_MIN))?;
+        let looks = 1 + before
+            .filter(|(was, _)| was == region)
+            .map_or(0, |(_, looks)| looks);
+        self.ahead = Some((region.to_owned(), looks));
+        (looks >= LOOKS_MIN).then(|| region.to_owned())
+    }
+}
+
+impl Group {
+    /// Takes note that a client of a node has asked this replica as the leader.
+    pub fn count_writer(&self, node: NodeId) {
+        if self.distances.has_regions() {
+            let mut asked = self.writers.0.lock();
+            let count = asked.by_node.entry(node).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+}
 
 /// How many ranges each node leads, by its weight.
 struct Leads(BTreeMap<NodeId, f64>);
@@ -65,19 +119,41 @@ impl Inner {
             known.map_or(0.0, |known| f64::from(known.weight))
         };
         let own = (self.node, weight(self.node).max(1.0));
-        let mut begun = 0;
+        let region = view.region_of(self.node);
+        let (mut begun, mut begun_far) = (0, 0);
         for group in led {
-            let voters = group.raft.voter_ids().map(node_of);
-            let fit = voters.filter(|node| {
-                let lives = *node != self.node && self.inbound.is_steady(*node);
-                lives && weight(*node) > 0.0 && group.has_nearly_all(*node)
-            });
-            let least = fit.min_by(|one, other| {
-                let led = |node| leads.0.get(node).copied().unwrap_or(0.0) / weight(*node);
-                led(one).total_cmp(&led(other))
-            });
-            let Some(to) = least.filter(|to| leads.hand_over(own, (*to, weight(*to)))) else {
-                continue;
+            let followed = group
+                .writers
+                .0
+                .lock()
+                .look(region, |node| view.region_of(node));
+            let wanted = Some(view.geography(group.range).leaders.clone());
+            let wanted = wanted.filter(|it| !it.is_empty()).or(followed);
+            let least_in = |region: &str| {
+                let fit = group.raft.voter_ids().map(node_of).filter(|node| {
+                    let lives = *node != self.node && self.inbound.is_steady(*node);
+                    let is_there = view.region_of(*node) == region;
+                    lives && is_there && weight(*node) > 0.0 && group.has_nearly_all(*node)
+                });
+                let led = |node: &NodeId| leads.0.get(node).copied().unwrap_or(0.0) / weight(*node);
+                fit.min_by(|one, other| led(one).total_cmp(&led(other)))
+            };
+            let far = wanted
+                .filter(|it| it != region)
+                .and_then(|it| least_in(&it));
+            let to = match (far, least_in(region)) {
+                (Some(to), _) if begun_far < REGION_HAND_OVERS_MAX => {
+                    begun_far += 1;
+                    *leads.0.entry(to).or_default() += 1.0;
+                    to
+                }
+                (None, Some(to))
+                    if begun < HAND_OVERS_MAX && leads.hand_over(own, (to, weight(to))) =>
+                {
+                    begun += 1;
+                    to
+                }
+                _ => continue,
             };
             tokio::spawn(async move {
                 let deadline = Instant::now() + HAND_OVER_MAX;
@@ -85,10 +161,6 @@ impl Inner {
                     tracing::debug!(range = %group.range, %to, %error, "not handed over");
                 }
             });
-            begun += 1;
-            if begun == HAND_OVERS_MAX {
-                return;
-            }
         }
     }
 }
@@ -115,6 +187,24 @@ mod tests {
         }
         assert!(leads.0[&NodeId(1)] <= 14.0, "{:?}", leads.0);
         assert!(leads.0[&NodeId(3)] >= 15.0, "{:?}", leads.0);
+    }
+
+    #[test]
+    fn leaders_follow_a_region_that_writes_much_more_for_a_while() {
+        let mut asked = Asked::default();
+        let mut look = |here, there| {
+            asked.by_node = BTreeMap::from([(NodeId(1), here), (NodeId(2), there)]);
+            asked.look("eu", |node| if node == NodeId(1) { "eu" } else { "us" })
+        };
+        assert!((0..10).all(|_| look(100, 150).is_none()));
+        assert!((0..10).all(|_| look(0, 1).is_none()));
+        let bursts = [(0, 500), (0, 500), (500, 0), (0, 500), (0, 500)];
+        assert!(
+            bursts
+                .into_iter()
+                .all(|(here, there)| look(here, there).is_none())
+        );
+        assert_eq!(look(100, 200).as_deref(), Some("us"));
     }
 
     #[test]

@@ -198,6 +198,7 @@ impl Inner {
             endpoint: self.options.node.endpoint.clone(),
             http: self.options.node.http.clone(),
             etcd: self.etcd_endpoint.get().cloned().unwrap_or_default(),
+            region: self.options.node.region.clone(),
             zone: self.options.node.zone.clone(),
             weight: self.options.node.weight,
             reachable: true,

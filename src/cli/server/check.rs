@@ -6,6 +6,8 @@ use quorate_types::limits::NODE_WEIGHT_MAX;
 use crate::cli::error::{CliError, EXPOSED_HINT};
 use crate::server::ServerOptions;
 
+const REGION_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+
 /// Refuses what cannot work, or what the user should know first.
 pub(super) fn check(options: &ServerOptions) -> Result<(), CliError> {
     check_identity(options)?;
@@ -26,6 +28,15 @@ pub(super) fn check(options: &ServerOptions) -> Result<(), CliError> {
         }
     }
     check_advertised(options)?;
+    if options.region_bytes_per_second < REGION_BYTES_PER_SECOND_MIN {
+        return Err(CliError::usage(
+            format!(
+                "with --region-bytes-per-second {} no snapshot would arrive in time",
+                options.region_bytes_per_second
+            ),
+            format!("the least is {REGION_BYTES_PER_SECOND_MIN}"),
+        ));
+    }
     if !PHI_MAX_BOUNDS.contains(&options.phi_max) {
         let (low, high) = (PHI_MAX_BOUNDS.start(), PHI_MAX_BOUNDS.end());
         return Err(CliError::usage(

@@ -8,6 +8,7 @@ use quorate_gateway::AuditPolicy;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
+use super::locality::{self, Locality};
 use super::{ZONE_DEFAULT, parse_progress_interval};
 use crate::address::HostPort;
 use crate::cli::error::CliError;
@@ -32,6 +33,8 @@ pub(super) struct ServerFile {
     pub(super) etcd_watch_progress_notify_interval: Option<Duration>,
     #[serde(default)]
     pub(super) peers: Vec<PeerEntry>,
+    pub(super) locality: Option<Locality>,
+    pub(super) region_bytes_per_second: Option<u64>,
     pub(super) zone: Option<String>,
     pub(super) weight: Option<u32>,
     pub(super) cluster: Option<String>,
@@ -60,6 +63,8 @@ pub(super) struct ServerFile {
 pub(super) struct PeerEntry {
     id: u64,
     address: HostPort,
+    #[serde(default, deserialize_with = "region")]
+    region: String,
     zone: Option<String>,
     weight: Option<u32>,
 }
@@ -69,10 +74,16 @@ impl From<PeerEntry> for PeerOptions {
         Self {
             id: entry.id,
             address: entry.address,
+            region: entry.region,
             zone: entry.zone.unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
             weight: entry.weight.unwrap_or(1),
         }
     }
+}
+
+/// As the flag has it.
+fn region<'de, D: Deserializer<'de>>(text: D) -> Result<String, D::Error> {
+    locality::region(&String::deserialize(text)?).map_err(D::Error::custom)
 }
 
 /// As the flag has it.

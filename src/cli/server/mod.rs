@@ -4,6 +4,7 @@
 
 mod check;
 mod file;
+mod locality;
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use tracing_subscriber::EnvFilter;
 
 use self::check::check;
 use self::file::ServerFile;
+use self::locality::Locality;
 use super::error::CliError;
 use crate::address::HostPort;
 use crate::jwt_keys::{self, JwtSource};
@@ -83,7 +85,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_progress_interval)]
     pub etcd_watch_progress_notify_interval: Option<Duration>,
     /// Another node, may be given many times
-    #[arg(long = "peer", value_name = "ID=HOST:PORT[,zone=Z][,weight=W]", value_parser = parse_peer)]
+    #[arg(long = "peer", value_name = "ID=HOST:PORT[,region=R][,zone=Z][,weight=W]", value_parser = parse_peer)]
     pub peers: Vec<PeerOptions>,
     /// Dial that node at a relay, whatever the cluster says of it, may be given many times
     #[arg(long = "detour", value_name = "ID=HOST:PORT", value_parser = parse_detour, hide = true)]
@@ -104,7 +106,13 @@ pub struct ServerArgs {
     #[arg(long, value_name = "NAME", env = "QUORATE_PLANT", hide = true)]
     #[arg(value_parser = crate::planted::named)]
     pub plant: Option<quorate_types::planted::Bug>,
-    /// This node's failure domain [default: default]
+    /// Where this node stands: keyspaces spread over regions and zones, and requests stay near
+    #[arg(long, value_name = "region=R[,zone=Z]", env = "QUORATE_LOCALITY")]
+    pub locality: Option<Locality>,
+    /// Bytes a second that snapshots, repair and hand-over send to other regions [default: 16 MiB]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
+    pub region_bytes_per_second: Option<u64>,
+    /// This node's failure domain [default: that of --locality, or default]
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
     /// This node's share of the ring, relative to the others' [default: 1]
@@ -269,6 +277,10 @@ impl ServerArgs {
             peers.retain(|peer| peer.id != id);
         }
         let id = self.id_from_name.or(self.id).or(file.id);
+        let (locality, in_file) = (
+            self.locality.unwrap_or_default(),
+            file.locality.unwrap_or_default(),
+        );
         let options = ServerOptions {
             id: id.ok_or_else(|| missing("--id"))?,
             dir: self.dir.or(file.dir).ok_or_else(|| missing("--dir"))?,
@@ -292,9 +304,20 @@ impl ServerArgs {
             clock_offset_file: self.clock_offset_file,
             disk_fault_file: self.disk_fault_file,
             kept_entries: self.kept_entries,
+            region: if locality.region.is_empty() {
+                in_file.region
+            } else {
+                locality.region
+            },
+            region_bytes_per_second: self
+                .region_bytes_per_second
+                .or(file.region_bytes_per_second)
+                .unwrap_or(quorate_cluster::distances::REGION_BYTES_PER_SECOND_DEFAULT),
             zone: self
                 .zone
+                .or(locality.zone)
                 .or(file.zone)
+                .or(in_file.zone)
                 .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
             weight: self.weight.or(file.weight).unwrap_or(1),
             cluster: self
@@ -401,7 +424,7 @@ fn parse_numbered_name(name: &str) -> Result<u64, String> {
 
 /// Parses `2=127.0.0.1:7452,zone=b,weight=2`.
 fn parse_peer(text: &str) -> Result<PeerOptions, String> {
-    const WANTED: &str = "wanted: ID=HOST:PORT[,zone=ZONE][,weight=N]";
+    const WANTED: &str = "wanted: ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
     let mut parts = text.split(',');
     let (id, address) = parts
         .next()
@@ -414,11 +437,13 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
         address: address
             .parse()
             .map_err(|problem| format!("{problem}; {WANTED}"))?,
+        region: String::new(),
         zone: ZONE_DEFAULT.to_owned(),
         weight: 1,
     };
     for part in parts {
         match part.split_once('=') {
+            Some(("region", name)) => peer.region = locality::region(name)?,
             Some(("zone", zone)) if !zone.is_empty() => zone.clone_into(&mut peer.zone),
             Some(("weight", weight)) => {
                 peer.weight = weight

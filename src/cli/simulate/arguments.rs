@@ -20,7 +20,7 @@ const NODES: std::ops::RangeInclusive<usize> = 3..=7;
   quorate simulate --seeds 17 --trace
 
 Scenarios: all (of which each seed takes some), calm, network, crashes, disks, clocks,
-topology.
+topology, regions.
 Work: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an eventual
 keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring, index,
 eventual-index, unique; some of them, as the seed has it.

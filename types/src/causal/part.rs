@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
+use super::Dot;
 use super::encoding::{DecodeError, Reader, Writer};
 
 /// Deepest nesting of maps in a map.
@@ -17,6 +18,44 @@ const ELEMENT: u8 = 2;
 const REGISTER: u8 = 3;
 const LATEST: u8 = 4;
 const FIELD: u8 = 5;
+const LINKED: u8 = 6;
+
+/// Where a part was written that a link has brought from another cluster. No increment here folds such
+/// an amount: the one that it stands for may be folded there at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// The incarnation of the keyspace there.
+    pub keyspace: u64,
+    /// The name of the write there.
+    pub dot: Dot,
+}
+
+impl Origin {
+    /// What a payload says of its origin, if anything, and the encoded part without that.
+    pub fn of(payload: &Bytes) -> (Option<Origin>, Bytes) {
+        let mut from = Reader::new(payload);
+        let mut read = || {
+            from.byte("part").ok().filter(|kind| *kind == LINKED)?;
+            let keyspace = from.number("origin").ok()?;
+            let dot = from.dot().ok()?;
+            Some(Origin { keyspace, dot })
+        };
+        match read() {
+            Some(origin) => (Some(origin), from.rest()),
+            None => (None, payload.clone()),
+        }
+    }
+
+    /// The payload of an encoded part from there: a byte 6, the keyspace, the dot, the part.
+    pub fn mark(self, part: &[u8]) -> Bytes {
+        let mut to = Writer::default();
+        to.byte(LINKED);
+        to.number(self.keyspace);
+        to.dot(self.dot);
+        to.raw(part);
+        to.finish()
+    }
+}
 
 /// What one live dot of a typed key adds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -83,13 +122,13 @@ impl Part {
         to.raw(bytes);
     }
 
-    /// Reads what [`Part::encode`] wrote.
+    /// Reads what [`Part::encode`] wrote, with an [`Origin`] before it or without.
     ///
     /// # Errors
     ///
     /// [`PartError`] for anything else.
     pub fn decode(input: &Bytes) -> Result<Self, PartError> {
-        Self::read(Reader::new(input), 0)
+        Self::read(Reader::new(&Origin::of(input).1), 0)
     }
 
     fn read(mut from: Reader, depth: usize) -> Result<Self, PartError> {

@@ -10,7 +10,7 @@ use thiserror::Error;
 
 use super::context::CONTEXT_MAX_BYTES;
 use super::encoding::Writer;
-use super::part::{MAP_DEPTH_MAX, Part};
+use super::part::{MAP_DEPTH_MAX, Origin, Part};
 use super::record::{KeyState, Value};
 use super::{Actor, Delta, Dot, Dots};
 use crate::ids::Author;
@@ -62,13 +62,15 @@ pub enum Update {
     Remove(Vec<Bytes>),
     /// Updates of a map's fields, each on its own.
     Fields(Vec<(Bytes, Update)>),
+    /// A payload as another cluster has it, in place of exactly what was seen: what a link writes.
+    Linked(Bytes),
 }
 
 impl Update {
     /// Bytes of the values in it.
     pub fn value_bytes(&self) -> usize {
         match self {
-            Self::Put(value) | Self::PutLatest(value) => value.len(),
+            Self::Put(value) | Self::PutLatest(value) | Self::Linked(value) => value.len(),
             Self::Delete | Self::Increment(_) => 0,
             Self::Add(elements) | Self::Remove(elements) => elements.iter().map(Bytes::len).sum(),
             Self::Fields(fields) => fields
@@ -82,7 +84,7 @@ impl Update {
     /// nobody else changes the key meanwhile. False wherever a counter is incremented.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Increment(_) => false,
+            Self::Increment(_) | Self::Linked(_) => false,
             Self::Fields(fields) => fields.iter().all(|(_, update)| update.is_repeatable()),
             Self::Put(_) | Self::PutLatest(_) | Self::Delete | Self::Add(_) | Self::Remove(_) => {
                 true
@@ -100,6 +102,7 @@ impl Update {
             Self::Add(_) => "set add",
             Self::Remove(_) => "set remove",
             Self::Fields(_) => "map update",
+            Self::Linked(_) => "a linked value",
         }
     }
 }
@@ -292,6 +295,10 @@ impl Plan<'_> {
                 self.push(self.seen_whole(), None);
                 Ok(())
             }
+            (_, Update::Linked(payload)) => {
+                self.push(self.seen_whole(), Some(payload.clone()));
+                Ok(())
+            }
             (ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins, Update::Put(value)) => {
                 let context = self.seen_whole();
                 let left = self.view.live().filter(|(dot, _)| !context.contains(*dot));
@@ -336,6 +343,11 @@ impl Plan<'_> {
             Update::Add(elements) => self.add(path, elements),
             Update::Remove(elements) => self.remove(path, elements),
             Update::Fields(fields) => self.fields(path, fields),
+            Update::Linked(_) => Err(WriteError::Misfit {
+                update: update.as_str(),
+                holder: "a field",
+                policy: self.policy,
+            }),
         }
     }
 
@@ -412,13 +424,14 @@ impl Plan<'_> {
             let Some(Part::Amount(amount)) = at_path(part, path) else {
                 return None;
             };
-            Some((*dot, value.expiry, i128::from(*amount)))
+            Some((*dot, *value, i128::from(*amount)))
         });
         let (mut total, mut own) = (i128::from(amount), i128::from(amount));
         let mut folded = Dots::new();
-        for (dot, expiry, amount) in amounts {
+        for (dot, value, amount) in amounts {
             total += amount;
-            if dot.actor == self.actor && expiry == self.expiry {
+            let is_own = dot.actor == self.actor && Origin::of(&value.payload).0.is_none();
+            if is_own && value.expiry == self.expiry {
                 own += amount;
                 folded.insert(dot);
             }

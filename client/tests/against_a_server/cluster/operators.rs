@@ -62,6 +62,34 @@ impl Admin for Server {
         }))
     }
 
+    async fn create_link(
+        &self,
+        _: tonic::Request<v1::CreateLinkRequest>,
+    ) -> Result<tonic::Response<v1::CreateLinkResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn list_links(
+        &self,
+        _: tonic::Request<v1::ListLinksRequest>,
+    ) -> Result<tonic::Response<v1::ListLinksResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn drop_link(
+        &self,
+        _: tonic::Request<v1::DropLinkRequest>,
+    ) -> Result<tonic::Response<v1::DropLinkResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn link_step(
+        &self,
+        _: tonic::Request<v1::LinkStepRequest>,
+    ) -> Result<tonic::Response<v1::LinkStepResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn create_index(
         &self,
         _: tonic::Request<v1::CreateIndexRequest>,

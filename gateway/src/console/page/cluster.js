@@ -1,4 +1,4 @@
-// The cluster at a glance: what is wrong and what mends it, then the nodes by zone.
+// The cluster at a glance: what is wrong and what mends it, then the nodes by region and zone.
 
 import { levels } from "./levels.js";
 import { metrics } from "./metrics.js";
@@ -44,10 +44,10 @@ function notices(list) {
 }
 
 function nodes(status, capacity, certificates) {
-  const zones = Map.groupBy(status.nodes, (node) => node.zone);
+  const zones = Map.groupBy(status.nodes, (node) => node.region ? `Region ${node.region}, zone ${node.zone}` : `Zone ${node.zone}`);
   const groups = [...zones].sort(([one], [other]) => one.localeCompare(other)).map(([zone, members]) =>
     el("div", { class: "zone" },
-      el("h3", {}, `Zone ${zone}`),
+      el("h3", {}, zone),
       el("div", { class: "nodes" }, members.map((node) => card(node, node.id === status.answered_by ? certificates : [])))));
   return el("section", { "aria-label": "Nodes" },
     el("h2", {}, counted(status.nodes.length, "node")), capacity && el("p", {}, capacity), groups);

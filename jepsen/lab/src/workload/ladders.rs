@@ -162,7 +162,7 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
     let took_part = said.took_part;
     let needed = match rung.level {
         Level::Eventual { copies, .. } => match copies {
-            Copies::One | Copies::LocalQuorum => 1,
+            Copies::One | Copies::Local | Copies::LocalQuorum => 1,
             Copies::Quorum => replication / 2 + 1,
             Copies::All => replication,
             Copies::Count(count) => usize::from(count),

@@ -1,0 +1,152 @@
+//! Links to other clusters, as the catalog has them: at most one for each keyspace.
+//!
+//! A link that this cluster works has a keyspace of its own for what it remembers. Plain code over
+//! values; the work is the gateway's.
+
+use quorate_proto::internal as wire;
+use quorate_proto::v1::Link;
+use quorate_proto::v1::link::Kind;
+use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
+
+use crate::catalog::{
+    CatalogError, CatalogView, KeyspaceView, advance, keyspace_in, remove_keyspace, with_keyspace,
+};
+use crate::version::{REGIONS_VERSION, all_know};
+
+const NAME_MAX_BYTES: usize = 64;
+
+/// The keyspace in which a link remembers what it has carried.
+pub fn memory_of(link: &Link) -> String {
+    format!("link.{}.{:08x}", link.name, link.id as u32)
+}
+
+impl CatalogView {
+    /// All links.
+    pub fn links(&self) -> impl Iterator<Item = &Link> {
+        self.keyspaces()
+            .iter()
+            .filter_map(|keyspace| keyspace.link.as_ref())
+    }
+}
+
+impl KeyspaceView {
+    /// The link by which it is a copy to read.
+    pub fn copied_by(&self) -> Option<&Link> {
+        self.link.as_ref().filter(|link| link.kind() == Kind::Copy)
+    }
+}
+
+/// Whether a link may be made. A keyspace has one: two would take each other's values for new ones.
+///
+/// # Errors
+/// [`CatalogError::Refused`] says why not.
+pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), CatalogError> {
+    all_know(base, REGIONS_VERSION, "links")?;
+    if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
+        let why = format!("a link's name has 1 to {NAME_MAX_BYTES} of a-z 0-9 . _ -");
+        return Err(CatalogError::Refused(why));
+    }
+    let mut links = base.keyspaces.iter().filter_map(|it| it.link.as_ref());
+    match links.find(|link| link.name == name || link.keyspace == keyspace) {
+        None => Ok(()),
+        Some(Link { name, keyspace, .. }) => Err(CatalogError::Refused(format!(
+            "there is a link {name} already, of keyspace {keyspace}; `quorate link list` shows all"
+        ))),
+    }
+}
+
+/// The next catalog, with a link of a keyspace that is there.
+///
+/// # Errors
+/// As [`may_link`].
+pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, CatalogError> {
+    let mut next = advance(base);
+    // The same keyspace asks again, after it has dropped its end or could not make it.
+    let is_again = |old: &mut Link| {
+        link.kind() == Kind::Joined && (old.kind, old.incarnation) == (link.kind, link.incarnation)
+    };
+    keyspace_in(&mut next, &link.keyspace)?
+        .link
+        .take_if(is_again);
+    may_link(&next, &link.name, &link.keyspace)?;
+    let keyspace = keyspace_in(&mut next, &link.keyspace)?;
+    keyspace.link = Some(link.clone());
+    if link.kind() != Kind::Joined {
+        let replication = keyspace.options.as_ref().map_or(1, |it| it.replication);
+        let options = KeyspaceOptions {
+            mode: Mode::Strong,
+            replication: u8::try_from(replication).unwrap_or(1),
+            ..KeyspaceOptions::default()
+        };
+        next = with_keyspace(&next, &memory_of(link), &options)?;
+        next.epoch = base.epoch + 1;
+    }
+    Ok(next)
+}
+
+/// The next catalog, without a link and what it remembers.
+pub fn without_link(base: &wire::Catalog, link: &Link) -> wire::Catalog {
+    let mut next = advance(base);
+    forget(&mut next, link);
+    next
+}
+
+fn forget(next: &mut wire::Catalog, link: &Link) {
+    for keyspace in &mut next.keyspaces {
+        keyspace.link.take_if(|known| known.id == link.id);
+    }
+    let memory = memory_of(link);
+    if let Some(id) = next
+        .keyspaces
+        .iter()
+        .find(|it| it.name == memory)
+        .map(|it| it.id)
+    {
+        remove_keyspace(next, id);
+    }
+}
+
+/// A keyspace takes its link with it; what a link remembers does not go without it.
+pub(crate) fn before_drop(
+    next: &mut wire::Catalog,
+    keyspace: &wire::CatalogKeyspace,
+) -> Result<(), CatalogError> {
+    let mut links = next.keyspaces.iter().filter_map(|it| it.link.as_ref());
+    if let Some(Link { name, .. }) = links.find(|link| memory_of(link) == keyspace.name) {
+        let why = format!(
+            "link {name} keeps there what it has carried: `quorate link drop {name}` drops both"
+        );
+        return Err(CatalogError::Refused(why));
+    }
+    if let Some(link) = &keyspace.link {
+        forget(next, link);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::without_keyspace;
+    use crate::regions::tests::catalog;
+
+    #[test]
+    fn a_keyspace_has_one_link_and_takes_it_with_it() {
+        let link = |name: &str, kind: Kind| Link {
+            name: name.to_owned(),
+            keyspace: "k".to_owned(),
+            kind: kind.into(),
+            id: 7,
+            ..Link::default()
+        };
+        let (base, first) = (catalog(3), link("east", Kind::BothWays));
+        let linked = with_link(&base, &first).unwrap();
+        assert_eq!(linked.epoch, base.epoch + 1);
+        assert!(with_link(&linked, &link("west", Kind::Joined)).is_err());
+        assert!(without_keyspace(&linked, &memory_of(&first)).is_err());
+        assert_eq!(without_keyspace(&linked, "k").unwrap().keyspaces.len(), 1);
+        assert_eq!(without_link(&linked, &first).keyspaces, base.keyspaces);
+        let joined = with_link(&base, &link("west", Kind::Joined)).unwrap();
+        assert!(with_link(&joined, &link("west", Kind::Joined)).is_ok());
+    }
+}

@@ -1,0 +1,256 @@
+//! A link of a strong keyspace: this cluster keeps a copy of the other one's.
+//!
+//! Whole revisions of the source are applied as transactions, so the copy is always a state that the source
+//! has had. Where the source's history no longer reaches back to the copy, both are compared instead, and the
+//! copy is such a state again once its watch has passed the end of that.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::v1::link_step_request::{Read, Step};
+use quorate_proto::v1::{self, operation, pipeline_request::Request};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::{Reason, Revision, Timestamp};
+use tokio::time::Instant;
+
+use super::memory::{APPLY_TIMEOUT, Memory};
+use super::side::{Changed, Sides, hear};
+use super::{LinkError, compare};
+
+/// Keys and bytes of one transaction; a larger one of the source arrives in parts.
+const TXN_KEYS_MAX: usize = 1_000;
+const TXN_BYTES_MAX: usize = 4 << 20;
+/// Changes that wait for other ranges of the source to come as far. Past it they are applied as they are.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+/// What a change takes in memory beside its key and value.
+const CHANGE_BYTES: usize = 128;
+/// Messages that are heard before any of them is applied.
+const ROUND_MESSAGES: usize = 64;
+const IDLE: Duration = Duration::from_millis(250);
+
+/// Of each key what it is to be.
+type Values = BTreeMap<Bytes, Option<v1::LinkValue>>;
+
+fn bytes_of(key: &Bytes, value: Option<&v1::LinkValue>) -> usize {
+    CHANGE_BYTES + key.len() + value.map_or(0, |it| it.payload.len())
+}
+
+/// Changes that were heard and not applied, by revision.
+#[derive(Default)]
+struct Waiting {
+    revisions: BTreeMap<u64, Vec<Changed>>,
+    bytes: usize,
+}
+
+impl Waiting {
+    fn add(&mut self, changed: Changed) {
+        self.bytes += bytes_of(&changed.key, changed.value.as_ref());
+        self.revisions
+            .entry(changed.revision)
+            .or_default()
+            .push(changed);
+    }
+
+    /// Takes the next revisions up to `complete` that fit one transaction, and names the last. All up to `applied`
+    /// go together: they may be there already, and the copy must not go back.
+    fn take(&mut self, complete: u64, applied: u64) -> Option<(u64, Values)> {
+        let (mut values, mut bytes, mut last) = (Values::new(), 0, None);
+        while let Some(next) = self
+            .revisions
+            .first_entry()
+            .filter(|it| *it.key() <= complete)
+        {
+            let more: usize = next
+                .get()
+                .iter()
+                .map(|it| bytes_of(&it.key, it.value.as_ref()))
+                .sum();
+            let fits =
+                values.len() + next.get().len() <= TXN_KEYS_MAX && bytes + more <= TXN_BYTES_MAX;
+            if !fits && last.is_some() && *next.key() > applied {
+                break;
+            }
+            (bytes, last) = (bytes + more, Some(*next.key()));
+            values.extend(next.remove().into_iter().map(|it| (it.key, it.value)));
+        }
+        self.bytes -= bytes;
+        Some((last?, values))
+    }
+}
+
+/// Keeps the copy until something fails.
+pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
+    let Err(error) = follow(sides, memory).await;
+    if matches!(&error, LinkError::There(error) if error.reason() == Some(Reason::RevisionCollected))
+    {
+        memory.progress.complete = 0;
+    }
+    Err(error)
+}
+
+async fn follow(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
+    let from = Some(memory.progress.complete).filter(|complete| *complete > 0);
+    let mut changes = sides[1]
+        .changes(from.map(|complete| Revision(complete + 1)), false)
+        .await?;
+    // A watch goes by the keyspace's name alone.
+    sides[1].step(Step::Describe(true)).await?;
+    let mut position = from.is_none().then(Bytes::new);
+    let (mut waiting, mut complete) = (Waiting::default(), 0);
+    loop {
+        let mut wait = if position.is_none() {
+            IDLE
+        } else {
+            Duration::ZERO
+        };
+        for _ in 0..ROUND_MESSAGES {
+            let Some(heard) = hear(&mut changes, std::mem::take(&mut wait)).await? else {
+                break;
+            };
+            heard
+                .changed
+                .into_iter()
+                .for_each(|changed| waiting.add(changed));
+            complete = complete.max(heard.complete.unwrap_or(0));
+        }
+        memory.progress.is_comparing = position.is_some();
+        memory.progress.problem.clear();
+        if (position.is_some() || waiting.bytes > WAITING_BYTES_MAX)
+            && let Some((last, values)) = waiting.take(u64::MAX, u64::MAX)
+        {
+            memory.progress.whole_from = memory.progress.whole_from.max(last);
+            apply(sides, memory, values).await?;
+        }
+        if let Some(start) = &position {
+            position = mend_page(sides, memory, start).await?;
+        } else if complete >= memory.progress.applying {
+            while let Some((last, values)) = waiting.take(complete, memory.progress.applying) {
+                memory.progress.applying = memory.progress.applying.max(last);
+                apply(sides, memory, values).await?;
+                memory.progress.complete = last;
+            }
+            memory.progress.complete = memory.progress.complete.max(complete);
+        }
+        memory.save_now_and_then().await?;
+    }
+}
+
+/// Makes one page of the copy what the source has now. Returns where the next begins.
+async fn mend_page(
+    sides: &Sides,
+    memory: &mut Memory,
+    start: &Bytes,
+) -> Result<Option<Bytes>, LinkError> {
+    let page = compare::page(sides, start).await?;
+    let (mut rest, mut now) = (&page.differing[..], page.now);
+    while !rest.is_empty() {
+        let read = sides[1]
+            .step(Step::Read(Read {
+                positions: rest.to_vec(),
+            }))
+            .await?;
+        let keys = read.keys.into_iter().map(|key| key.value);
+        let values: Values = rest.iter().cloned().zip(keys).collect();
+        (rest, now) = (&rest[values.len().max(1)..], read.now);
+        apply(sides, memory, values).await?;
+    }
+    let read_until = Timestamp(now).saturating_add(CLOCK_OFFSET_MAX).0;
+    memory.progress.whole_from = memory.progress.whole_from.max(read_until);
+    Ok(Some(page.end).filter(|end| !end.is_empty()))
+}
+
+/// Writes values to the copy, in one transaction where they fit one. The memory says so before each: whoever
+/// takes the link over, or ends it, waits for that.
+async fn apply([here, _]: &Sides, memory: &mut Memory, values: Values) -> Result<(), LinkError> {
+    let mut values = values.into_iter().peekable();
+    while values.peek().is_some() {
+        let (deadline, now) = (Instant::now() + APPLY_TIMEOUT, here.gateway.node().now());
+        let (mut then, mut bytes) = (Vec::new(), 0);
+        while then.len() < TXN_KEYS_MAX
+            && bytes < TXN_BYTES_MAX
+            && let Some((key, value)) = values.next()
+        {
+            bytes += bytes_of(&key, value.as_ref());
+            then.push(operation_of(key, value, now));
+        }
+        let count = then.len() as u64;
+        memory.progress.applying_until = now.saturating_add(APPLY_TIMEOUT).0;
+        memory.save().await?;
+        let txn = v1::TxnRequest {
+            keyspace: here.keyspace.clone(),
+            then,
+            ..v1::TxnRequest::default()
+        };
+        here.gateway
+            .for_link::<v1::TxnResponse>(Request::Txn(txn), deadline)
+            .await?;
+        memory.progress.applying_until = 0;
+        memory.progress.keys_received += count;
+    }
+    Ok(())
+}
+
+fn operation_of(key: Bytes, value: Option<v1::LinkValue>, now: Timestamp) -> v1::Operation {
+    let operation = match value {
+        None => operation::Operation::Delete(operation::Delete { key }),
+        Some(value) => operation::Operation::Put(operation::Put {
+            key,
+            value: value.payload,
+            ttl_ms: match value.expiry {
+                0 => 0,
+                expiry => expiry.saturating_sub(now.0).div_ceil(1_000).max(1),
+            },
+            lease: 0,
+        }),
+    };
+    v1::Operation {
+        operation: Some(operation),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiting() -> Waiting {
+        let mut waiting = Waiting::default();
+        // Three transactions of 600 keys each, as ranges tell of them.
+        for number in 0..1_800_u64 {
+            let key = Bytes::from(number.to_string());
+            waiting.add(Changed {
+                key,
+                revision: 10 + number % 3,
+                value: None,
+            });
+        }
+        waiting
+    }
+
+    #[test]
+    fn revisions_are_applied_whole_and_only_once_they_are_complete() {
+        let mut waiting = waiting();
+        let mut take = |complete| {
+            waiting
+                .take(complete, 0)
+                .map(|(last, values)| (last, values.len()))
+        };
+        assert_eq!(
+            [9, 11, 11, 11, 12].map(&mut take),
+            [
+                None,
+                Some((10, 600)),
+                Some((11, 600)),
+                None,
+                Some((12, 600))
+            ]
+        );
+        assert_eq!(waiting.bytes, 0);
+    }
+
+    #[test]
+    fn what_may_be_there_already_is_not_applied_step_by_step() {
+        assert_eq!(waiting().take(12, 11).map(|(last, _)| last), Some(11));
+    }
+}

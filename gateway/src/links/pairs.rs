@@ -1,0 +1,350 @@
+//! What two clusters have to take of each other for one key: plain code over values.
+//!
+//! Names of writes mean something in one cluster alone. So a value has one in each, and the link remembers
+//! the pair. A value without a pair is new, and goes over. Where a cluster knows one name of a pair and no
+//! longer shows it, a write there has seen and replaced the value, and it goes in the other cluster too.
+//! Nothing else ever removes a value, but for a second copy of one: so writes that did not see each other
+//! stay side by side, as within one cluster.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_proto::v1;
+use quorate_types::causal::{Actor, Dot, Dots, KeyState, Origin, Value};
+use quorate_types::{Timestamp, stable_hash};
+
+/// Values that one side takes of a key at a time.
+const ADDS_MAX: usize = 256;
+
+/// The names of one value: here, and there.
+pub(super) type Pair = [Dot; 2];
+
+/// A key in both clusters: here, and there.
+pub(super) struct Key<'a> {
+    pub(super) is_typed: bool,
+    pub(super) incarnations: [u64; 2],
+    pub(super) states: [&'a KeyState; 2],
+}
+
+/// What one side has to take.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Change {
+    pub(super) replaces: Dots,
+    /// With the names that they have on the other side.
+    pub(super) adds: Vec<(Dot, Value)>,
+}
+
+/// What is to be done for a key.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    /// Those that stay, and those that were found; what is added makes more.
+    pub(super) pairs: Vec<Pair>,
+    pub(super) changes: [Change; 2],
+    /// Something is left for the next time.
+    pub(super) is_partial: bool,
+}
+
+/// What tells that two values are of one write, where no pair does: the link may have failed before it
+/// remembered one. Two equal values of one microsecond may count as one; two equal amounts may not.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Identity {
+    Value(Timestamp, Bytes),
+    Part(Origin),
+}
+
+impl Key<'_> {
+    fn identity(&self, side: usize, dot: Dot, value: &Value) -> Identity {
+        if !self.is_typed {
+            return Identity::Value(value.timestamp, value.payload.clone());
+        }
+        let brought = Origin::of(&value.payload)
+            .0
+            .filter(|it| it.keyspace == self.incarnations[1 - side]);
+        Identity::Part(brought.unwrap_or(Origin {
+            keyspace: self.incarnations[side],
+            dot,
+        }))
+    }
+
+    /// What the two sides have to take, by the pairs that are remembered.
+    pub(super) fn plan(&self, remembered: &[Pair]) -> Plan {
+        let mut plan = Plan::default();
+        let mut fresh = self
+            .states
+            .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
+        let is_gone = |fresh: &BTreeMap<Dot, &Value>, side: usize, dot| {
+            self.states[side].context().contains(dot) && !fresh.contains_key(&dot)
+        };
+        let live = fresh.clone();
+        // Of each identity whether its pair is remembered already.
+        let mut paired: BTreeMap<Identity, bool> = BTreeMap::new();
+        for pair in remembered {
+            let gone = [0, 1].map(|side| is_gone(&live[side], side, pair[side]));
+            for side in [0, 1] {
+                let value = fresh[side].remove(&pair[side]);
+                if gone[1 - side] && !gone[side] {
+                    plan.changes[side].replaces.insert(pair[side]);
+                } else if let Some(value) = value {
+                    paired.insert(self.identity(side, pair[side], value), true);
+                }
+            }
+            plan.pairs.extend((gone == [false; 2]).then_some(*pair));
+        }
+        let identities = |side: usize| {
+            Vec::from_iter(
+                fresh[side]
+                    .iter()
+                    .map(|(dot, value)| (self.identity(side, *dot, value), *dot)),
+            )
+        };
+        let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
+        for (identity, here) in identities(0) {
+            if let (Some(there), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
+                plan.pairs.push([here, *there]);
+                paired.insert(identity, false);
+                fresh[0].remove(&here);
+                fresh[1].remove(there);
+            }
+        }
+        for (side, other) in [(0, 1), (1, 0)] {
+            for (dot, value) in &fresh[side] {
+                let identity = self.identity(side, *dot, value);
+                let origin = match &identity {
+                    Identity::Part(origin) => Some(*origin),
+                    Identity::Value(..) => None,
+                };
+                let brought = origin.filter(|origin| origin.keyspace == self.incarnations[other]);
+                match (paired.get(&identity), brought) {
+                    // A second copy. Until the pair is remembered, another worker may take this one for the first.
+                    (Some(true), _) => drop(plan.changes[side].replaces.insert(*dot)),
+                    (None, Some(origin)) if is_gone(&live[other], other, origin.dot) => {
+                        plan.changes[side].replaces.insert(*dot);
+                    }
+                    // It never goes back to where it is from.
+                    (None, Some(_)) => {}
+                    (None, None) if plan.changes[other].adds.len() < ADDS_MAX => {
+                        let mut value = (*value).clone();
+                        if let Some(origin) = origin {
+                            value.payload = origin.mark(&Origin::of(&value.payload).1);
+                        }
+                        plan.changes[other].adds.push((*dot, value));
+                        paired.insert(identity, false);
+                    }
+                    (Some(false), _) | (None, None) => plan.is_partial = true,
+                }
+            }
+        }
+        plan
+    }
+
+    /// The hash that both sides have once exactly the values of these pairs are there.
+    pub(super) fn hash(&self, position: &[u8], pairs: &[Pair]) -> u64 {
+        let live = self
+            .states
+            .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
+        let values = pairs
+            .iter()
+            .filter_map(|[here, there]| live[0].get(here).or(live[1].get(there)).copied());
+        hash_of_values(position, self.is_typed, values).unwrap_or(0)
+    }
+}
+
+/// Of one value, the same in both clusters.
+pub(super) fn hash_of(position: &[u8], timestamp: u64, payload: &[u8]) -> u64 {
+    let parts = [stable_hash(position), timestamp, stable_hash(payload)];
+    stable_hash(parts.map(u64::to_be_bytes).as_flattened())
+}
+
+/// Of a key of the eventual store, in whichever order its values are; none: it has none.
+pub(super) fn hash_of_values<'a>(
+    position: &[u8],
+    is_typed: bool,
+    values: impl Iterator<Item = &'a Value>,
+) -> Option<u64> {
+    let hash = |value: &Value| {
+        let payload = if is_typed {
+            Origin::of(&value.payload).1
+        } else {
+            value.payload.clone()
+        };
+        hash_of(position, value.timestamp.0, &payload)
+    };
+    values.map(hash).reduce(u64::wrapping_add)
+}
+
+pub(super) fn dot_to_wire(dot: Dot) -> v1::LinkDot {
+    v1::LinkDot {
+        disk: dot.actor.disk,
+        start: dot.actor.start,
+        counter: dot.counter,
+    }
+}
+
+pub(super) fn dot_from_wire(dot: v1::LinkDot) -> Dot {
+    Dot::new(
+        Actor {
+            disk: dot.disk,
+            start: dot.start,
+        },
+        dot.counter,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_storage::disk::sim::Dice;
+    use quorate_types::ConflictPolicy;
+    use quorate_types::causal::{Delta, Limits, Part, Seen, Update, plan};
+
+    use super::*;
+
+    /// One key in two clusters, whose writes have the same names.
+    struct Linked {
+        policy: ConflictPolicy,
+        states: [KeyState; 2],
+        counters: [u64; 2],
+        now: u64,
+        pairs: Vec<Pair>,
+    }
+
+    const ACTOR: Actor = Actor { disk: 1, start: 1 };
+
+    impl Linked {
+        fn new(policy: ConflictPolicy) -> Linked {
+            Linked {
+                policy,
+                states: Default::default(),
+                counters: [0; 2],
+                now: 0,
+                pairs: Vec::new(),
+            }
+        }
+
+        fn store(
+            &mut self,
+            side: usize,
+            seen: Seen<'_>,
+            update: &Update,
+            timestamp: Timestamp,
+        ) -> Dot {
+            let by = (seen, ACTOR, None);
+            let planned = plan(
+                self.policy,
+                &Limits::default(),
+                &self.states[side],
+                by,
+                update,
+            )
+            .unwrap();
+            self.counters[side] += 1;
+            let dot = Dot::new(ACTOR, self.counters[side]);
+            let delta: Delta = planned[0].clone().delta(dot, timestamp, None);
+            self.states[side].join(&delta.state());
+            dot
+        }
+
+        fn write(&mut self, side: usize, update: Update) {
+            self.now += 1;
+            self.store(side, Seen::Coordinator, &update, Timestamp(self.now));
+        }
+
+        /// One round of the link: each change is made so many times, and the pairs may be forgotten.
+        fn carry(&mut self, times: usize, remembers: bool) {
+            let [here, there] = &self.states;
+            let key = Key {
+                is_typed: self.policy.is_typed(),
+                incarnations: [7, 8],
+                states: [here, there],
+            };
+            let Plan {
+                mut pairs, changes, ..
+            } = key.plan(&self.pairs);
+            for (side, change) in changes.into_iter().enumerate() {
+                self.store(
+                    side,
+                    Seen::Client(&change.replaces),
+                    &Update::Delete,
+                    Timestamp(0),
+                );
+                for (theirs, value) in change.adds {
+                    let (update, nothing) = (Update::Linked(value.payload), Dots::new());
+                    let dots = (0..times).map(|_| {
+                        self.store(side, Seen::Client(&nothing), &update, value.timestamp)
+                    });
+                    let mut pair = [theirs; 2];
+                    pair[side] = *Vec::from_iter(dots).last().unwrap();
+                    pairs.push(pair);
+                }
+            }
+            if remembers {
+                self.pairs = pairs;
+            }
+        }
+
+        fn values(&self, side: usize) -> Vec<Bytes> {
+            let mut values =
+                Vec::from_iter(self.states[side].live().map(|(_, it)| it.payload.clone()));
+            values.sort();
+            values
+        }
+    }
+
+    #[test]
+    fn what_was_seen_is_replaced_and_what_was_not_stays() {
+        let mut key = Linked::new(ConflictPolicy::Siblings);
+        let mut both = |here: Option<Update>, there: Option<Update>| {
+            here.into_iter().for_each(|update| key.write(0, update));
+            there.into_iter().for_each(|update| key.write(1, update));
+            key.carry(1, true);
+            assert_eq!(key.values(0), key.values(1));
+            key.values(0)
+        };
+        let put = |value: &'static str| Some(Update::Put(value.into()));
+        assert_eq!(both(put("a"), None), ["a"]);
+        assert_eq!(both(None, put("b")), ["b"]);
+        assert_eq!(both(put("c"), put("d")), ["c", "d"]);
+        assert_eq!(both(Some(Update::Delete), put("e")), ["e"]);
+        assert_eq!(
+            both(Some(Update::Delete), put("e")),
+            ["e"],
+            "the same bytes are another write"
+        );
+        assert!(both(Some(Update::Delete), None).is_empty());
+        assert!(key.pairs.is_empty());
+    }
+
+    #[test]
+    fn a_side_that_does_not_know_a_value_has_not_replaced_it() {
+        let mut key = Linked::new(ConflictPolicy::Siblings);
+        key.write(0, Update::Put("a".into()));
+        key.carry(1, true);
+        key.states[0] = KeyState::default();
+        key.carry(1, true);
+        assert_eq!(key.values(1), ["a"]);
+    }
+
+    #[test]
+    fn counters_add_up_whatever_the_link_repeats_or_forgets() {
+        for seed in 0..300 {
+            let (mut dice, mut key, mut total) =
+                (Dice::new(seed), Linked::new(ConflictPolicy::Counter), 0);
+            for _ in 0..40 {
+                if dice.percent(60) {
+                    key.write(dice.below(2) as usize, Update::Increment(1));
+                    total += 1;
+                } else {
+                    key.carry(1 + dice.below(2) as usize, dice.percent(60));
+                }
+            }
+            (0..3).for_each(|_| key.carry(1, true));
+            let amount = |payload: Bytes| match Part::decode(&payload) {
+                Ok(Part::Amount(amount)) => amount,
+                other => panic!("{other:?}"),
+            };
+            let sums = [0, 1].map(|side| key.values(side).into_iter().map(amount).sum::<i64>());
+            assert_eq!(sums, [total; 2], "seed {seed}");
+        }
+    }
+}

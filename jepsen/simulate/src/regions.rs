@@ -1,0 +1,79 @@
+//! Clusters with oceans: three regions, and what befalls one of them as a whole.
+
+use std::time::Duration;
+
+use quorate_proto::v1;
+
+use crate::node::id_of;
+use crate::work::Work;
+use crate::world::World;
+
+/// Nodes are in one after the other.
+const REGIONS: [&str; 3] = ["eu", "us", "asia"];
+/// Round trips between them, milliseconds.
+const ROUND_TRIPS_MS: [[u64; 3]; 3] = [[0, 20, 150], [20, 0, 80], [150, 80, 0]];
+
+/// The region of a node, counted from 0.
+pub(crate) fn region_of(at: usize) -> &'static str {
+    REGIONS[at % REGIONS.len()]
+}
+
+impl World {
+    /// Puts the regions apart, if there are any.
+    pub(crate) fn lay_oceans(&self) {
+        for from in self.all().filter(|_| self.plan.settings.has_regions) {
+            for to in self.all() {
+                let round_trip = Duration::from_millis(ROUND_TRIPS_MS[from % 3][to % 3]);
+                self.network
+                    .set_ocean(id_of(from), id_of(to), round_trip / 2);
+            }
+        }
+    }
+
+    /// What the keyspace of some work wants; none: nothing. In every other seed its leaders have a region.
+    pub(crate) fn geography(&self, work: Work) -> Option<v1::Geography> {
+        let (settings, seed) = (&self.plan.settings, self.plan.seed);
+        let bound = settings.lease_bound_ms as u32;
+        let geography = v1::Geography {
+            // Of four copies one region of three has half.
+            survive: (settings.has_regions && settings.replication % 2 == 1)
+                .then(|| "region".to_owned()),
+            leaders: (settings.has_regions && seed % 4 >= 2)
+                .then(|| region_of(seed as usize).to_owned()),
+            lease_reads_ms: Some(bound).filter(|bound| *bound > 0 && work.mode() != "eventual"),
+        };
+        (geography != v1::Geography::default()).then_some(geography)
+    }
+
+    /// Cuts the region of a node off for a while.
+    pub(crate) async fn cut_region(&self, at: usize, lasts: Duration) {
+        let sides = self
+            .all()
+            .partition(|other| region_of(*other) == region_of(at));
+        self.cut_for(sides, true, lasts).await;
+    }
+
+    /// Cuts the leader of a range off for a while, and has the clocks of all others go ahead of its own: they
+    /// take its lease for over sooner than it does.
+    pub(crate) async fn overtake_leader(&self, range: u64, lasts: Duration) {
+        let ranges = self.ranges();
+        let Some((range, primaries)) = ranges.get(range as usize % ranges.len().max(1)) else {
+            return;
+        };
+        let leads = |at: &&usize| {
+            self.group(**at, *range)
+                .is_some_and(|group| group.is_leader())
+        };
+        let Some(&leader) = primaries.iter().find(leads) else {
+            return;
+        };
+        let others: Vec<usize> = self.all().filter(|at| *at != leader).collect();
+        let ahead = self.plan.settings.clock_error_ms.cast_signed() * 1_000;
+        others
+            .iter()
+            .for_each(|at| self.clock(*at).set_offset(ahead));
+        self.clock(leader).set_offset(0);
+        self.cut_for((vec![leader], others), true, lasts).await;
+        self.all().for_each(|at| self.clock(at).set_offset(0));
+    }
+}
