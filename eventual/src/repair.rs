@@ -426,7 +426,7 @@ impl Session<'_> {
 
     async fn run(&mut self) -> Result<(), EventualError> {
         let filled = self.replica.is_filled();
-        let epoch = self.replica.epoch();
+        let epoch = self.replica.begin_comparison();
         // Before the first sum is read: the clock must not run ahead of what is compared.
         let clock = self.replica.base();
         let question = TreeRoot {
@@ -444,6 +444,7 @@ impl Session<'_> {
         });
         if sums.equal {
             self.done.equal = true;
+            self.replica.found_equal();
             let peer = PeerClock {
                 clock: None,
                 committed: 0,
@@ -628,12 +629,13 @@ pub(crate) fn serve_root(
     warm(replica)?;
     let filled = replica.is_filled();
     // Before the clock and the sums.
-    let epoch = replica.epoch();
+    let epoch = replica.begin_comparison();
     let clock = replica.base();
     let (ours, branches) = replica.with_tree(|tree| (tree.root(), tree.branches()));
     let clock_hash = sum_bytes(hash_of(&clock));
     let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
     let sums = if equal {
+        replica.found_equal();
         TreeSums {
             equal,
             filled,

@@ -34,6 +34,7 @@ mod overlay;
 mod pages;
 mod queries;
 mod remains;
+mod stillness;
 mod succession;
 mod upkeep;
 mod visible;

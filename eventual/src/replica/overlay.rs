@@ -12,6 +12,7 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use super::absorb_queue::{Fresh, Turn};
+use super::stillness::Stillness;
 use super::{Replica, State, Synced, record_hash};
 use crate::error::EventualError;
 use crate::log_entry::Step;
@@ -168,6 +169,7 @@ pub(super) struct Overlay {
     /// The base that this node last took to the log.
     pub(super) told: Option<Dots>,
     round: Option<Round>,
+    stillness: Stillness,
     mark: Option<Mark>,
     /// What the pass that is under way has found.
     found: Leaving,
@@ -413,9 +415,16 @@ impl Replica {
 
 /// Absorption and trimming.
 impl Replica {
-    /// Changes with each start, and whenever rows go.
-    pub(crate) fn epoch(&self) -> u64 {
-        self.epoch_of(&self.state.lock())
+    /// Takes note that a comparison begins. Returns what changes with each start, and whenever rows go.
+    pub(crate) fn begin_comparison(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.overlay.stillness.comparison_begins();
+        self.epoch_of(&state)
+    }
+
+    /// Takes note that one has found nothing to do.
+    pub(crate) fn found_equal(&self) {
+        self.state.lock().overlay.stillness.comparison_ends(false);
     }
 
     fn epoch_of(&self, state: &State) -> u64 {
@@ -436,7 +445,9 @@ impl Replica {
     ) -> Result<Option<Synced>, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        if self.epoch_of(state) != epoch || state.overlay.rows > MERGE_ROWS_MAX {
+        let rows_went = self.epoch_of(state) != epoch;
+        state.overlay.stillness.comparison_ends(rows_went);
+        if rows_went || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
         let (keys, mut entries) =
@@ -525,7 +536,10 @@ impl Replica {
         {
             let mut guard = self.state.lock();
             let state = &mut *guard;
-            if state.warming.is_some() || state.overlay.rows == 0 {
+            if state.warming.is_some()
+                || state.overlay.rows == 0
+                || state.overlay.stillness.is_kept()
+            {
                 return Ok(Trimming::Done);
             }
             if let Some(leaving) = &mut state.overlay.leaving {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_cluster::environment::Clock;
+use quorate_eventual::EventualOptions;
 use quorate_proto::v1;
 use quorate_types::planted::Bug;
 
@@ -220,4 +221,61 @@ async fn a_clock_waits(world: Shared, heal: u64) {
             world.network.heal();
         }
     }
+}
+
+/// A follower's rows wait until the log knows its clock, which the leader takes over at the end of a
+/// comparison in which none of its own rows went. Beside steady writes a long one never ended so.
+#[test]
+fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
+    const ROWS: u64 = 200;
+    let usual = Settings::default();
+    let eventual = EventualOptions {
+        hand_over: false,
+        background_bytes_per_second: 128 << 10,
+        ..EventualOptions::default()
+    };
+    let settings = Settings {
+        eventual,
+        memory_bytes: 8 << 20,
+        purge_entries: 100_000,
+        ..usual
+    };
+    must_be_right(1, settings, |world| async move {
+        let leader = world.leader().await;
+        let follower = world
+            .primaries()
+            .into_iter()
+            .find(|at| *at != leader)
+            .unwrap();
+        let (saw, value) = (Saw::default(), "v".repeat(2_000));
+        world.isolate(follower);
+        // Of these two nothing is left but in the clock.
+        world.put(follower, "gone", "v", ONE, &saw).await.unwrap();
+        world
+            .delete(follower, "gone", (ONE, WITHIN), 0, &saw)
+            .await
+            .unwrap();
+        for number in 0..ROWS {
+            world
+                .put(follower, &format!("far-{number}"), &value, ONE, &saw)
+                .await
+                .unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        world.network.heal();
+        let writes = async {
+            for number in 0.. {
+                world
+                    .put(leader, &format!("near-{}", number % 20), "v", ONE, &saw)
+                    .await
+                    .done();
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let is_few = |rows: Vec<(usize, u64)>| rows.iter().all(|(_, rows)| *rows < ROWS / 2);
+        tokio::select! {
+            () = writes => {}
+            () = world.eventually("the rows go", || world.overlay_rows().is_some_and(is_few)) => {}
+        }
+    });
 }
