@@ -137,3 +137,29 @@ async fn a_comparison_that_is_interrupted_keeps_its_samples() {
     let report = std::fs::read_to_string(dir.join("report.html")).unwrap();
     assert!(report.contains("it was interrupted"), "{report}");
 }
+
+#[tokio::test]
+async fn regions_are_as_far_as_they_were_put_and_go_on_without_one() {
+    let _alone = alone();
+    let dir = TempDir::new().unwrap();
+    let mut command = tokio::process::Command::new(BINARY);
+    let arguments = "jepsen compare --regions --before 2s --cut-time 8s --after 1s --rate 60 --dir";
+    command
+        .args(arguments.split(' '))
+        .arg(dir.path())
+        .kill_on_drop(true);
+    let ended = tokio::time::timeout(RUN_MAX, command.output()).await;
+    let ended = ended.expect("the run ends").unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    let results = results(dir.path());
+    let phase = |call: &str, region: &str, phase: usize| {
+        let mut rows = results["rows"].as_array().unwrap().iter();
+        let row = rows.find(|row| row["call"] == call && row["region"] == region);
+        row.unwrap()["phases"][phase].clone()
+    };
+    let far = phase("put linearizable", "asia", 1)["p50_ms"].as_f64();
+    assert!(far > Some(80.0), "{results}");
+    assert_eq!(phase("put linearizable", "eu", 2)["served"], 0);
+    assert_ne!(phase("put eventual:local_quorum", "eu", 2)["served"], 0);
+    assert!(dir.path().join("regions.svg").exists());
+}

@@ -21,6 +21,7 @@ use crate::hosts::{Cut, Hosts, HostsKind, Meet, Strains};
 use crate::nemesis::DATA_LOSS;
 use crate::node::Node;
 use crate::plan::Plan;
+use crate::regions::{locality, oceans};
 use crate::versions::Versions;
 
 /// The name that the nodes' data carries.
@@ -75,6 +76,10 @@ pub(crate) struct Cluster {
     data: PathBuf,
     /// Nodes have disks that take orders.
     fault_disks: bool,
+    /// Nodes name regions.
+    has_regions: bool,
+    /// And those are far apart, whatever else is strained or healed.
+    has_oceans: AtomicBool,
     /// By nemesis, what it cuts.
     cuts: Mutex<BTreeMap<usize, BTreeSet<Cut>>>,
     /// By nemesis, what it strains.
@@ -122,6 +127,8 @@ impl Cluster {
             foreign: options.foreign.clone(),
             node_arguments: options.node_arguments.clone(),
             fault_disks: options.nemeses.iter().any(|nemesis| nemesis.is_of_disks()),
+            has_regions: options.regions,
+            has_oceans: options.regions.into(),
             versions: Versions::one(&options.program).from(options.before.clone(), places),
             ..Self::plain(hosts, places, &options.dir, &options.program)
         };
@@ -137,6 +144,20 @@ impl Cluster {
     ) -> Result<Self, LabError> {
         let hosts = hosts.open(nodes, Meet::WithClients).await?;
         Self::plain(hosts, nodes, dir, program).started().await
+    }
+
+    /// The same in three regions, which are next to each other until [`Cluster::lay_oceans`].
+    pub(crate) async fn start_in_regions(
+        nodes: usize,
+        dir: &Path,
+        program: &Path,
+    ) -> Result<Self, LabError> {
+        let hosts = HostsKind::Proxy.open(nodes, Meet::WithClients).await?;
+        let cluster = Self {
+            has_regions: true,
+            ..Self::plain(hosts, nodes, dir, program)
+        };
+        cluster.started().await
     }
 
     fn plain(hosts: Arc<dyn Hosts>, nodes: usize, dir: &Path, program: &Path) -> Self {
@@ -157,6 +178,8 @@ impl Cluster {
             certs_dir: None,
             data: dir.join("data"),
             fault_disks: false,
+            has_regions: false,
+            has_oceans: AtomicBool::new(false),
             cuts: Mutex::default(),
             strains: Mutex::default(),
             damaged: Mutex::default(),
@@ -176,6 +199,7 @@ impl Cluster {
     async fn start_all(&self) -> Result<(), LabError> {
         let made = std::fs::create_dir_all(&self.data);
         made.map_err(|error| LabError::file(&self.data, error))?;
+        self.hosts.strain(&self.oceans()).await?;
         for id in self.ids() {
             self.start_node(id).await?;
         }
@@ -348,6 +372,8 @@ impl Cluster {
             None => command.arg("--insecure"),
         };
         command.args(&self.node_arguments);
+        let locality = |node| self.has_regions.then(|| locality(node));
+        command.args(locality(id).map(|place| format!("--locality={place}")));
         command.arg(format!(
             "--clock-offset-file={}",
             self.clock_file(id).display()
@@ -365,7 +391,8 @@ impl Cluster {
         };
         command.args((!is_founder).then_some("--join"));
         for peer in peers.into_iter().filter(|peer| *peer != id) {
-            command.arg(format!("--peer={peer}={}", self.hosts.listen(peer)));
+            let place = locality(peer).map_or(String::new(), |place| format!(",{place}"));
+            command.arg(format!("--peer={peer}={}{place}", self.hosts.listen(peer)));
         }
         for peer in (1..=self.nodes.len()).filter(|peer| *peer != id) {
             if let Some(relay) = self.hosts.detour(id, peer) {
@@ -417,11 +444,22 @@ impl Cluster {
         self.hosts.cut(&joined).await
     }
 
+    fn oceans(&self) -> Strains {
+        let is_apart = self.has_oceans.load(Ordering::Relaxed);
+        oceans(if is_apart { self.nodes.len() } else { 0 })
+    }
+
+    /// Puts the regions apart for good.
+    pub(crate) async fn lay_oceans(&self) -> Result<(), LabError> {
+        self.has_oceans.store(true, Ordering::Relaxed);
+        self.hosts.strain(&self.oceans()).await
+    }
+
     /// Strains what one nemesis wants strained, beside what the others do.
     pub(crate) async fn strain(&self, nemesis: usize, strains: Strains) -> Result<(), LabError> {
         let mut all = self.strains.lock().await;
         all.insert(nemesis, strains);
-        let mut joined = Strains::new();
+        let mut joined = self.oceans();
         for (way, strain) in all.values().flatten() {
             let both = joined.get(way).map_or(*strain, |other| strain.and(*other));
             joined.insert(*way, both);
@@ -546,7 +584,7 @@ impl Cluster {
         self.cuts.lock().await.clear();
         self.hosts.cut(&BTreeSet::new()).await?;
         self.strains.lock().await.clear();
-        self.hosts.strain(&Strains::new()).await?;
+        self.hosts.strain(&self.oceans()).await?;
         for id in self.ids() {
             self.set_clock(id, 0)?;
             if self.fault_disks {

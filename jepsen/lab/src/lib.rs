@@ -23,6 +23,7 @@ pub mod ports;
 mod random;
 mod record;
 mod recovery;
+mod regions;
 mod results;
 mod run;
 pub mod versions;

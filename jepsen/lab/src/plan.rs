@@ -64,6 +64,10 @@ pub struct PlanOptions {
     pub retries: bool,
     /// Nodes and clients connect with TLS.
     pub secure: bool,
+    /// Nodes are in three regions with oceans between them, and the keyspace survives the loss of one.
+    pub regions: bool,
+    /// With regions: leaders serve linearizable reads by a lease.
+    pub lease_reads: bool,
     /// What else each node is told on its command line.
     pub node_arguments: Vec<String>,
 }
@@ -101,7 +105,11 @@ impl Plan {
             return Err(LabError::refused(what, hint));
         }
         check_copies(&options)?;
-        let hosts = HostsKind::choose(options.hosts, &options.nemeses).await?;
+        check_regions(&options)?;
+        // Oceans take hosts that can delay.
+        let mut needed = options.nemeses.clone();
+        needed.extend(options.regions.then_some(Nemesis::Delay));
+        let hosts = HostsKind::choose(options.hosts, &needed).await?;
         let plan = Self { options, hosts };
         // A workload that does not know the level, or a keyspace that does not serve it.
         plan.options.workload.check(&plan.options)?;
@@ -170,6 +178,12 @@ impl Plan {
         if options.secure {
             command += " --secure";
         }
+        if options.regions {
+            command += " --regions";
+        }
+        if options.lease_reads {
+            command += " --lease-reads";
+        }
         if let Some(before) = &options.before {
             command += &format!(" --upgrade-from '{}'", before.display());
         }
@@ -178,6 +192,20 @@ impl Plan {
         }
         command
     }
+}
+
+fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
+    if options.nemeses.contains(&Nemesis::IsolateRegion) && !options.regions {
+        return Err(LabError::refused(
+            "the nemesis isolate-region takes regions",
+            "add --regions",
+        ));
+    }
+    if options.regions && (options.nodes < 3 || options.hosts == Some(HostsKind::Netns)) {
+        let what = "--regions takes three nodes or more, on hosts that can delay";
+        return Err(LabError::refused(what, "try --nodes 6 --hosts proxy"));
+    }
+    Ok(())
 }
 
 /// Damage of one node's data is none of the cluster's only where each write is elsewhere, too; and

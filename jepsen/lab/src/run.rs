@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_client::Upkeep;
+use quorate_proto::v1::Geography;
 use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -20,6 +22,7 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::record::Recorder;
 use crate::recovery::{Recovery, recover};
+use crate::regions::surviving;
 use crate::results::{Outcome, Results};
 use crate::workload::{KEYSPACE, Workload};
 
@@ -170,19 +173,32 @@ async fn work(
 
 async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Result<(), LabError> {
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
-    make_keyspace(cluster, &keyspace).await?;
+    let options = &plan.options;
+    let geography = options.regions.then(|| surviving(options.lease_reads));
+    make_keyspace(cluster, KEYSPACE, &keyspace, geography).await?;
     let client = cluster.client(&cluster.endpoints(), KEYSPACE, PREPARE_MAX)?;
     workload.prepare(&client).await.map_err(LabError::Prepare)
 }
 
-/// Makes the keyspace, and waits until each node knows it.
+/// Makes a keyspace, and waits until each node knows it.
 pub(crate) async fn make_keyspace(
     cluster: &Cluster,
+    name: &str,
     keyspace: &KeyspaceOptions,
+    geography: Option<Geography>,
 ) -> Result<(), LabError> {
-    let client = cluster.client(&cluster.endpoints(), KEYSPACE, PREPARE_MAX)?;
+    let admin = cluster
+        .client(&cluster.endpoints(), name, PREPARE_MAX)?
+        .admin();
+    let upkeep = Upkeep {
+        geography,
+        ..Upkeep::default()
+    };
     let begin = Instant::now();
-    while let Err(error) = client.admin().create_keyspace(KEYSPACE, keyspace).await {
+    while let Err(error) = admin
+        .create_keyspace_with(name, keyspace, upkeep.clone())
+        .await
+    {
         match error.reason() {
             // An attempt before this one has made it, and its answer was lost.
             Some(Reason::KeyspaceExists) => break,
@@ -193,7 +209,7 @@ pub(crate) async fn make_keyspace(
         }
     }
     for endpoint in cluster.endpoints() {
-        let client = cluster.client(&[endpoint], KEYSPACE, PREPARE_MAX)?;
+        let client = cluster.client(&[endpoint], name, PREPARE_MAX)?;
         // A node hears of a new keyspace a moment after it was made.
         while let Err(error) = client.get("lab/ready").await {
             if begin.elapsed() > PREPARE_MAX {

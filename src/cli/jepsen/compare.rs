@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    CompareOptions, ComparePlan, Comparison, CutShape, HEADS, LEGEND, LeaderSide, Stage,
-    TargetKind, compare, write_report,
+    CompareOptions, ComparePlan, Comparison, CutShape, HEADS, LEGEND, LeaderSide, REGION_HEADS,
+    REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time, write_report,
 };
-use quorate_lab::{HostsKind, Outcome};
+use quorate_lab::{HostsKind, LabError, Outcome};
 use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
@@ -29,6 +29,7 @@ const DRAW_PAUSE: Duration = Duration::from_millis(200);
   quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
   quorate jepsen compare --beside earlier/results.json
+  quorate jepsen compare --regions   # nine nodes, oceans apart, and one region cut off
 
 Five nodes are cut in two: three go on hearing each other, and so do two. On both sides the same
 clients make the same calls, one stream for each level of reads and writes: linearizable, bounded,
@@ -63,6 +64,9 @@ pub(in crate::cli) struct CompareArgs {
         value_delimiter = ','
     )]
     target: Vec<TargetKind>,
+    /// Nine nodes in three regions instead: latency by level and region, and one region cut off
+    #[arg(long, conflicts_with_all = ["target", "nodes", "replication", "cut", "leader", "hosts", "beside"])]
+    regions: bool,
     /// etcd's program [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
@@ -126,6 +130,9 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
+    if args.regions {
+        return in_regions(options(args)?, signals.next(), output).await;
+    }
     let cases = cases(&args);
     let first = options(args)?;
     // What cannot run is refused before anything has.
@@ -151,7 +158,10 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
             signals.next().await;
             is_stopped = true;
         };
-        let comparison = watched(plan, stop).await?;
+        let comparison = watched(plan.load_time(), async |tell| {
+            compare(plan, tell, stop).await
+        })
+        .await?;
         show(&comparison, cases.len() > 1, &mut output)?;
         all.push(comparison);
         if is_stopped {
@@ -173,6 +183,29 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
         .into_iter()
         .find(has)
         .unwrap_or(Outcome::Held))
+}
+
+async fn in_regions(
+    options: CompareOptions,
+    stop: impl Future<Output = ()>,
+    mut output: Output,
+) -> Result<(), CliError> {
+    let report = options.dir.join("report.html");
+    let hosts = Some(HostsKind::Proxy);
+    let plan = ComparePlan::new(CompareOptions { hosts, ..options })
+        .await
+        .map_err(told)?;
+    let load = regions_load_time(&plan);
+    let figures = watched(load, async |tell| compare_regions(plan, tell, stop).await).await?;
+    if output.is_json() {
+        output.json(&figures.to_json())?;
+    } else {
+        output.line(table(&REGION_HEADS, figures.table()))?;
+        output.line(format!("\n{REGION_LEGEND}\n\n{}", figures.summary()))?;
+        output.line(format!("report: {}", report.display()))?;
+    }
+    output.flush()?;
+    end(figures.outcome())
 }
 
 /// Each store with each cut, once.
@@ -220,7 +253,12 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     let program =
         program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
     let dir = args.dir.unwrap_or_else(|| {
-        let name = format!("compare-{}-{}", args.target[0].name(), args.seed);
+        let what = if args.regions {
+            "regions"
+        } else {
+            args.target[0].name()
+        };
+        let name = format!("compare-{what}-{}", args.seed);
         PathBuf::from("quorate-jepsen").join(name)
     });
     let dir = std::path::absolute(&dir).map_err(|error| CliError::file("use", &dir, error))?;
@@ -246,11 +284,10 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
 }
 
 /// Runs it with a bar on a terminal that says what is going on.
-async fn watched(
-    plan: ComparePlan,
-    stop: impl Future<Output = ()>,
-) -> Result<Comparison, CliError> {
-    let load = plan.load_time();
+async fn watched<T>(
+    load: Duration,
+    work: impl AsyncFnOnce(&dyn Fn(Stage)) -> Result<T, LabError>,
+) -> Result<T, CliError> {
     let bar = bar(load);
     let begun = std::cell::Cell::new(None);
     let tell = |stage: Stage| {
@@ -259,7 +296,7 @@ async fn watched(
             begun.set(Some(Instant::now()));
         }
     };
-    let mut running = std::pin::pin!(compare(plan, tell, stop));
+    let mut running = std::pin::pin!(work(&tell));
     let mut drawn = tokio::time::interval(DRAW_PAUSE);
     let ended = loop {
         tokio::select! {

@@ -28,10 +28,11 @@ Workloads: register, append, batch, bank, set, counter, sessions, bounded, expir
 mixed, fence, ladders, lock, lease-lock, watch, index; and sessions-control, fence-control,
 lock-control, lease-lock-control, watch-control, bank-control and index-control, which break the
 promise by intent and must be found out.
-Nemeses: none, halves, minority, majority-ring, bridge, one-way, isolate-leader, flapping, kill,
-kill-leader, kill-majority, kill-all, pause, pause-leader, pause-all, rolling-restart,
-transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe; of disks: power-cut,
-power-cut-all, disk-slow, disk-full, fsync-error, bit-flip; of links: delay, slow-link, loss, reset.
+Nemeses: none, halves, minority, majority-ring, bridge, one-way, isolate-leader, isolate-region,
+flapping, kill, kill-leader, kill-majority, kill-all, pause, pause-leader, pause-all,
+rolling-restart, transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe; of
+disks: power-cut, power-cut-all, disk-slow, disk-full, fsync-error, bit-flip; of links: delay,
+slow-link, loss, reset.
 Hosts: netns (Linux, root, with `ip` and `nft`: the kernel drops packets), or proxy (anywhere:
 relays that stall). Both cut pairs of nodes, both ways or one way, limit bandwidth, and reset
 connections. Only proxy delays; only netns loses packets. What the hosts cannot do is refused
@@ -112,6 +113,12 @@ pub(in crate::cli) struct RunArgs {
     /// Nodes and clients connect with TLS, by certificates of the run's own
     #[arg(long, conflicts_with = "node")]
     secure: bool,
+    /// Nodes are in three regions, 20, 80 and 150 ms apart; the keyspace survives the loss of one
+    #[arg(long, conflicts_with_all = ["node", "upgrade_from"])]
+    regions: bool,
+    /// Leaders serve linearizable reads by a lease, trusting the clocks to 250 ms
+    #[arg(long, requires = "regions")]
+    lease_reads: bool,
     /// The program of the release before, which nodes run until the nemesis upgrade changes that
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["node", "matrix"])]
     upgrade_from: Option<PathBuf>,
@@ -226,6 +233,8 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
         ranges: args.ranges.into(),
         retries: args.retries,
         secure: args.secure,
+        regions: args.regions,
+        lease_reads: args.lease_reads,
         node_arguments,
     })
 }

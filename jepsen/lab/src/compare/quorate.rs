@@ -120,7 +120,7 @@ impl Quorate {
             replication: plan.replication,
             ..KeyspaceOptions::default()
         };
-        make_keyspace(cluster, &keyspace).await?;
+        make_keyspace(cluster, KEYSPACE, &keyspace, None).await?;
         let timeout = plan.options.timeout;
         let client = |endpoint| {
             Client::connect(ClientOptions {

@@ -276,7 +276,10 @@ impl Lane {
         mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
     ) {
         while let Some((due, piece)) = pieces.recv().await {
-            tokio::time::sleep_until(due).await;
+            // A timer takes up to a millisecond even where it is due.
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
             if let Some(rate) = self.strain().bytes_per_second {
                 self.strained.fetch_add(1, Ordering::Relaxed);
                 let seconds = piece.len() as f64 / rate.max(1) as f64;

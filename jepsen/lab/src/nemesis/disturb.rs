@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::random::Random;
 use crate::record::Recorder;
+use crate::regions::region_of;
 
 /// Between two faults.
 const QUIET: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(2000));
@@ -112,6 +113,11 @@ impl Actor {
             Nemesis::IsolateLeader => {
                 let leader = self.leader().await;
                 self.cut(partition::alone(&ids, leader)).await
+            }
+            Nemesis::IsolateRegion => {
+                let region = region_of(*self.random.pick(&ids));
+                self.cut(partition::apart(&ids, |id| region_of(id) == region))
+                    .await
             }
             Nemesis::Flapping => self.flap().await,
             Nemesis::KillOne => {

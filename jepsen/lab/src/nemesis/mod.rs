@@ -39,6 +39,8 @@ pub enum Nemesis {
     OneWay,
     /// The leader apart from all others; clients reach it.
     IsolateLeader,
+    /// One region apart from the others.
+    IsolateRegion,
     /// Halves that come and go several times a second.
     Flapping,
     /// kill -9 of any node.
@@ -97,13 +99,14 @@ pub enum Nemesis {
 
 impl Nemesis {
     /// All of them.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::Halves,
         Self::Minority,
         Self::MajorityRing,
         Self::Bridge,
         Self::OneWay,
         Self::IsolateLeader,
+        Self::IsolateRegion,
         Self::Flapping,
         Self::KillOne,
         Self::KillLeader,
@@ -142,6 +145,7 @@ impl Nemesis {
             Self::Bridge => "bridge",
             Self::OneWay => "one-way",
             Self::IsolateLeader => "isolate-leader",
+            Self::IsolateRegion => "isolate-region",
             Self::Flapping => "flapping",
             Self::KillOne => "kill",
             Self::KillLeader => "kill-leader",
@@ -184,6 +188,7 @@ impl Nemesis {
     pub(crate) const fn is_for_any_store(self) -> bool {
         match self {
             Self::IsolateLeader
+            | Self::IsolateRegion
             | Self::KillLeader
             | Self::PauseLeader
             | Self::ClockSkew
@@ -229,6 +234,7 @@ impl Nemesis {
             // One more than the replicas of a range, usually.
             Self::MajorityRing | Self::Drain | Self::Move => 4,
             Self::Bridge
+            | Self::IsolateRegion
             | Self::Minority
             | Self::ClockSkew
             | Self::ClockStrobe

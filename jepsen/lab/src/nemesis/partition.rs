@@ -41,13 +41,18 @@ pub(super) fn sides(nodes: Vec<usize>, first: usize, random: &mut Random) -> Par
     }
 }
 
+/// Some nodes apart from all others.
+pub(super) fn apart(nodes: &[usize], is_apart: impl Fn(usize) -> bool) -> Partition {
+    let (some, others): (Vec<usize>, Vec<usize>) = nodes.iter().partition(|id| is_apart(**id));
+    Partition {
+        cuts: between(&some, &others),
+        what: format!("{} | {}", words(&some), words(&others)),
+    }
+}
+
 /// One node apart from all others.
 pub(super) fn alone(nodes: &[usize], node: usize) -> Partition {
-    let others: Vec<usize> = nodes.iter().copied().filter(|id| *id != node).collect();
-    Partition {
-        cuts: between(&[node], &others),
-        what: format!("{node} | {}", words(&others)),
-    }
+    apart(nodes, |id| id == node)
 }
 
 /// Each node hears its neighbours on a ring, a majority with itself; no two hear the same ones.

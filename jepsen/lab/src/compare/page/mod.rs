@@ -6,6 +6,7 @@ mod grid;
 mod lanes;
 mod nodes;
 mod numbers;
+pub(super) mod regions;
 mod scale;
 mod style;
 mod summary;

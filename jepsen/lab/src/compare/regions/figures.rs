@@ -1,0 +1,224 @@
+//! What the calls of the regions come to: latency and availability by level, region and phase.
+
+use std::time::Duration;
+
+use quorate_types::percentile::per_mille;
+use serde::Serialize;
+use serde_json::{Value as Json, json};
+
+use super::calls::{Call, PROBES};
+use super::{HOME, Phase};
+use crate::compare::table::{percent, time};
+use crate::regions::REGIONS;
+use crate::results::Outcome;
+
+/// What stands above the columns.
+pub const REGION_HEADS: [&str; 11] = [
+    "call",
+    "region",
+    "no oceans",
+    "p99",
+    "oceans",
+    "p99",
+    "cut",
+    "p99",
+    "served",
+    "goes on",
+    "healed p99",
+];
+
+/// What the columns mean.
+pub const REGION_LEGEND: &str = "\
+Round trips: eu to us 20 ms, us to asia 80 ms, eu to asia 150 ms. The leaders are in eu, which is cut off. NO OCEANS,
+OCEANS, CUT: median of the calls that were served, and their P99. SERVED: their share in the cut. GOES ON: from the cut
+to the end of the first call that began after it and was served.";
+
+/// The calls of one phase.
+#[derive(Clone, Debug, Serialize)]
+pub(in crate::compare) struct Figures {
+    pub(in crate::compare) phase: &'static str,
+    calls: usize,
+    served: usize,
+    /// Of those, by a lower rung of a ladder.
+    served_lower: usize,
+    pub(in crate::compare) p50_ms: Option<f64>,
+    pub(in crate::compare) p99_ms: Option<f64>,
+    /// From the phase's beginning to the first answer.
+    first_served_ms: Option<f64>,
+}
+
+impl Figures {
+    fn of<'a>(phase: Phase, calls: impl Iterator<Item = &'a Call>) -> Self {
+        let began = |call: &'a Call| Some((call, call.began.filter(|it| it.0 == phase)?.1));
+        let calls: Vec<_> = calls.filter_map(began).collect();
+        let served = || calls.iter().filter(|(call, _)| call.rung.is_some());
+        let took: Vec<Duration> = served().map(|(call, _)| call.took).collect();
+        let ms = |time: Duration| time.as_secs_f64() * 1e3;
+        Self {
+            phase: phase.name(),
+            calls: calls.len(),
+            served: took.len(),
+            served_lower: served().filter(|(call, _)| call.rung > Some(0)).count(),
+            p50_ms: per_mille(took.clone(), 500).map(ms),
+            p99_ms: per_mille(took, 990).map(ms),
+            first_served_ms: served()
+                .map(|(call, since)| *since + call.took)
+                .min()
+                .map(ms),
+        }
+    }
+
+    /// The share of calls that were served, for people.
+    pub(in crate::compare) fn share(&self) -> String {
+        percent((self.calls > 0).then(|| self.served as f64 / self.calls as f64))
+    }
+}
+
+/// One kind of call in one region.
+#[derive(Clone, Debug, Serialize)]
+pub(in crate::compare) struct Row {
+    pub(in crate::compare) call: String,
+    region: &'static str,
+    /// As [`Phase::ALL`].
+    pub(in crate::compare) phases: [Figures; 4],
+}
+
+/// What a comparison of regions came to.
+#[derive(Clone, Debug)]
+pub struct ByRegion {
+    /// By call, then by region.
+    pub(in crate::compare) rows: Vec<Row>,
+    /// What kept the cluster from coming to rest.
+    problems: Vec<String>,
+    acknowledged: usize,
+    lost: usize,
+}
+
+impl ByRegion {
+    pub(super) fn of(calls: &[Call], problems: Vec<String>, lost: usize) -> Self {
+        let row = |probe: usize, region: usize| {
+            let own = || {
+                calls
+                    .iter()
+                    .filter(|call| (call.probe, call.region) == (probe, region))
+            };
+            Row {
+                call: PROBES[probe].name(),
+                region: REGIONS[region],
+                phases: Phase::ALL.map(|phase| Figures::of(phase, own())),
+            }
+        };
+        let streams = (0..PROBES.len())
+            .flat_map(|probe| (0..REGIONS.len()).map(move |region| (probe, region)));
+        Self {
+            rows: streams.map(|(probe, region)| row(probe, region)).collect(),
+            problems,
+            acknowledged: calls.iter().filter_map(Call::acknowledged_key).count(),
+            lost,
+        }
+    }
+
+    /// The longest that any level was silent in the regions that stayed; none: one never served again.
+    fn goes_on_ms(&self) -> Option<f64> {
+        let stayed = self.rows.iter().filter(|row| row.region != REGIONS[HOME]);
+        let mut firsts = stayed.map(|row| row.phases[Phase::Cut as usize].first_served_ms);
+        firsts.try_fold(0.0, |longest: f64, first| Some(longest.max(first?)))
+    }
+
+    /// Broken: a write is lost, or the cluster did not come to rest. Open: the others did not go on.
+    pub fn outcome(&self) -> Outcome {
+        if self.lost > 0 || !self.problems.is_empty() {
+            Outcome::Broken
+        } else if self.acknowledged == 0 || self.goes_on_ms().is_none() {
+            Outcome::Open
+        } else {
+            Outcome::Held
+        }
+    }
+
+    /// Cells under [`REGION_HEADS`].
+    pub fn table(&self) -> Vec<Vec<String>> {
+        let told = |ms: Option<f64>| ms.map_or("-".to_owned(), time);
+        let cells = |row: &Row| {
+            let [near, far, cut, healed] = &row.phases;
+            let is_first = row.region == REGIONS[0];
+            let mut cells = vec![
+                if is_first {
+                    row.call.clone()
+                } else {
+                    String::new()
+                },
+                row.region.to_owned(),
+            ];
+            cells.extend(
+                [near, far, cut]
+                    .iter()
+                    .flat_map(|it| [told(it.p50_ms), told(it.p99_ms)]),
+            );
+            cells.extend([cut.share(), told(cut.first_served_ms), told(healed.p99_ms)]);
+            cells
+        };
+        self.rows.iter().map(cells).collect()
+    }
+
+    /// The verdict, in a line and one more for each problem.
+    pub fn summary(&self) -> String {
+        let went_on = match self.goes_on_ms() {
+            Some(ms) => format!("the others served every level after {}", time(ms)),
+            None => "some level was not served in the others".to_owned(),
+        };
+        let (outcome, home) = (self.outcome().name(), REGIONS[HOME]);
+        let (lost, acknowledged) = (self.lost, self.acknowledged);
+        let first = format!(
+            "{outcome}: without {home}, {went_on}; {lost} of {acknowledged} acknowledged writes are lost"
+        );
+        [&[first], &self.problems[..]].concat().join("\n")
+    }
+
+    /// As `results.json` has it.
+    pub fn to_json(&self) -> Json {
+        json!({
+            "outcome": self.outcome().name(),
+            "cut_region": REGIONS[HOME],
+            "goes_on_ms": self.goes_on_ms(),
+            "acknowledged": self.acknowledged,
+            "lost": self.lost,
+            "problems": self.problems,
+            "rows": self.rows,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn served_in_the_cut(since_ms: u64) -> Vec<Call> {
+        let call = |stream: usize| Call {
+            probe: stream / REGIONS.len(),
+            region: stream % REGIONS.len(),
+            began: Some((Phase::Cut, Duration::from_millis(since_ms))),
+            took: Duration::from_millis(100),
+            rung: (stream % REGIONS.len() != HOME).then_some(0),
+            key: stream.to_string(),
+        };
+        (0..PROBES.len() * REGIONS.len()).map(call).collect()
+    }
+
+    #[test]
+    fn the_slowest_level_of_the_regions_that_stayed_says_when_it_went_on() {
+        let mut calls = served_in_the_cut(400);
+        calls[1].took = Duration::from_millis(1600);
+        let figures = ByRegion::of(&calls, Vec::new(), 0);
+        assert_eq!(
+            (figures.goes_on_ms(), figures.outcome()),
+            (Some(2000.0), Outcome::Held)
+        );
+        assert_eq!(
+            ByRegion::of(&calls, Vec::new(), 1).outcome(),
+            Outcome::Broken
+        );
+        calls[1].rung = None;
+        assert_eq!(ByRegion::of(&calls, Vec::new(), 0).outcome(), Outcome::Open);
+    }
+}
