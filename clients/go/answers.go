@@ -36,6 +36,12 @@ type Receipt struct {
 	Failed []string
 	// SessionMissing says, with BestAvailable, what the session had seen and the answer may not show.
 	SessionMissing string
+	// Region is that of the node that served; empty: it has none.
+	Region string
+	// Distance is the round trip to that region from the node that was asked; 0: it is the same one.
+	Distance time.Duration
+	// ByLease: a linearizable read was served by the leader's lease, and rests on the clocks.
+	ByLease bool
 	// Took is the time that the serving node has measured.
 	Took time.Duration
 	// Context is what has been seen of the key, for Seen.
@@ -146,6 +152,9 @@ func readReceipt(wire *pb.Receipt) Receipt {
 		Replayed:       wire.GetReplayed(),
 		Failed:         wire.GetFailed(),
 		SessionMissing: wire.GetSessionMissing(),
+		Region:         wire.GetRegion(),
+		Distance:       time.Duration(wire.GetDistanceUs()) * time.Microsecond,
+		ByLease:        wire.GetByLease(),
 		Took:           time.Duration(wire.GetMicros().GetTotal()) * time.Microsecond,
 		Context:        wire.GetContext(),
 	}

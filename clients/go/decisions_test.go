@@ -15,7 +15,7 @@ import (
 
 func TestLevelsComeBackFromTheWireAsTheyWere(t *testing.T) {
 	for _, text := range []string{
-		"linearizable", "session", "stale", "bounded:5s", "bounded:1500ms", "eventual:local_quorum",
+		"linearizable", "session", "stale", "bounded:5s", "bounded:1500ms", "eventual:local_quorum", "eventual:local",
 		"eventual:quorum,strict,memory", "eventual:3",
 	} {
 		rungs, err := parseLadder(text)

@@ -23,6 +23,7 @@ var simpleLevels = map[string]pb.Level{
 var namedCopies = map[string]pb.Copies{
 	"one":          pb.Copies_COPIES_ONE,
 	"quorum":       pb.Copies_COPIES_QUORUM,
+	"local":        pb.Copies_COPIES_LOCAL,
 	"local_quorum": pb.Copies_COPIES_LOCAL_QUORUM,
 	"all":          pb.Copies_COPIES_ALL,
 }
@@ -76,8 +77,8 @@ func parseLevel(text string) (*pb.Rung, error) {
 	}
 	if !isKnown {
 		return nil, invalid("level", "`%s` is no level; allowed: linearizable, bounded:DURATION, session, stale, "+
-			"eventual:R with R one of one, quorum, local_quorum, all or 1 to 255; for writes an eventual level may "+
-			"go on with ,strict and ,memory", text)
+			"eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "+
+			"may go on with ,strict and ,memory", text)
 	}
 	return rung, nil
 }

@@ -48,6 +48,7 @@ def test_levels_come_back_from_the_wire_as_they_were():
         "stale",
         "bounded:5s",
         "bounded:1500ms",
+        "eventual:local",
         "eventual:local_quorum",
         "eventual:quorum,strict,memory",
         "eventual:3",

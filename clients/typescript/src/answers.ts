@@ -38,6 +38,12 @@ export interface Receipt {
   readonly failed: readonly string[];
   /** With `bestAvailable`: what the session had seen and the answer may not show; empty: nothing. */
   readonly sessionMissing: string;
+  /** Of the node that served; empty: it has none. */
+  readonly region: string;
+  /** The round trip to that region from the node that was asked, microseconds; 0: it is the same one. */
+  readonly distanceUs: number;
+  /** A linearizable read was served by the leader's lease: it rests on the clocks. */
+  readonly byLease: boolean;
   /** How long it took, as the serving node saw it, microseconds. */
   readonly totalUs: number;
   /** What has been seen of the key: a write that is given it replaces that and nothing else. */
@@ -164,6 +170,9 @@ export function readReceipt(wire: kv.Receipt = create(kv.ReceiptSchema)): Receip
     replayed: wire.replayed,
     failed: wire.failed,
     sessionMissing: wire.sessionMissing,
+    region: wire.region,
+    distanceUs: Number(wire.distanceUs),
+    byLease: wire.byLease,
     totalUs: Number(wire.micros?.total ?? 0n),
     context: wire.context,
     sessionToken: wire.sessionToken,

@@ -15,6 +15,7 @@ const SIMPLE = new Map([
 const COPIES = new Map([
   ["one", Copies.ONE],
   ["quorum", Copies.QUORUM],
+  ["local", Copies.LOCAL],
   ["local_quorum", Copies.LOCAL_QUORUM],
   ["all", Copies.ALL],
 ]);
@@ -69,7 +70,8 @@ function parseLevel(text: string): RungInit {
     throw invalid(
       "level",
       `\`${text}\` is no level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R with R one of ` +
-        "one, quorum, local_quorum, all or 1 to 255; for writes an eventual level may go on with ,strict and ,memory",
+        "one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level may go on with " +
+        ",strict and ,memory",
     );
   }
   return {

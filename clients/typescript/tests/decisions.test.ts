@@ -41,6 +41,7 @@ test("levels come back from the wire as they were", () => {
     "stale",
     "bounded:5s",
     "bounded:1500ms",
+    "eventual:local",
     "eventual:local_quorum",
     "eventual:quorum,strict,memory",
     "eventual:3",

@@ -92,13 +92,16 @@ func (Level) EnumDescriptor() ([]byte, []int) {
 type Copies int32
 
 const (
-	Copies_COPIES_UNSPECIFIED  Copies = 0
-	Copies_COPIES_ONE          Copies = 1
-	Copies_COPIES_QUORUM       Copies = 2
+	Copies_COPIES_UNSPECIFIED Copies = 0
+	Copies_COPIES_ONE         Copies = 1
+	Copies_COPIES_QUORUM      Copies = 2
+	// More than half of the primaries in the region of the node that is asked; without regions, in its zone.
 	Copies_COPIES_LOCAL_QUORUM Copies = 3
 	Copies_COPIES_ALL          Copies = 4
 	// The number in Rung.copies_count.
 	Copies_COPIES_COUNT Copies = 5
+	// One holder in that region.
+	Copies_COPIES_LOCAL Copies = 6
 )
 
 // Enum value maps for Copies.
@@ -110,6 +113,7 @@ var (
 		3: "COPIES_LOCAL_QUORUM",
 		4: "COPIES_ALL",
 		5: "COPIES_COUNT",
+		6: "COPIES_LOCAL",
 	}
 	Copies_value = map[string]int32{
 		"COPIES_UNSPECIFIED":  0,
@@ -118,6 +122,7 @@ var (
 		"COPIES_LOCAL_QUORUM": 3,
 		"COPIES_ALL":          4,
 		"COPIES_COUNT":        5,
+		"COPIES_LOCAL":        6,
 	}
 )
 
@@ -662,8 +667,14 @@ type Receipt struct {
 	// microseconds. Absent: too little traffic, or a primary that cannot be reached may be behind
 	// for as long as it is away.
 	VisibleAfterUs *uint64 `protobuf:"varint,19,opt,name=visible_after_us,json=visibleAfterUs,proto3,oneof" json:"visible_after_us,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The region of the node that served; empty: it has none.
+	Region string `protobuf:"bytes,20,opt,name=region,proto3" json:"region,omitempty"`
+	// The round trip to that region from the node that was asked, microseconds; 0: it is the same one.
+	DistanceUs uint64 `protobuf:"varint,21,opt,name=distance_us,json=distanceUs,proto3" json:"distance_us,omitempty"`
+	// A linearizable read was served by the leader's lease, without a round trip: it rests on the clocks.
+	ByLease       bool `protobuf:"varint,22,opt,name=by_lease,json=byLease,proto3" json:"by_lease,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Receipt) Reset() {
@@ -827,6 +838,27 @@ func (x *Receipt) GetVisibleAfterUs() uint64 {
 		return *x.VisibleAfterUs
 	}
 	return 0
+}
+
+func (x *Receipt) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *Receipt) GetDistanceUs() uint64 {
+	if x != nil {
+		return x.DistanceUs
+	}
+	return 0
+}
+
+func (x *Receipt) GetByLease() bool {
+	if x != nil {
+		return x.ByLease
+	}
+	return false
 }
 
 // A key's value as of one revision.
@@ -5988,7 +6020,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\x04R\x05queue\x12\x1c\n" +
 	"\tconsensus\x18\x02 \x01(\x04R\tconsensus\x12\x12\n" +
 	"\x04disk\x18\x03 \x01(\x04R\x04disk\x12\x14\n" +
-	"\x05total\x18\x04 \x01(\x04R\x05total\"\x92\x05\n" +
+	"\x05total\x18\x04 \x01(\x04R\x05total\"\xe6\x05\n" +
 	"\aReceipt\x12&\n" +
 	"\x05level\x18\x01 \x01(\v2\x10.quorate.v1.RungR\x05level\x12\x12\n" +
 	"\x04rung\x18\x02 \x01(\rR\x04rung\x12\x12\n" +
@@ -6009,7 +6041,11 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\rsession_token\x18\x10 \x01(\fR\fsessionToken\x12\x16\n" +
 	"\x06failed\x18\x11 \x03(\tR\x06failed\x12'\n" +
 	"\x0fsession_missing\x18\x12 \x01(\tR\x0esessionMissing\x12-\n" +
-	"\x10visible_after_us\x18\x13 \x01(\x04H\x01R\x0evisibleAfterUs\x88\x01\x01B\x0f\n" +
+	"\x10visible_after_us\x18\x13 \x01(\x04H\x01R\x0evisibleAfterUs\x88\x01\x01\x12\x16\n" +
+	"\x06region\x18\x14 \x01(\tR\x06region\x12\x1f\n" +
+	"\vdistance_us\x18\x15 \x01(\x04R\n" +
+	"distanceUs\x12\x19\n" +
+	"\bby_lease\x18\x16 \x01(\bR\abyLeaseB\x0f\n" +
 	"\r_staleness_msB\x13\n" +
 	"\x11_visible_after_us\"\x9b\x01\n" +
 	"\bKeyValue\x12\x10\n" +
@@ -6426,7 +6462,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\rLEVEL_BOUNDED\x10\x02\x12\x11\n" +
 	"\rLEVEL_SESSION\x10\x03\x12\x0f\n" +
 	"\vLEVEL_STALE\x10\x04\x12\x12\n" +
-	"\x0eLEVEL_EVENTUAL\x10\x05*~\n" +
+	"\x0eLEVEL_EVENTUAL\x10\x05*\x90\x01\n" +
 	"\x06Copies\x12\x16\n" +
 	"\x12COPIES_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -6435,7 +6471,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x13COPIES_LOCAL_QUORUM\x10\x03\x12\x0e\n" +
 	"\n" +
 	"COPIES_ALL\x10\x04\x12\x10\n" +
-	"\fCOPIES_COUNT\x10\x05*#\n" +
+	"\fCOPIES_COUNT\x10\x05\x12\x10\n" +
+	"\fCOPIES_LOCAL\x10\x06*#\n" +
 	"\x03Ack\x12\f\n" +
 	"\bACK_DISK\x10\x00\x12\x0e\n" +
 	"\n" +

@@ -69,6 +69,12 @@ class Receipt:
     """What has been seen of the key: a write that is given it replaces that and nothing else."""
     session_token: bytes = field(repr=False)
     """Empty: none was given. A session remembers it by itself."""
+    region: str = ""
+    """Of the node that served; empty: it has none."""
+    distance_us: int = 0
+    """The round trip to that region from the node that was asked, microseconds; 0: it is the same one."""
+    by_lease: bool = False
+    """A linearizable read was served by the leader's lease: it rests on the clocks."""
 
 
 @dataclass(frozen=True)
@@ -312,6 +318,9 @@ def receipt(wire: kv.Receipt) -> Receipt:
         total_us=wire.micros.total,
         context=wire.context,
         session_token=wire.session_token,
+        region=wire.region,
+        distance_us=wire.distance_us,
+        by_lease=wire.by_lease,
     )
 
 

@@ -27,6 +27,7 @@ _SIMPLE = {
 _COPIES = {
     "one": kv.COPIES_ONE,
     "quorum": kv.COPIES_QUORUM,
+    "local": kv.COPIES_LOCAL,
     "local_quorum": kv.COPIES_LOCAL_QUORUM,
     "all": kv.COPIES_ALL,
 }
@@ -91,8 +92,8 @@ def _parse_level(text: str) -> kv.Rung:
         raise InvalidError(
             "level",
             f"`{text}` is no level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R "
-            "with R one of one, quorum, local_quorum, all or 1 to 255; for writes an eventual level may go "
-            "on with ,strict and ,memory",
+            "with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "
+            "may go on with ,strict and ,memory",
         )
     return kv.Rung(
         level=kv.LEVEL_EVENTUAL,

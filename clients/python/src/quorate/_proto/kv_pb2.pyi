@@ -23,6 +23,7 @@ class Copies(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COPIES_LOCAL_QUORUM: _ClassVar[Copies]
     COPIES_ALL: _ClassVar[Copies]
     COPIES_COUNT: _ClassVar[Copies]
+    COPIES_LOCAL: _ClassVar[Copies]
 
 class Ack(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -48,6 +49,7 @@ COPIES_QUORUM: Copies
 COPIES_LOCAL_QUORUM: Copies
 COPIES_ALL: Copies
 COPIES_COUNT: Copies
+COPIES_LOCAL: Copies
 ACK_DISK: Ack
 ACK_MEMORY: Ack
 ROLE_UNSPECIFIED: Role
@@ -109,7 +111,7 @@ class Micros(_message.Message):
     def __init__(self, queue: _Optional[int] = ..., consensus: _Optional[int] = ..., disk: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class Receipt(_message.Message):
-    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us")
+    __slots__ = ("level", "rung", "node", "role", "replicas", "stand_ins", "revision", "context", "staleness_ms", "tentative", "siblings", "replaced_unseen", "replayed", "micros", "range", "session_token", "failed", "session_missing", "visible_after_us", "region", "distance_us", "by_lease")
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     RUNG_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +131,9 @@ class Receipt(_message.Message):
     FAILED_FIELD_NUMBER: _ClassVar[int]
     SESSION_MISSING_FIELD_NUMBER: _ClassVar[int]
     VISIBLE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    DISTANCE_US_FIELD_NUMBER: _ClassVar[int]
+    BY_LEASE_FIELD_NUMBER: _ClassVar[int]
     level: Rung
     rung: int
     node: int
@@ -148,7 +153,10 @@ class Receipt(_message.Message):
     failed: _containers.RepeatedScalarFieldContainer[str]
     session_missing: str
     visible_after_us: int
-    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ...) -> None: ...
+    region: str
+    distance_us: int
+    by_lease: bool
+    def __init__(self, level: _Optional[_Union[Rung, _Mapping]] = ..., rung: _Optional[int] = ..., node: _Optional[int] = ..., role: _Optional[_Union[Role, str]] = ..., replicas: _Optional[_Iterable[int]] = ..., stand_ins: _Optional[_Iterable[int]] = ..., revision: _Optional[int] = ..., context: _Optional[bytes] = ..., staleness_ms: _Optional[int] = ..., tentative: bool = ..., siblings: _Optional[int] = ..., replaced_unseen: _Optional[int] = ..., replayed: bool = ..., micros: _Optional[_Union[Micros, _Mapping]] = ..., range: _Optional[int] = ..., session_token: _Optional[bytes] = ..., failed: _Optional[_Iterable[str]] = ..., session_missing: _Optional[str] = ..., visible_after_us: _Optional[int] = ..., region: _Optional[str] = ..., distance_us: _Optional[int] = ..., by_lease: bool = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "revision", "expires_at", "dot", "siblings")
