@@ -131,7 +131,7 @@ impl Errand<'_> {
         {
             keyspace.push_str(&self.client.keyspace);
         }
-        if request::is_write(&self.request) {
+        if self.request.is_write() {
             self.name(naming);
         }
         self.range = self.client.range_for(&self.request);
@@ -336,7 +336,7 @@ impl Errand<'_> {
     }
 
     fn fate(&mut self) -> Fate {
-        let is_write = request::is_write(&self.request);
+        let is_write = self.request.is_write();
         let range = self.client.range_for(&self.request).or(self.range);
         let request = request::name_of(&mut self.request)
             .and_then(|name| name.as_ref())

@@ -79,7 +79,7 @@ pub struct ServerError {
 
 /// No server gave an answer: they could not be reached, or the time was up.
 #[derive(Clone, Debug, Error)]
-#[error("no answer within {waited:?} in {} attempt(s) at {}: {problem}", fate.attempts, endpoints.join(", "))]
+#[error("no answer within {waited:.1?} in {} attempt(s) at {}: {problem}", fate.attempts, endpoints.join(", "))]
 pub struct LostError {
     /// Whether time ran out (and not: every endpoint failed and retries are off).
     pub timed_out: bool,

@@ -1,5 +1,5 @@
-//! The requests as they travel, as far as sending and retrying need to know them: is it a
-//! write, what is its name, which key does it route by.
+//! The requests as they travel, as far as sending and retrying need to know them: may it be
+//! repeated, what is its name, which key does it route by.
 
 use bytes::Bytes;
 use quorate_proto::v1::operation;
@@ -7,38 +7,6 @@ use quorate_proto::{changes, v1};
 
 pub use quorate_proto::v1::pipeline_request::Request;
 pub use quorate_proto::v1::pipeline_response::Response;
-
-/// Whether it may change data.
-pub(crate) fn is_write(request: &Request) -> bool {
-    match request {
-        Request::Get(_)
-        | Request::Scan(_)
-        | Request::Query(_)
-        | Request::Aggregate(_)
-        | Request::History(_)
-        | Request::Outcome(_)
-        | Request::LeaseShow(_)
-        | Request::AwaitConverged(_) => false,
-        Request::Put(_)
-        | Request::Delete(_)
-        | Request::CompareAndSet(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseRevoke(_)
-        | Request::Update(_) => true,
-        Request::Batch(batch) => has_writes(&batch.operations),
-        Request::Txn(txn) => has_writes(&txn.then) || has_writes(&txn.otherwise),
-    }
-}
-
-fn has_writes(operations: &[v1::Operation]) -> bool {
-    operations.iter().any(|operation| {
-        matches!(
-            operation.operation,
-            Some(operation::Operation::Put(_) | operation::Operation::Delete(_))
-        )
-    })
-}
 
 /// Whether it may be applied twice: all but increments, of which a second one counts.
 pub(crate) fn is_repeatable(request: &Request) -> bool {

@@ -6,6 +6,7 @@ mod generated;
 mod keys;
 pub mod options;
 pub mod query;
+mod requests;
 pub mod saved;
 
 pub use generated::quorate::{internal::v1 as internal, v1};

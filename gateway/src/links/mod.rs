@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use quorate_client::ClientError;
 use quorate_proto::v1::link::Kind;
-use quorate_proto::v1::{self, operation::Operation, pipeline_request::Request};
+use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::{RangeId, chain};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -134,34 +134,6 @@ async fn carry(
     }
 }
 
-/// Whether a request may write.
-fn writes(request: &Request) -> bool {
-    let any = |operations: &[v1::Operation]| {
-        operations
-            .iter()
-            .any(|one| !matches!(one.operation, Some(Operation::Get(_))))
-    };
-    match request {
-        Request::Put(_)
-        | Request::Delete(_)
-        | Request::CompareAndSet(_)
-        | Request::Update(_)
-        | Request::LeaseGrant(_) => true,
-        Request::Batch(batch) => any(&batch.operations),
-        Request::Txn(txn) => any(&txn.then) || any(&txn.otherwise),
-        Request::Get(_)
-        | Request::Scan(_)
-        | Request::Query(_)
-        | Request::Aggregate(_)
-        | Request::History(_)
-        | Request::Outcome(_)
-        | Request::AwaitConverged(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseShow(_) => false,
-    }
-}
-
 impl Gateway {
     /// Keeps clients from writing to a copy.
     ///
@@ -173,7 +145,12 @@ impl Gateway {
         request: &Request,
         context: &Context,
     ) -> Result<(), GatewayError> {
-        if context.forwarded.is_some() || !writes(request) {
+        // Leases from before the link are renewed and ended as ever.
+        let is_of_lease = matches!(
+            request,
+            Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_)
+        );
+        if context.forwarded.is_some() || is_of_lease || !request.is_write() {
             return Ok(());
         }
         let catalog = self.node().catalog();

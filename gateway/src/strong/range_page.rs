@@ -251,7 +251,7 @@ impl Gateway {
     pub(crate) async fn stand_for_page(
         &self,
         scan: &Scan<'_>,
-        group: &Group,
+        group: &Arc<Group>,
         at: Option<Revision>,
     ) -> Result<ReadSnapshot, Unserved> {
         let want = match at {

@@ -4,6 +4,7 @@
 //! is read from its table is an answer at that level. What cannot be met says whether another
 //! replica might. The rules are those of closed timestamps and ReadIndex.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_raft::{Group, ReadError};
@@ -54,7 +55,7 @@ impl Gateway {
     /// Brings a replica of this node to where it may serve a read: of one key, or of the range.
     pub(crate) async fn stand(
         &self,
-        group: &Group,
+        group: &Arc<Group>,
         key: Option<&[u8]>,
         want: ReadRequirement,
         deadline: Instant,
@@ -93,7 +94,7 @@ impl Gateway {
     /// keyspace trusts, or else by a majority.
     async fn confirm(
         &self,
-        group: &Group,
+        group: &Arc<Group>,
         key: Option<&[u8]>,
         spent: Spent,
         deadline: Instant,
@@ -101,8 +102,8 @@ impl Gateway {
         let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
         let range = group.range_id();
         let bound = self.node().catalog().geography(range).lease_reads;
-        let leased = match bound.and_then(|bound| Some((bound, self.node().group(range)?))) {
-            Some((bound, group)) => Box::pin(group.read_by_lease(key, bound, limit)).await,
+        let leased = match bound {
+            Some(bound) => Box::pin(group.read_by_lease(key, bound, limit)).await,
             None => None,
         };
         let by_lease = leased.is_some();
@@ -165,7 +166,7 @@ impl Gateway {
     /// too old, as on an idle range, is raised on demand.
     async fn stand_within(
         &self,
-        group: &Group,
+        group: &Arc<Group>,
         key: Option<&[u8]>,
         age: Duration,
         spent: Spent,
@@ -183,8 +184,7 @@ impl Gateway {
         if age_now <= allowed || is_planted(Bug::ServePastBound) {
             // Over an ocean the next read must not have to wait for it.
             if age_now > allowed / 2 && self.node().distances().has_regions() {
-                let ahead = self.node().group(group.range_id());
-                ahead.inspect(|group| group.close_in_background(Revision(now.0), CATCH_UP_MAX));
+                group.close_in_background(Revision(now.0), CATCH_UP_MAX);
             }
             return Ok(self.newest(group, spent));
         }

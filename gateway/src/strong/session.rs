@@ -5,7 +5,7 @@
 //! seen in either store; `session` and eventual levels join views until these have it. Not here:
 //! the token's form (`session_token`), and the views (`quorate_eventual`).
 
-use crate::request::consistency;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use quorate_types::{Mode, RangeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::errors::text::shortened;
 use crate::request::key::identity_of;
@@ -308,7 +309,7 @@ impl Gateway {
     /// range.
     pub(crate) async fn stand_in_session(
         &self,
-        group: &Group,
+        group: &Arc<Group>,
         key: Option<&[u8]>,
         want: ReadRequirement,
         session: &Session,
