@@ -66,6 +66,24 @@ pub enum CatalogError {
     /// Something that must not be changed or removed.
     #[error("{0}")]
     Refused(String),
+    /// The same, of one field of a request.
+    #[error("{why}")]
+    Field {
+        /// Its name on the wire.
+        field: &'static str,
+        /// What is wrong with it.
+        why: String,
+    },
+}
+
+impl CatalogError {
+    /// Lays a refusal to a field of the request. Other errors stay as they are.
+    pub fn of_field(field: &'static str) -> impl Fn(CatalogError) -> CatalogError {
+        move |error| match error {
+            CatalogError::Refused(why) => CatalogError::Field { field, why },
+            other => other,
+        }
+    }
 }
 
 /// A keyspace, ready for routing.

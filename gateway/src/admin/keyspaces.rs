@@ -58,17 +58,21 @@ impl Gateway {
             .change(deadline, name, |base| {
                 let mut next = with_keyspace(base, name, &options)?;
                 if let Some(geography) = &request.geography {
-                    set_geography(&mut next, name, geography)?;
+                    set_geography(&mut next, name, geography)
+                        .map_err(CatalogError::of_field("geography"))?;
                     place_new(&mut next, name)?;
                 }
                 if let Some(splitting) = splitting {
-                    set_splitting(&mut next, name, splitting)?;
+                    set_splitting(&mut next, name, splitting)
+                        .map_err(CatalogError::of_field("split"))?;
                 }
                 if let Some(separator) = &request.together {
-                    set_together(&mut next, name, separator)?;
+                    set_together(&mut next, name, separator)
+                        .map_err(CatalogError::of_field("together"))?;
                 }
                 if let Some(bytes) = request.evict_above_bytes {
-                    set_eviction(&mut next, name, bytes)?;
+                    set_eviction(&mut next, name, bytes)
+                        .map_err(CatalogError::of_field("evict_above_bytes"))?;
                 }
                 Ok(next)
             })
@@ -109,16 +113,20 @@ impl Gateway {
                 let present = view.keyspace(name).ok_or_else(missing)?.options.clone();
                 let mut next = with_options(base, name, &from_wire(&wire, present)?)?;
                 if let Some(geography) = &request.geography {
-                    set_geography(&mut next, name, geography)?;
+                    set_geography(&mut next, name, geography)
+                        .map_err(CatalogError::of_field("geography"))?;
                 }
                 if let Some(splitting) = splitting {
-                    set_splitting(&mut next, name, splitting)?;
+                    set_splitting(&mut next, name, splitting)
+                        .map_err(CatalogError::of_field("split"))?;
                 }
                 if let Some(separator) = &request.together {
-                    set_together(&mut next, name, separator)?;
+                    set_together(&mut next, name, separator)
+                        .map_err(CatalogError::of_field("together"))?;
                 }
                 if let Some(bytes) = request.evict_above_bytes {
-                    set_eviction(&mut next, name, bytes)?;
+                    set_eviction(&mut next, name, bytes)
+                        .map_err(CatalogError::of_field("evict_above_bytes"))?;
                 }
                 Ok(next)
             })
@@ -286,6 +294,7 @@ pub(crate) fn refusal(error: CatalogError) -> GatewayError {
             GatewayError::field("options.partitioning", error.to_string())
         }
         CatalogError::Refused(_) => GatewayError::field("name", error.to_string()),
+        CatalogError::Field { field, why } => GatewayError::field(field, why),
         CatalogError::Corrupt(_) => GatewayError::Internal {
             what: error.to_string(),
             effect: Effect::None,

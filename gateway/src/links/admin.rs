@@ -12,7 +12,7 @@ use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
 use super::memory::Memory;
-use super::side::Side;
+use super::side::{Side, credentials_folder};
 use crate::admin::keyspaces::{defaults, refusal};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
@@ -102,7 +102,8 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::LinkStepResponse, GatewayError> {
         let asked = async { Side::there(self, link)?.step(step).await };
-        let problem = match tokio::time::timeout_at(deadline - OWN_TIME, asked).await {
+        let answered = tokio::time::timeout_at(deadline - OWN_TIME, asked).await;
+        let problem = match answered {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => chain(&error),
             Err(_) => format!(
@@ -110,6 +111,16 @@ impl Gateway {
                 self.node_id(),
                 link.endpoints.join(",")
             ),
+        };
+        let folder = credentials_folder(self, link);
+        let problem = if folder.exists() {
+            problem
+        } else {
+            format!(
+                "{problem}; if that cluster has TLS, each node here takes its `ca.crt`, and a certificate or \
+                 `token`, from `links/{}` in its folder",
+                link.name
+            )
         };
         Err(GatewayError::field("endpoints", problem))
     }

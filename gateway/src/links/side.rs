@@ -4,6 +4,7 @@
 //! user's certificate and key for TLS, and `token` with an access token.
 
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,6 +55,11 @@ pub(super) struct Heard {
 
 pub(super) type Changes = BoxStream<'static, Result<Heard, LinkError>>;
 
+/// Where a node has what the other cluster wants to be shown.
+pub(super) fn credentials_folder(gateway: &Gateway, link: &v1::Link) -> PathBuf {
+    gateway.node().dir().join("links").join(&link.name)
+}
+
 impl Side {
     pub(super) fn here(gateway: &Gateway, link: &v1::Link) -> Side {
         let catalog = gateway.node().catalog();
@@ -79,7 +85,7 @@ impl Side {
             timeout: STEP_TIMEOUT,
             ..ClientOptions::default()
         };
-        let folder = gateway.node().dir().join("links").join(&link.name);
+        let folder = credentials_folder(gateway, link);
         let client = if folder.join("ca.crt").exists() {
             Client::connect_with_tls(options, TlsOptions::new(&folder))?
         } else {
