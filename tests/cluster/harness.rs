@@ -307,15 +307,20 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no node {id}"))
     }
 
+    /// A whole number without labels among a node's metrics; 0 where it is not shown.
+    pub async fn metric(&self, id: u64, name: &str) -> u64 {
+        let node = self.nodes.iter().find(|node| node.id == id).unwrap();
+        let endpoint = node.listen.to_string();
+        let metrics = self.run(&["metrics", "--endpoints", &endpoint]).await;
+        let of = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+        metrics.text().lines().find_map(of).unwrap_or_default()
+    }
+
     /// Each running node, and how many watches are open there.
     pub async fn watches(&self) -> Vec<(u64, u64)> {
         let mut open = Vec::new();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
-            let endpoint = node.listen.to_string();
-            let metrics = self.run(&["metrics", "--endpoints", &endpoint]).await;
-            let text = metrics.text();
-            let of = |line: &str| line.strip_prefix("quorate_watches ")?.parse().ok();
-            open.push((node.id, text.lines().find_map(of).unwrap_or_default()));
+            open.push((node.id, self.metric(node.id, "quorate_watches").await));
         }
         open
     }

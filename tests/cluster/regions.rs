@@ -1,18 +1,19 @@
 //! Nodes in regions: where replicas and leaders go, and what receipts say.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use crate::harness::{Cluster, free_address, wait_until};
 
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 const SETTLES_MAX: Duration = Duration::from_secs(60);
 
-/// One node in each region.
-async fn in_regions() -> Cluster {
+/// A node in each of these regions, with more arguments.
+async fn in_regions(regions: [&str; 3], more: &[&str]) -> Cluster {
     let mut cluster = Cluster::launch(0);
     let nodes = Vec::from_iter(
         (1..)
-            .zip(REGIONS)
+            .zip(regions)
             .map(|(id, region)| (id, region, free_address())),
     );
     for (id, region, listen) in &nodes {
@@ -23,6 +24,7 @@ async fn in_regions() -> Cluster {
             *listen,
             peers
                 .chain([format!("--locality=region={region}")])
+                .chain(more.iter().map(|argument| (*argument).to_owned()))
                 .collect(),
         );
     }
@@ -32,7 +34,7 @@ async fn in_regions() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_go_where_they_are_wanted_and_read_by_a_lease() {
-    let mut cluster = in_regions().await;
+    let mut cluster = in_regions(REGIONS, &[]).await;
     cluster
         .typed(
             0,
@@ -86,5 +88,69 @@ async fn what_the_nodes_cannot_survive_is_refused_with_the_fix() {
             refused.code != 0 && refused.stderr.contains("--locality region="),
             "{refused:?}"
         );
+        assert!(refused.stderr.contains("geography: "), "{refused:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_comes_from_nearby_or_keeps_to_the_bandwidth() {
+    const SENT_FAR: &str = "quorate_region_background_bytes_total";
+    const BYTES: u64 = 40 << 16;
+    let more = ["--kept-entries=4", "--region-bytes-per-second=1MiB"];
+    let mut cluster = in_regions(["eu", "us", "us"], &more).await;
+    let client = cluster.client();
+    // The node that is away misses more than the log keeps.
+    let fall_behind = async |cluster: &mut Cluster, away: u64, leaders: &str| {
+        let alter = format!("keyspace alter default --leaders {leaders}");
+        cluster.typed(0, &alter).await;
+        wait_until("the leader there", SETTLES_MAX, async || {
+            (cluster.leader().await == 1) == (leaders == "eu")
+        })
+        .await;
+        cluster.node(away).kill();
+        for key in 0..BYTES >> 16 {
+            let value = vec![away as u8; 1 << 16];
+            client.put(key.to_string(), value).await.unwrap();
+        }
+        wait_until("its silence to be noticed", SETTLES_MAX, async || {
+            let status = client.admin().status().await;
+            status.is_ok_and(|it| it.nodes.iter().any(|it| it.id == away && !it.reachable))
+        })
+        .await;
+        // A log is purged at the look after a flush, and so before the flush after the next.
+        let mut flushed = BTreeSet::new();
+        wait_until("a purged log", SETTLES_MAX, async || {
+            client.put("more", "").await.unwrap();
+            let ranges = client.admin().ranges("default", false).await.unwrap();
+            let leader = ranges[0].replicas.iter().find(|it| it.role == "leader");
+            flushed.extend(leader.map(|it| it.durable));
+            flushed.len() > 4
+        })
+        .await;
+        client.put("last", leaders.to_owned()).await.unwrap();
+        cluster.node(away).start();
+        let (began, at) = (Instant::now(), cluster.node(away).listen.to_string());
+        wait_until("the snapshot", SETTLES_MAX, async || {
+            let get = ["get", "last", "--level", "stale", "--receipt", "-o", "json"];
+            let got = cluster
+                .run(&[&get[..], &["--endpoints", &at]].concat())
+                .await;
+            got.code == 0 && got.json()["receipt"]["node"] == away && got.json()["value"] == leaders
+        })
+        .await;
+        began.elapsed()
+    };
+    fall_behind(&mut cluster, 3, "eu").await;
+    wait_until("the leader to hear of it", SETTLES_MAX, async || {
+        cluster
+            .metric(1, "quorate_snapshots_from_nearby_total")
+            .await
+            > 0
+    })
+    .await;
+    assert!(cluster.metric(1, SENT_FAR).await < BYTES / 10);
+
+    let took = fall_behind(&mut cluster, 1, "us").await;
+    assert!(took > Duration::from_secs(2), "{took:?}");
+    assert!(cluster.metric(2, SENT_FAR).await + cluster.metric(3, SENT_FAR).await >= BYTES);
 }

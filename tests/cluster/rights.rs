@@ -11,13 +11,13 @@ use tokio::process::Child;
 use crate::harness::{Cluster, READY_MAX, Ran, finish, program, signal, wait_until};
 
 /// A local cluster, and the way to it.
-struct Dev {
+pub struct Dev {
     child: Child,
-    ready: Value,
+    pub ready: Value,
 }
 
 impl Dev {
-    async fn start(dir: &Path, arguments: &[&str]) -> Dev {
+    pub async fn start(dir: &Path, arguments: &[&str]) -> Dev {
         let ready = dir.join("ready.json");
         let mut dev = program();
         dev.args(["dev", "--nodes", "1", "--port", "0", "--dir"])
@@ -73,7 +73,7 @@ impl Dev {
         finish(command, stdin.as_bytes()).await
     }
 
-    async fn done(&self, token: Option<&str>, line: &str) -> Ran {
+    pub async fn done(&self, token: Option<&str>, line: &str) -> Ran {
         let ran = self.run(token, line, "").await;
         assert_eq!(ran.code, 0, "{line}: {ran:?}");
         ran
@@ -85,7 +85,7 @@ impl Dev {
         assert!(ran.stderr.contains(why), "{line}: {ran:?}");
     }
 
-    async fn stop(mut self) {
+    pub async fn stop(mut self) {
         signal(self.child.id().unwrap(), "TERM");
         assert!(self.child.wait().await.unwrap().success());
     }
