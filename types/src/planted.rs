@@ -114,6 +114,14 @@ pub enum Bug {
     HeirsWithoutRevisions,
     /// A range that has ended still applies what its log decides.
     ApplyAfterEnd,
+    /// Heirs begin without their parent's history.
+    HeirsWithoutHistory,
+    /// What became of a write is asked of the first heir alone.
+    OutcomeOfFirstHeir,
+    /// The catalog is replaced by a change of an older one.
+    BlindCatalog,
+    /// A range lifts an old reservation by itself.
+    LiftImpatiently,
     // In the eventual store.
     /// A hint is deleted once any primary has it, though that one was counted already.
     AnyPrimary,

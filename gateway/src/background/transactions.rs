@@ -14,6 +14,7 @@ use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{self as wire, Finish, Forget, command};
 use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::{Group, Reserved};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, Timestamp};
 use tokio::time::Instant;
 
@@ -132,9 +133,9 @@ async fn ask_home(gateway: &Gateway, group: &Group, reserved: Reserved) {
     let ask = Step::Ask(reserved.attempt.into());
     let verdict = match gateway.take_step_at(&reserved.home, &ask, deadline).await {
         Ok(Answer::Verdict(verdict)) => verdict,
-        Ok(_) | Err(_) => return,
+        Ok(_) | Err(_) => Verdict::default(),
     };
-    if verdict == Verdict::default() {
+    if verdict == Verdict::default() && !is_planted(Bug::LiftImpatiently) {
         return;
     }
     // What is over has no revision: it is lifted.

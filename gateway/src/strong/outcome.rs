@@ -8,6 +8,7 @@ use quorate_proto::internal::{CloseRequest, Command, command};
 use quorate_proto::v1::{self, outcome_response::State, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{Group, Proposed};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, RequestHandle};
 
 use crate::gateway::Gateway;
@@ -59,7 +60,7 @@ impl Gateway {
         let mut told: Option<v1::OutcomeResponse> = None;
         for range in serving(&catalog, asked) {
             let answer = self.outcome_of(range, handle, request, &context).await?;
-            if answer.state() == State::Applied {
+            if answer.state() == State::Applied || is_planted(Bug::OutcomeOfFirstHeir) {
                 return Ok(answer);
             }
             told = told

@@ -291,6 +291,8 @@ fn heirs_that_forget_what_their_parent_knew_are_noticed() {
         Bug::HeirsWithoutNames,
         Bug::HeirsWithoutLeases,
         Bug::HeirsWithoutRevisions,
+        Bug::HeirsWithoutHistory,
+        Bug::OutcomeOfFirstHeir,
     ] {
         must_be_noticed(bug, 1, |_| known_after_a_split(52));
     }
@@ -299,6 +301,31 @@ fn heirs_that_forget_what_their_parent_knew_are_noticed() {
 #[test]
 fn a_range_that_goes_on_after_its_end_is_noticed() {
     must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
+}
+
+fn cut_at_the_same_time(seed: u64) {
+    in_world(seed, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        split(&world, KEYSPACE, "m").await;
+        settled(&world).await;
+        let cut = async |node: usize, key: &'static str| {
+            let request = v1::SplitRangeRequest {
+                keyspace: KEYSPACE.to_owned(),
+                key: key.into(),
+            };
+            let asked = world.gateways[node].split_range(&request, Instant::now() + PATIENCE);
+            asked.await.unwrap();
+        };
+        tokio::join!(cut(2, "f"), cut(3, "t"));
+        eventually("both are cut", || ranges(&world, 0).len() == 4).await;
+        settled(&world).await;
+    });
+}
+
+#[test]
+fn two_nodes_begin_splits_at_the_same_time() {
+    cut_at_the_same_time(59);
+    must_be_noticed(Bug::BlindCatalog, 10, cut_at_the_same_time);
 }
 
 fn known_after_a_split(seed: u64) {
@@ -312,6 +339,7 @@ fn known_after_a_split(seed: u64) {
         let watching = begin(&world, 1, request.clone()).await;
         let positions: Vec<_> = watching.positions.values().cloned().collect();
         drop(watching);
+        world.put(0, KEYSPACE, "y", "replaced").await;
         let missed = world.put(0, KEYSPACE, "y", "missed").await.revision;
         split(&world, KEYSPACE, "m").await;
         settled(&world).await;
@@ -339,7 +367,10 @@ fn known_after_a_split(seed: u64) {
         };
         let mut watching = crate::watches::resume(&world, 2, resumed).await;
         let told = watching.until(late.max(missed)).await;
-        assert_eq!(told, ["y=missed", "b=late"]);
+        assert_eq!(told, ["y=replaced", "y=missed", "b=late"]);
+        // One that was sent to the parent may have been done by either heir.
+        world.ask(0, named("x", 2)).await.unwrap();
+        is_known(&world, ("x", 2), parent).await;
         lease_ends(&world).await;
     });
 }

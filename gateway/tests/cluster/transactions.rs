@@ -439,6 +439,7 @@ fn ranges_that_go_on_below_a_transaction_are_noticed() {
 #[test]
 fn a_transaction_that_is_given_up_though_it_may_be_decided_is_noticed() {
     must_be_noticed(Bug::LiftUndecided, 30, cut_off_in_turn);
+    must_be_noticed(Bug::LiftImpatiently, 30, cut_off_in_turn);
 }
 
 #[test]

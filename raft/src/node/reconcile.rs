@@ -2,6 +2,7 @@
 //! catalog itself is changed.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use quorate_cluster::version::{
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
 use quorate_proto::v1::{Expect, expect::State};
+use quorate_storage::disk::apart;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, chain, encode_key};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -272,9 +275,10 @@ impl Inner {
         let Ok((current, expect)) = stored_catalog(&meta) else {
             return elsewhere(None);
         };
+        let is_blind = is_planted(Bug::BlindCatalog) && update.expected_epoch < current.epoch;
         let Some(next) = update
             .next
-            .filter(|_| current.epoch == update.expected_epoch)
+            .filter(|_| current.epoch == update.expected_epoch || is_blind)
         else {
             return wire::CatalogUpdated {
                 current: Some(current),
@@ -363,15 +367,22 @@ impl Inner {
         Ok(())
     }
 
-    fn save_catalog_copy(&self, view: &CatalogView) -> Result<(), StartError> {
-        let mut saved = self.saved_epoch.lock();
-        if *saved < view.epoch() {
-            let path = self.options.dir.join(COPY_FILE);
-            let written = sealed_file::write(&*self.seams.disk, &path, view.wire());
-            written.map_err(StartError::CatalogCopy)?;
-            *saved = view.epoch();
+    async fn save_catalog_copy(self: &Arc<Self>, view: &Arc<CatalogView>) -> io::Result<()> {
+        if *self.saved_epoch.lock() >= view.epoch() {
+            return Ok(());
         }
-        Ok(())
+        let (inner, view) = (self.clone(), view.clone());
+        let write = move || {
+            let mut saved = inner.saved_epoch.lock();
+            if *saved < view.epoch() {
+                let path = inner.options.dir.join(COPY_FILE);
+                sealed_file::write(&*inner.seams.disk, &path, view.wire())?;
+                *saved = view.epoch();
+            }
+            Ok(())
+        };
+        let written = apart(&*self.seams.disk, "catalog-copy", write).await?;
+        written.unwrap_or_else(|| Err(io::Error::other("its writer has panicked")))
     }
 
     /// Where the peers are when this node starts. The copy of the catalog may be old: what the
@@ -414,7 +425,8 @@ impl Inner {
         let _opening = self.opening.lock().await;
         let view = self.catalog.borrow().clone();
         // First on disk: after a crash a node must not act by an older one than it has acted by.
-        self.save_catalog_copy(&view)?;
+        let saved = self.save_catalog_copy(&view).await;
+        saved.map_err(StartError::CatalogCopy)?;
         let held = self.held_in(&view);
         if view.epoch() > 0 {
             let indexes = view.indexes().map(|(_, index)| index.kept.clone());
@@ -483,7 +495,7 @@ impl Inner {
             tracing::warn!(%range, "a closed replica's log remains");
             return;
         }
-        if let Err(error) = self.engine.drop_range(range.0) {
+        if let Err(error) = self.engine.drop_range_apart(range.0).await {
             tracing::warn!(%range, %error, "a closed replica's keys remain");
         }
     }

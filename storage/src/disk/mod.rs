@@ -7,6 +7,7 @@
 //! since who waits for a disk decides how the waiting is done: a thread for a
 //! real one, a task for a simulated one. No file format lives here.
 
+mod errand;
 pub mod fault;
 mod real;
 pub mod sim;
@@ -18,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use errand::apart;
 pub use fault::FaultDisk;
 pub use real::RealDisk;
 pub use sim::SimDisk;

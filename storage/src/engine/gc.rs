@@ -174,21 +174,29 @@ pub(super) fn drop_step(
 ) -> Result<bool, EngineError> {
     let writer = file.writer()?;
     let view = file.view();
-    let dropping = view.ranges(MetaKind::Dropping)?;
-    if dropping.is_empty() {
+    if view.ranges(MetaKind::Dropping)?.is_empty() {
         file.set_none_dropping();
     }
-    let read = if dropping.iter().any(|(_, meta)| meta.has_ended) {
-        read_elders(&view)?
-    } else {
-        BTreeSet::new()
-    };
-    let can_go = |id: u64, meta: &RangeMeta| !read.contains(&id) && wanted(id, &meta.interval);
-    let Some((id, meta)) = dropping.into_iter().find(|(id, meta)| can_go(*id, meta)) else {
+    let Some((id, meta)) = next_dropped(&view, wanted)? else {
         return Ok(false);
     };
     drop_piece(&writer, id, &meta, options)?;
     Ok(true)
+}
+
+/// The dropped range of which [`drop_step`] would remove a piece. Waits for no writer.
+pub(super) fn next_dropped(
+    view: &FileView,
+    wanted: impl Fn(u64, &(Bytes, Bytes)) -> bool,
+) -> Result<Option<(u64, RangeMeta)>, EngineError> {
+    let mut dropping = view.ranges(MetaKind::Dropping)?;
+    dropping.retain(|(id, meta)| wanted(*id, &meta.interval));
+    let read = if dropping.iter().any(|(_, meta)| meta.has_ended) {
+        read_elders(view)?
+    } else {
+        BTreeSet::new()
+    };
+    Ok(dropping.into_iter().find(|(id, _)| !read.contains(id)))
 }
 
 /// Ranges that have ended, and whose history others still need.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_types::planted::{Bug, is_planted};
 
 use super::Position;
 use super::error::EngineError;
@@ -66,7 +67,7 @@ fn end(engine: &Inner, range: &Range, heirs: &[Heir]) -> Result<(), EngineError>
         return Err(EngineError::Unflushed { range: range.id });
     }
     drop(state);
-    let last_run = last_run(&view, range.id)?;
+    let last_run = last_run(&view, range.id)?.filter(|_| !is_planted(Bug::HeirsWithoutHistory));
     let elder = last_run.map(|last_run| Elder {
         range: range.id,
         last_run,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::error::EngineError;
 use super::file::{self, EngineFile};
@@ -21,7 +21,7 @@ use super::record::RangeMeta;
 use super::table::RangeTable;
 use super::view::MetaKind;
 use super::{EngineOptions, gc};
-use crate::disk::{Disk, Doorbell, Next, Worker, WorkerHandle};
+use crate::disk::{Disk, Doorbell, WorkerHandle, apart};
 
 /// How the workers are to go on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,20 +152,6 @@ impl Common {
     }
 }
 
-/// A worker of one step.
-struct Errand<F> {
-    work: Option<F>,
-}
-
-impl<F: FnOnce() + Send> Worker for Errand<F> {
-    fn step(&mut self) -> Next {
-        if let Some(work) = self.work.take() {
-            work();
-        }
-        Next::Stop
-    }
-}
-
 /// Everything behind the handles.
 pub(super) struct Inner {
     pub(super) common: Arc<Common>,
@@ -179,22 +165,15 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    /// Does work that waits for the disk for long as background workers do
-    /// theirs: not on the caller's thread, which may be one of a runtime's.
+    /// See [`apart`].
     pub(super) async fn apart<T: Send + 'static>(
         &self,
         name: &str,
         work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
-        let (told, outcome) = oneshot::channel();
-        let errand = Errand {
-            work: Some(move || drop(told.send(work()))),
-        };
-        self.disk
-            .spawn(name, Doorbell::new(), Box::new(errand))
-            .map_err(EngineError::io("started a worker"))?;
-        // Who panics tells nothing.
-        outcome.await.unwrap_or(Err(EngineError::Panicked))
+        let done = apart(&*self.disk, name, work).await;
+        let done = done.map_err(EngineError::io("started a worker"))?;
+        done.unwrap_or(Err(EngineError::Panicked))
     }
 
     /// The file that holds a range.
@@ -423,11 +402,12 @@ impl Engine {
         let file = &self.inner.file_of(range);
         let options = &self.inner.common.options;
         let in_the_way = |id: u64, other: &(Bytes, Bytes)| id == range || overlap(&interval, other);
-        while file.has_dropping()
-            && self
-                .inner
-                .watched(gc::drop_step(file, options, in_the_way))?
-        {}
+        // Whoever opens a range that nothing is in the way of does not wait for a flush.
+        let clear = || {
+            Ok(gc::next_dropped(&file.view(), in_the_way)?.is_some()
+                && gc::drop_step(file, options, in_the_way)?)
+        };
+        while file.has_dropping() && self.inner.watched(clear())? {}
         let opened = file.range_or(range, |ranges, view| {
             let meta = view.range_meta(range, MetaKind::Range)?;
             if meta.as_ref().is_some_and(|meta| meta.interval != interval) {
@@ -470,6 +450,16 @@ impl Engine {
         }
         file.bell.ring();
         Ok(())
+    }
+
+    /// As [`Engine::drop_range`], which waits for other writers and for a sync, away from the caller's thread.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn drop_range_apart(&self, range: u64) -> Result<(), EngineError> {
+        let engine = self.clone();
+        let dropped = move || engine.drop_range(range);
+        self.inner.apart("engine-drop", dropped).await
     }
 
     /// Flushes all that is frozen, stops the workers and closes the files.
