@@ -28,22 +28,33 @@ const ENTRIES_PER_ROUND: usize = 64;
 /// Ranges whose entries are under way at once: one that cannot decide holds up few others.
 const RANGES_AT_ONCE: usize = 16;
 
+/// Rows go after a flush, which costs the same for one range as for many. So ranges look for them at the same
+/// time, after a pause of this for each that has rows, and well before a comparison would be due.
+const TRIM_PAUSE_A_RANGE: Duration = Duration::from_millis(50);
+const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Starts the work in the background.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
-        let mut shown = BTreeSet::new();
+        let (mut shown, mut trimmed) = (BTreeSet::new(), Instant::now());
         loop {
             tokio::time::sleep(ABSORB_INTERVAL).await;
             let Some(inner) = weak.upgrade() else { return };
             let mut replicas = inner.all_replicas();
             replicas.retain(|replica| replica.has_log());
             observe(&replicas, &mut shown);
+            let with_rows = u32::try_from(shown.len()).unwrap_or(u32::MAX);
+            let may_begin =
+                trimmed.elapsed() >= (TRIM_PAUSE_A_RANGE * with_rows).min(TRIM_PAUSE_MAX);
+            if may_begin {
+                trimmed = Instant::now();
+            }
             let inner = &inner;
             stream::iter(replicas)
                 .for_each_concurrent(RANGES_AT_ONCE, |replica| async move {
                     inner.absorb(&replica).await;
-                    inner.trim(&replica).await;
+                    inner.trim(&replica, may_begin).await;
                 })
                 .await;
         }
@@ -161,9 +172,13 @@ impl Inner {
         }
     }
 
-    async fn trim(&self, replica: &Replica) {
+    async fn trim(&self, replica: &Replica, may_begin: bool) {
+        if replica.overlay_rows() > 0 {
+            let place = self.place(replica.range);
+            replica.note_ending(place.is_ok_and(|place| place.is_ending));
+        }
         loop {
-            match replica.trim() {
+            match replica.trim(may_begin) {
                 Ok(Trimming::Done) => return,
                 Ok(Trimming::GoOn) => tokio::task::yield_now().await,
                 Ok(Trimming::Flush) => return self.committed_state.flush(replica.range).await,

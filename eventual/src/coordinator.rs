@@ -79,6 +79,15 @@ pub struct WriteRequest {
     pub rungs: Vec<WriteRung>,
 }
 
+impl WriteRequest {
+    /// When the time of the first of its rungs is up.
+    fn first_deadline(&self) -> Instant {
+        let eventual = self.rungs.iter().map(|rung| rung.deadline);
+        let all = self.strong.iter().copied().chain(eventual);
+        all.min().unwrap_or_else(Instant::now)
+    }
+}
+
 /// What became of a write.
 #[derive(Clone, Debug)]
 pub struct WriteDone {
@@ -126,6 +135,9 @@ impl EventualNode {
         };
         if !primary {
             inner.check_hint_room(&replica)?;
+        }
+        if place.is_ending {
+            Box::pin(inner.await_drained(&replica, &place, request.first_deadline())).await;
         }
         let known = self.caught_up(request, &place).await?;
         inner.log.ready().await;
@@ -202,8 +214,6 @@ impl EventualNode {
         if is_said || session.dots.is_empty() || request.seen.is_some() {
             return Ok(KeyState::default());
         }
-        let ends = request.strong.iter().copied();
-        let deadline = ends.chain(request.rungs.iter().map(|rung| rung.deadline));
         let read = ReadRequest {
             range: request.range,
             key: request.key.clone(),
@@ -212,7 +222,7 @@ impl EventualNode {
                 dots: session.dots.clone(),
                 best_by: None,
             },
-            deadline: deadline.min().unwrap_or_else(Instant::now),
+            deadline: request.first_deadline(),
         };
         Ok(self.read(read).await?.state)
     }

@@ -11,15 +11,42 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use quorate_types::RangeId;
 use quorate_types::planted::{Bug, is_planted};
+use tokio::task::AbortHandle;
 
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::{Opening, Replica, Share};
 use crate::rows::range_of_plane;
 use crate::seam::{Ending, RangePlacement};
+
+/// How often ranges that have ended, or moved away, are looked for: not in step with other work,
+/// since a replica that anybody has in hand stays.
+const HAND_ON_INTERVAL: Duration = Duration::from_millis(190);
+
+/// Starts the work in the background. It waits for peers and disks, so it is apart from the upkeep that frees memory.
+pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
+    let weak = Arc::downgrade(inner);
+    let task = tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(HAND_ON_INTERVAL).await;
+            let Some(inner) = weak.upgrade() else { return };
+            for replica in inner.every_replica() {
+                let range = replica.range;
+                if inner.is_former(range) {
+                    inner.hand_on(&replica).await;
+                } else {
+                    drop(replica);
+                    inner.forget_if_left(range).await;
+                }
+            }
+        }
+    });
+    task.abort_handle()
+}
 
 impl Inner {
     /// Opens all that log and engine have.
@@ -70,6 +97,9 @@ impl Inner {
     fn opened(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
         if let Some(replica) = self.replicas.read().get(&range) {
             return Ok(replica.clone());
+        }
+        if self.moved.is_dropping(range) {
+            return Err(EventualError::Filling(range));
         }
         let served = self.places.place(range);
         let is_whole = served.as_ref().is_some_and(|place| place.before.is_empty());
@@ -249,7 +279,7 @@ impl Inner {
 
     /// Has heirs take over what is left of a range that is no more, and removes it once they have it on
     /// disk.
-    pub(crate) async fn hand_on(&self, former: &Arc<Replica>) {
+    async fn hand_on(&self, former: &Arc<Replica>) {
         let range = former.range;
         if former.has_log() {
             let given = {
@@ -279,6 +309,6 @@ impl Inner {
                 return;
             }
         }
-        self.drop_replica(range);
+        self.drop_replica(range).await;
     }
 }

@@ -14,6 +14,7 @@ mod absorb;
 mod batching;
 mod coordinator;
 mod dedup;
+mod draining;
 mod error;
 mod estimates;
 mod fence;

@@ -21,6 +21,8 @@ use crate::seam::RangePlacement;
 /// What a node remembers of ranges that come and go, until it stops.
 #[derive(Default)]
 pub(crate) struct Moved {
+    /// See [`Moved::is_dropping`].
+    dropping: Mutex<BTreeSet<RangeId>>,
     /// By range, whom a replica that is being filled has compared all keys with.
     sources: Mutex<BTreeMap<RangeId, Sources>>,
     /// Ranges of which others have all that this node knew.
@@ -59,6 +61,11 @@ impl Sources {
 }
 
 impl Moved {
+    /// Whether what was stored of a range is being removed.
+    pub(crate) fn is_dropping(&self, range: RangeId) -> bool {
+        self.dropping.lock().contains(&range)
+    }
+
     /// Where the next replica of a range goes on counting.
     pub(crate) fn counter(&self, range: RangeId) -> u64 {
         self.counters.lock().get(&range).copied().unwrap_or(0)
@@ -198,44 +205,46 @@ impl Inner {
     }
 
     /// Gives back the room of a range that has moved away, if nobody uses it now.
-    pub(crate) fn forget_if_left(&self, range: RangeId) {
-        let Ok(place) = self.place(range) else {
-            return;
-        };
+    pub(crate) async fn forget_if_left(&self, range: RangeId) {
+        if self.take_if_left(range).is_some() {
+            self.drop_data(range).await;
+        }
+    }
+
+    fn take_if_left(&self, range: RangeId) -> Option<()> {
+        let place = self.place(range).ok()?;
         let has_part = place.holders.is_primary(self.node)
             || place.comes == Some(self.node)
             || place.leaving.contains(&self.node);
         if has_part {
-            return;
+            return None;
         }
         let _none_opens = self.opening.lock();
         let mut replicas = self.replicas.write();
         // Whoever uses one has taken it from here.
-        let is_idle = |replica: &Arc<Replica>| Arc::strong_count(replica) == 1;
-        let Some(replica) = replicas.get(&range).filter(|one| is_idle(one)) else {
-            return;
-        };
-        if !replica.is_left() {
-            return;
-        }
-        let counter = replica.counter();
+        let is_idle = |replica: &&Arc<Replica>| Arc::strong_count(replica) == 1;
+        let replica = replicas.get(&range).filter(is_idle);
+        let counter = replica.filter(|one| one.is_left())?.counter();
         self.moved.counters.lock().insert(range, counter);
-        replicas.remove(&range);
-        self.drop_data(range);
+        self.moved.dropping.lock().insert(range);
+        replicas.remove(&range).map(drop)
     }
 
     /// The keyspace is gone, and what is left of it here.
-    pub(crate) fn drop_replica(&self, range: RangeId) {
+    pub(crate) async fn drop_replica(&self, range: RangeId) {
+        self.moved.dropping.lock().insert(range);
         self.replicas.write().remove(&range);
-        self.drop_data(range);
+        self.drop_data(range).await;
     }
 
-    fn drop_data(&self, range: RangeId) {
+    /// Removes a range that is noted as being dropped; afterwards it may be opened anew.
+    async fn drop_data(&self, range: RangeId) {
         let id = crate::rows::plane_id(range);
         self.log.remove_group(id, Box::new(|_| {}));
-        if let Err(error) = self.engine.drop_range(id) {
+        if let Err(error) = self.engine.drop_range_apart(id).await {
             tracing::error!(%range, %error, "a dropped range stays in the engine");
         }
+        self.moved.dropping.lock().remove(&range);
     }
 }
 

@@ -231,6 +231,7 @@ impl EventualNode {
         });
         let mut tasks = inner.tasks.lock();
         tasks.push(tend.abort_handle());
+        tasks.push(crate::held::start(&inner));
         tasks.push(crate::absorb::start(&inner));
         if inner.options.hand_over {
             tasks.push(crate::hinted_handoff::start(&inner));
@@ -584,7 +585,6 @@ impl Inner {
         self.complete_all();
         for replica in self.every_replica() {
             if self.is_former(replica.range) {
-                self.hand_on(&replica).await;
                 continue;
             }
             self.end_shared_count(&replica);
@@ -599,9 +599,6 @@ impl Inner {
             if let Ok(place) = self.place(replica.range) {
                 self.sweep_hints(&replica, &place);
             }
-            let range = replica.range;
-            drop(replica);
-            self.forget_if_left(range);
         }
         metrics::gauge!("quorate_hint_bytes").set(self.hint_bytes() as f64);
         metrics::gauge!("quorate_repair_lag_seconds").set(self.repair_lag().as_secs_f64());

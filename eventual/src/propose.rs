@@ -48,7 +48,7 @@ impl Inner {
         let Ok(place) = self.place(range) else {
             return Err(Unmet::NoMajority);
         };
-        if self.primaries_in_reach(&place) * 2 <= place.holders.primaries.len() {
+        if !self.has_majority(&place) {
             return Err(Unmet::NoMajority);
         }
         let attempts = async {
@@ -69,9 +69,11 @@ impl Inner {
         committed.ok().flatten().ok_or(Unmet::NotInTime)
     }
 
-    fn primaries_in_reach(&self, place: &RangePlacement) -> usize {
+    /// Whether most primaries of a range are in reach.
+    pub(crate) fn has_majority(&self, place: &RangePlacement) -> bool {
         let in_reach = |node: &&NodeId| **node == self.node || self.peers.reachable(**node);
-        place.holders.primaries.iter().filter(in_reach).count()
+        let primaries = &place.holders.primaries;
+        primaries.iter().filter(in_reach).count() * 2 > primaries.len()
     }
 
     /// The leader where it is known, else one primary after the other.
@@ -227,7 +229,7 @@ impl EventualNode {
         let Ok(place) = inner.place(request.range) else {
             return;
         };
-        if inner.primaries_in_reach(&place) * 2 <= place.holders.primaries.len() {
+        if !inner.has_majority(&place) {
             return;
         }
         let now = Instant::now();

@@ -104,6 +104,8 @@ pub struct RangePlacement {
     pub has_log: bool,
     /// Ranges that have ended, and had its keys.
     pub before: Vec<RangeId>,
+    /// It is about to end: the catalog names its heirs.
+    pub is_ending: bool,
     /// It is to be joined with a neighbour.
     pub merge: Option<Merge>,
 }

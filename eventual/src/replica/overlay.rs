@@ -39,6 +39,8 @@ const TRIM_WAIT_MAX_MILLISECONDS: u64 = 5_000;
 const FLUSH_AGAIN: Duration = Duration::from_secs(2);
 /// Rows beside which a peer's clock is taken over, in one go.
 pub(super) const MERGE_ROWS_MAX: usize = 16_384;
+/// A range that is about to end is drained for so long at the most: its rows may be waiting for a repair.
+const DRAIN_MAX: Duration = Duration::from_secs(15);
 /// Looks that a mark is kept for though the log has not been told of its base.
 const MARK_PASSES_MAX: u32 = 10;
 
@@ -181,6 +183,8 @@ pub(super) struct Overlay {
     watched: Option<Watched>,
     /// How often rows have gone.
     trims: u32,
+    /// Since when the range is known to be about to end.
+    ending: Option<Instant>,
 }
 
 /// What a replica beside a log held at some moment.
@@ -212,6 +216,10 @@ impl Overlay {
         for ((key, _), since) in items.into_iter().zip(since) {
             self.fresh.insert_since(key, since);
         }
+    }
+
+    fn is_draining(&self) -> bool {
+        self.ending.is_some_and(|since| since.elapsed() < DRAIN_MAX)
     }
 
     /// Rows have gone.
@@ -393,6 +401,18 @@ impl Replica {
         self.state.lock().overlay.rows
     }
 
+    /// Takes note whether the range is about to end.
+    pub(crate) fn note_ending(&self, is_ending: bool) {
+        let ending = &mut self.state.lock().overlay.ending;
+        *ending = is_ending.then(|| ending.unwrap_or_else(Instant::now));
+    }
+
+    /// Whether rows go as soon as they may, since the range is about to end.
+    pub(crate) fn is_draining(&self) -> bool {
+        let state = self.state.lock();
+        !state.is_over && state.overlay.is_draining()
+    }
+
     /// How long the oldest change has waited that this node has not taken to the log, or seen
     /// there: where another leads, until the row goes.
     pub(crate) fn overlay_age(&self) -> Option<Duration> {
@@ -527,8 +547,8 @@ impl Replica {
     /// One step of letting rows go of which the log's state on this disk knows all.
     ///
     /// A pass looks at rows that have not changed since a mark; those that may go wait until the
-    /// log's state as it was then is on this disk.
-    pub(crate) fn trim(&self) -> Result<Trimming, EventualError> {
+    /// log's state as it was then is on this disk. `may_begin`: a new one may begin now.
+    pub(crate) fn trim(&self, may_begin: bool) -> Result<Trimming, EventualError> {
         let Some(committed_state) = &self.committed_state else {
             return Ok(Trimming::Done);
         };
@@ -561,7 +581,8 @@ impl Replica {
                 return Ok(Trimming::GoOn);
             }
             if state.overlay.mark.is_none() {
-                if !state.overlay.pace.is_due() {
+                let is_due = may_begin && state.overlay.pace.is_due();
+                if !is_due && !state.overlay.is_draining() {
                     return Ok(Trimming::Done);
                 }
                 let (base, index, passes) = (state.clock.base(), state.index, 0);

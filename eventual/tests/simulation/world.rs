@@ -103,6 +103,7 @@ impl Placements for Catalog {
             policy,
             has_log: false,
             before: Vec::new(),
+            is_ending: false,
             merge: None,
         }))
     }

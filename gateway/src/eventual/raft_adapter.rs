@@ -403,6 +403,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
                 policy: keyspace.options.conflict,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 before: range.lineage.before.clone(),
+                is_ending: !range.lineage.heirs.is_empty(),
                 merge: merge_of(catalog, range),
             };
             known
@@ -514,6 +515,11 @@ impl EventualHandler for Answers {
     fn has_inherited(&self, range: RangeId) -> bool {
         let eventual = self.0.upgrade();
         eventual.is_some_and(|eventual| eventual.has_inherited(range))
+    }
+
+    fn is_drained(&self, range: RangeId) -> bool {
+        let eventual = self.0.upgrade();
+        eventual.is_none_or(|eventual| eventual.is_drained(range))
     }
 
     fn has_handed_over(&self, range: RangeId) -> bool {

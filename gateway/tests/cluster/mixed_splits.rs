@@ -2,7 +2,7 @@
 //! are cut off, is known to the halves, once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use quorate_proto::v1::{
 use quorate_types::planted::Bug;
 
 use crate::merges::merge;
-use crate::splits::{KEYSPACE, settled, split};
+use crate::splits::{KEYSPACE, ranges, settled, split};
 use crate::transactions::must_be_noticed;
 use crate::world::{PATIENCE, World, at_level, eventually, get, in_world, level, put, strong};
 
@@ -184,5 +184,50 @@ fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
+    });
+}
+
+#[test]
+fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
+    const WRITERS: usize = 32;
+    in_world(68, |world| async move {
+        world.create(KEYSPACE, mixed("siblings")).await;
+        let leader = world.leader(KEYSPACE, "0").await;
+        let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
+        let written = Arc::new(AtomicUsize::new(0));
+        let writers = (0..WRITERS).map(|_| {
+            let (world, over, written) = (world.clone(), over.clone(), written.clone());
+            tokio::spawn(async move {
+                while !over.load(Ordering::Relaxed) {
+                    let key = written.fetch_add(1, Ordering::Relaxed).to_string();
+                    put_here(&world, leader, (&key, "v"), &Bytes::new()).await;
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        eventually("a backlog", || written.load(Ordering::Relaxed) > 3_000).await;
+        let parent = ranges(&world, leader)[0];
+        let parent = world.nodes[leader].group(parent).unwrap();
+        let rows = |range| {
+            let report = world.eventual_stores[leader].report(range);
+            report.unwrap().overlay_rows
+        };
+        assert!(rows(parent.range_id()) > 2_000);
+        let left = async {
+            let mut left = 0;
+            while !parent.has_ended() {
+                left = rows(parent.range_id());
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            left
+        };
+        let (left, _) = tokio::join!(left, split(&world, KEYSPACE, "5"));
+        assert!(left < 1_500, "{left} rows");
+        over.store(true, Ordering::Relaxed);
+        for writer in writers {
+            writer.await.unwrap();
+        }
+        settled(&world).await;
     });
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_cluster::environment::{SeededRandomness, SimulatedClock};
 use quorate_cluster::transport::SimulatedNetwork;
-use quorate_eventual::EventualOptions;
+use quorate_eventual::{EventualNode, EventualOptions};
 use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, start_eventual};
 use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
@@ -27,6 +27,7 @@ pub struct World {
     pub network: SimulatedNetwork,
     pub nodes: Vec<RaftNode>,
     pub gateways: Vec<Gateway>,
+    pub eventual_stores: Vec<EventualNode>,
     pub clocks: Vec<Arc<SimulatedClock>>,
 }
 
@@ -50,6 +51,7 @@ impl World {
         let mut nodes = Vec::new();
         let mut gateways = Vec::new();
         let mut clocks = Vec::new();
+        let mut eventual_stores = Vec::new();
         for id in 1..=NODES {
             let clock = Arc::new(SimulatedClock::new(EPOCH));
             let node = start_node(id, seed, &network, clock.clone()).await;
@@ -59,13 +61,16 @@ impl World {
                 limits,
             };
             let eventual = start_eventual(&node, EventualOptions::default()).await;
-            gateways.push(Gateway::new(node.clone(), eventual.unwrap(), options));
+            let eventual = eventual.unwrap();
+            gateways.push(Gateway::new(node.clone(), eventual.clone(), options));
+            eventual_stores.push(eventual);
             nodes.push(node);
         }
         let world = World {
             network,
             nodes,
             gateways,
+            eventual_stores,
             clocks,
         };
         world.await_catalog("default").await;

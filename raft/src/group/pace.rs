@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Durations stretch by this much at the most: no network is worse, only a broken measurement.
@@ -28,6 +28,8 @@ const UNMEASURED_PATIENCE_MICROSECONDS: u64 = 500_000;
 /// A leader that nobody uses is slower by this: its followers wait for eleven heartbeats, and the last
 /// answer to one is never older than the lease, without which no write is taken.
 const IDLE_STRETCH: f64 = 4.0;
+/// Each so many groups that are awake on a node make all of them slower by one, up to [`IDLE_STRETCH`].
+const GROUPS_A_STRETCH: f64 = 25.0;
 /// Round trips to one peer that are remembered: those of the last few seconds.
 const SAMPLES_MAX: usize = 31;
 /// Beats that come closer together than this were held up on their way, and tell nothing of it.
@@ -55,6 +57,8 @@ pub(crate) struct Pace {
     patience: AtomicU64,
     /// Nobody uses the group: its leader speaks up more rarely.
     is_idle: AtomicBool,
+    /// See [`Pace::set_crowd`].
+    crowd: AtomicUsize,
 }
 
 impl Default for Pace {
@@ -64,6 +68,7 @@ impl Default for Pace {
             majority: AtomicU64::new(0),
             patience: AtomicU64::new(UNMEASURED_PATIENCE_MICROSECONDS),
             is_idle: AtomicBool::new(false),
+            crowd: AtomicUsize::new(0),
         }
     }
 }
@@ -96,6 +101,18 @@ impl Pace {
         }
     }
 
+    /// Slows ticks and heartbeats down where so many groups are awake that these would keep the node busy. For
+    /// as long as beats say that the leader's process lives: with 0, elections come as soon as ever.
+    pub(crate) fn set_crowd(&self, groups: usize) {
+        self.crowd.store(groups, Ordering::Relaxed);
+    }
+
+    /// The factor of openraft's own times.
+    fn stretch_in_crowd(&self) -> f64 {
+        let crowd = self.crowd.load(Ordering::Relaxed) as f64 / GROUPS_A_STRETCH;
+        self.stretch().max(crowd.min(IDLE_STRETCH))
+    }
+
     fn stretch(&self) -> f64 {
         let stretch = f64::from_bits(self.stretch.load(Ordering::Relaxed));
         if self.is_idle.load(Ordering::Relaxed) {
@@ -120,7 +137,7 @@ impl Pace {
 pub(crate) fn at_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Output = F::Output> {
     let mut future = Box::pin(future);
     let polled = std::future::poll_fn(move |task| {
-        let stretch = PACE.with(|pace| pace.stretch());
+        let stretch = PACE.with(|pace| pace.stretch_in_crowd());
         STRETCH.sync_scope(stretch, || future.as_mut().poll(task))
     });
     PACE.scope(pace, polled)
@@ -286,6 +303,16 @@ mod tests {
         assert_eq!(pace.stretched(ms(60)), ms(240));
         pace.set_idle(false);
         assert_eq!(pace.stretched(ms(60)), ms(60));
+    }
+
+    #[tokio::test]
+    async fn heartbeats_in_a_crowd_are_never_rarer_than_those_of_an_idle_leader() {
+        let pace = Arc::new(Pace::default());
+        for (groups, heartbeat) in [(25, 60), (50, 120), (10_000, 240), (0, 60)] {
+            pace.set_crowd(groups);
+            let found = at_pace(pace.clone(), async { stretched(ms(60)) }).await;
+            assert_eq!((found, pace.stretched(ms(60))), (ms(heartbeat), ms(60)));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -111,7 +111,7 @@ impl Inner {
         self.step(&group, move |inner, group| async move {
             let began = Instant::now();
             let halves = inner.measure_range(&group).await;
-            let rest = (began.elapsed() * REST).max(LOOK_INTERVAL);
+            let rest = began.elapsed() * REST;
             *inner.next_measure.0.lock() = Some(Instant::now() + rest);
             if let Some(halves) = halves.filter(|halves| halves.bytes >= max) {
                 inner.split_large(&group, halves).await;

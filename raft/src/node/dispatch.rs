@@ -35,6 +35,8 @@ use crate::node::disks::DiskFault;
 
 /// A follower's request to the leader is given up after this.
 const ASKED_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long after a peer has started, others may still take it for the leader that it was.
+const RESTARTED_LATELY: Duration = Duration::from_secs(5);
 
 /// Executes requests that other gateways forward.
 #[async_trait::async_trait]
@@ -84,6 +86,9 @@ pub trait EventualHandler: Send + Sync {
     /// Whether the replica here has taken over what this node held of the ranges before it.
     fn has_inherited(&self, range: RangeId) -> bool;
 
+    /// Whether so little waits here for the log of a range that it may end.
+    fn is_drained(&self, range: RangeId) -> bool;
+
     /// Whether those who hold a range that has moved away from here have all that this node knew.
     fn has_handed_over(&self, range: RangeId) -> bool;
 
@@ -106,6 +111,8 @@ struct Append {
 pub(crate) struct PeerState {
     /// The peer's process start; a change is a restart.
     pub(crate) started: u64,
+    /// When that start was first heard of.
+    known_since: Instant,
     /// The peer's clock minus ours, microseconds, delay included.
     pub(crate) clock_offset: i64,
     /// The newest version of a cluster that its program knows.
@@ -167,6 +174,12 @@ impl Inbound {
     pub(crate) fn heard_lately(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().is_reachable(node, now)
+    }
+
+    /// Whether it is, and has not started again lately: then it leads what it has led.
+    pub(crate) fn runs_on(&self, node: NodeId) -> bool {
+        let since = self.peers.lock().get(&node).map(|peer| peer.known_since);
+        since.is_some_and(|since| since.elapsed() >= RESTARTED_LATELY) && self.heard_lately(node)
     }
 
     /// Whether it is, and does not come and go.
@@ -543,8 +556,11 @@ impl Inner {
                 .get(&from)
                 .and_then(|peer| peer.agreed)
         };
+        let known = self.inbound.peers.lock().get(&from).copied();
+        let known = known.filter(|known| known.started == beat.started);
         let state = PeerState {
             agreed,
+            known_since: known.map_or_else(Instant::now, |known| known.known_since),
             started: beat.started,
             clock_offset: self.clock.hear(from, Timestamp(beat.clock)),
             version: ClusterVersion(beat.version),

@@ -109,7 +109,7 @@ impl Inner {
             .compare(|peer| round_trip(peer).unwrap_or_default());
     }
 
-    /// Has each group follow the round trips to its voters.
+    /// Has each group follow the round trips to its voters, and how many others are awake.
     fn set_paces(&self) {
         let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         let peers = self.peers().into_iter();
@@ -117,7 +117,12 @@ impl Inner {
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
         // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
-        for group in self.groups_where(|_, group| !group.is_quiet()) {
+        let awake = self.groups_where(|_, group| !group.is_quiet());
+        let crowd = awake.len();
+        for group in awake {
+            let lives = |leader| leader == self.node || self.inbound.runs_on(leader);
+            let is_led = group.leader().is_some_and(lives);
+            group.pace.set_crowd(if is_led { crowd } else { 0 });
             let voters = group.raft.voter_ids().map(node_of);
             let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
             let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));

@@ -199,7 +199,8 @@ impl Inner {
         let all_know = |epoch| peers.iter().all(|peer| knows(epoch, *peer));
         let (voters, _) = group.next_voters();
         let is_due = group.splitting.is_due(view.epoch(), all_know);
-        if group.has_ended() || !is_due || !group.has_voters(&voters) {
+        let is_drained = self.eventual.get().is_none_or(|it| it.is_drained(range.id));
+        if group.has_ended() || !is_due || !is_drained || !group.has_voters(&voters) {
             return;
         }
         let heirs = range.lineage.heirs.iter();
