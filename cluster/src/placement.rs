@@ -8,6 +8,8 @@ use crate::catalog::{CatalogView, NodeView};
 
 /// Moves that take a replica away from one node, or bring one there, at the same time.
 const MOVES_A_NODE_MAX: usize = 2;
+/// The same while clients are there to notice.
+const MOVES_IN_USE_MAX: usize = 1;
 /// A node that lacks fewer ranges of mean cost than this of its share gets none for balance: a few ranges are
 /// never even, and each move costs a copy.
 pub const LACKING_MIN: f64 = 2.5;
@@ -19,16 +21,26 @@ const GAP_MIN: f64 = 1.5;
 /// What a replica of each range takes of its node, by size and load. The mean is 1, and so is the cost of a
 /// range that nothing is known of.
 #[derive(Clone, Debug, Default)]
-pub struct Costs(BTreeMap<RangeId, f64>);
+pub struct Costs {
+    by_range: BTreeMap<RangeId, f64>,
+    /// Clients keep the cluster at work, so moves take their time.
+    pub is_in_use: bool,
+}
 
-static EQUAL: Costs = Costs(BTreeMap::new());
+static EQUAL: Costs = Costs {
+    by_range: BTreeMap::new(),
+    is_in_use: false,
+};
 
 impl Costs {
     /// Of costs above 0, in any unit.
     pub fn new(mut costs: BTreeMap<RangeId, f64>) -> Costs {
         let mean = costs.values().sum::<f64>() / costs.len() as f64;
         costs.values_mut().for_each(|cost| *cost /= mean);
-        Costs(costs)
+        Costs {
+            by_range: costs,
+            is_in_use: false,
+        }
     }
 
     fn of(&self, range: RangeId) -> f64 {
@@ -36,7 +48,7 @@ impl Costs {
         if range == RangeId::META {
             return 0.0;
         }
-        self.0.get(&range).copied().unwrap_or(1.0)
+        self.by_range.get(&range).copied().unwrap_or(1.0)
     }
 }
 
@@ -86,7 +98,12 @@ impl<'a> Placement<'a> {
     }
 
     fn is_free(&self, node: NodeId) -> bool {
-        self.moves.get(&node).copied().unwrap_or(0) < MOVES_A_NODE_MAX
+        let max = if self.costs.is_in_use {
+            MOVES_IN_USE_MAX
+        } else {
+            MOVES_A_NODE_MAX
+        };
+        self.moves.get(&node).copied().unwrap_or(0) < max
     }
 
     fn begin(&mut self, planned: PlannedMove) {
@@ -336,6 +353,11 @@ mod tests {
         let view = CatalogView::new(drained.clone()).unwrap();
         let planned = moves_to_begin(&view, &EQUAL, |_| true);
         assert_eq!(planned.len(), MOVES_A_NODE_MAX);
+        let in_use = Costs {
+            is_in_use: true,
+            ..Costs::default()
+        };
+        assert_eq!(moves_to_begin(&view, &in_use, |_| true).len(), 1);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
         assert!(planned.iter().all(|one| one.range != RangeId::META));

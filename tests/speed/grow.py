@@ -18,6 +18,7 @@ import statistics
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 from eventual import Cluster
@@ -29,7 +30,7 @@ KEYSPACE = "grows"
 LEVELS = ["linearizable", "eventual:quorum"]
 VALUE_BYTES = 4000
 ROUND_SECONDS = 10
-PHASE_MAX_SECONDS = 600
+PHASE_MAX_SECONDS = 900
 
 
 def start(cluster, *arguments):
@@ -53,6 +54,8 @@ def load(cluster, keys):
         running.append(start(cluster, "import", path, "--level", level, "--timeout", "60s"))
     if any([one.wait() for one in running]):
         raise SystemExit("the load failed")
+    for path in Path(cluster.dir).glob("*.jsonl"):
+        path.unlink()
     print(f"loaded     {keys * VALUE_BYTES / 1e6:.0f} MB in {time.monotonic() - began:.0f} s", flush=True)
 
 
@@ -68,31 +71,47 @@ def ranges(cluster):
     return json.loads(cluster.run(cluster.nodes, ["ranges", "--no-hash", "--of", KEYSPACE]))["ranges"]
 
 
-def held(cluster):
-    nodes = [replica["node"] for one in ranges(cluster) for replica in one["replicas"] if replica["role"] != "learner"]
-    return {node: nodes.count(node) for node in sorted(set(nodes))}
+def held(cluster, keys):
+    """By node: how many of the loaded keys it holds."""
+    counts = Counter()
+    for one in ranges(cluster):
+        first, end = (int(one[side].split("/")[1]) if one.get(side) else none for side, none in (("start", 0), ("end", keys)))
+        counts.update({replica["node"]: end - first for replica in one["replicas"] if replica["role"] != "learner"})
+    return counts
 
 
-def is_even(cluster, nodes):
-    counts = held(cluster)
-    share = sum(counts.values()) / len(nodes)
-    return set(counts) == nodes and all(abs(count / share - 1) <= 0.15 for count in counts.values())
+def shares(counts):
+    """By node: what it holds, in times of an equal share."""
+    return {node: round(count * len(counts) / counts.total(), 2) for node, count in sorted(counts.items())}
 
 
-def phase(cluster, name, bench, is_over, calm=None):
+def has_settled(nodes):
+    """Says whether these nodes hold all, each within 15 % of its share, and the same as when it was last asked."""
+    seen = [None]
+
+    def is_over(counts):
+        seen.append(counts)
+        return set(counts) == nodes and seen[-2] == counts and all(abs(share - 1) <= 0.15 for share in shares(counts).values())
+
+    return is_over
+
+
+def phase(cluster, name, keys, bench, is_over, calm=None):
     """Rounds of puts on both paths until it is over. Returns the median of their p99."""
     began, rounds = time.monotonic(), []
-    while len(rounds) < 2 * len(LEVELS) or not is_over():
+    while not is_over(counts := held(cluster, keys)) or len(rounds) < 3 * len(LEVELS):
         if time.monotonic() - began > PHASE_MAX_SECONDS:
-            raise SystemExit(f"{name} does not end: {held(cluster)}")
+            raise SystemExit(f"{name} does not end: {shares(counts)}")
         running = [start(cluster, *bench, "--level", level) for level in LEVELS]
         rounds += [json.loads(one.communicate()[0]) for one in running]
-    p99 = statistics.median(one["latency_us"]["p99"] for one in rounds) / 1e3
+    each = [one["latency_us"]["p99"] / 1e3 for one in rounds]
+    p99 = statistics.median(each)
     longest = max(one["latency_us"]["max"] for one in rounds) / 1e3
     ops, errors = (sum(one[what] for one in rounds) for what in ("ops", "errors"))
     print(
         f"{name:10} {time.monotonic() - began:.0f} s, {ops} puts, {errors} failed, p99 {p99:.0f} ms "
-        f"({p99 / (calm or p99):.1f}x), longest {longest:.0f} ms; replicas by node: {held(cluster)}",
+        f"({p99 / (calm or p99):.1f}x; worst round {max(each):.0f} ms), longest {longest:.0f} ms; "
+        f"{len(ranges(cluster))} ranges, shares {shares(counts)}",
         flush=True,
     )
     return p99
@@ -123,16 +142,16 @@ def main():
         load(cluster, keys)
         counts = [0]
 
-        def is_split():
+        def is_split(_):
             counts.append(len(ranges(cluster)))
             return counts[-2] == counts[-1] >= chosen.ranges
 
-        phase(cluster, "splitting", bench, is_split)
-        calm = phase(cluster, "calm", bench, lambda: True)
+        phase(cluster, "splitting", keys, bench, is_split)
+        calm = phase(cluster, "calm", keys, bench, lambda _: True)
         joined = [join(cluster, node) for node in (4, 5)]
-        phase(cluster, "growing", bench, lambda: is_even(cluster, {1, 2, 3, 4, 5}), calm)
+        phase(cluster, "growing", keys, bench, has_settled({1, 2, 3, 4, 5}), calm)
         cluster.run(cluster.nodes, ["node", "drain", "1", "--no-wait"])
-        phase(cluster, "draining", bench, lambda: is_even(cluster, {2, 3, 4, 5}), calm)
+        phase(cluster, "draining", keys, bench, has_settled({2, 3, 4, 5}), calm)
         check(cluster, keys)
     finally:
         for process in joined:

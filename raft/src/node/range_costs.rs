@@ -24,6 +24,8 @@ const FIRST_SURVEYS_MAX: u32 = 30;
 const FULL_COST: f64 = 32.0;
 /// What one survey counts in a range's load: a burst moves nothing.
 const LOAD_SHARE: f64 = 0.2;
+/// With so many requests a second a cluster counts as being in use.
+const IN_USE_REQUESTS: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
@@ -136,7 +138,10 @@ impl Surveys {
         // Some ranges are always new.
         let are_most = known.len() * 10 >= self.usage.len() * 9;
         if are_most || self.costs.is_some() || self.count >= FIRST_SURVEYS_MAX {
-            self.costs = Some(Costs::new(known));
+            let requests: f64 = self.usage.values().map(|usage| usage.requests).sum();
+            let mut costs = Costs::new(known);
+            costs.is_in_use = requests >= IN_USE_REQUESTS;
+            self.costs = Some(costs);
         }
     }
 }
