@@ -2,7 +2,7 @@
 """What clients notice while a range is cut in two, and while the two are joined again.
 
     cargo build --release
-    python3 tests/speed/split.py target/release/quorate [--rate 500] [--keys 100000]
+    python3 tests/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]
 
 Three nodes hold one range. Clients write at a steady rate, first while nothing happens, then while the
 range is cut in its middle, and then while that is undone: the longest put is how long its keys waited.
@@ -10,13 +10,14 @@ range is cut in its middle, and then while that is undone: the longest put is ho
 
 import argparse
 import json
+import statistics
 import subprocess
 import time
 
 from eventual import Cluster
 
 KEYSPACE = "split"
-SECONDS = 10
+SECONDS = 3
 
 
 def bench(cluster, options, *more):
@@ -31,6 +32,7 @@ def told(name, running):
     latency = {name: us / 1e3 for name, us in shown["latency_us"].items() if name in ("p50", "p99", "max")}
     text = "  ".join(f"{name} {ms:6.1f} ms" for name, ms in latency.items())
     print(f"{name:8} {shown['ops']:6} puts, {shown['errors']} failed  {text}", flush=True)
+    return latency["max"]
 
 
 def middle_key(cluster):
@@ -49,6 +51,7 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--rate", type=int, default=500, help="puts a second")
     parser.add_argument("--keys", type=int, default=100_000)
+    parser.add_argument("--times", type=int, default=9, help="that it is cut and joined")
     options = parser.parse_args()
     cluster = Cluster(options.binary, SECONDS)
     try:
@@ -56,16 +59,19 @@ def main():
         # As much as comes in this time; most of it is superseded again, and kept as history.
         told("filling", bench(cluster, options, "--depth", "16", "--duration", "20s"))
         steady = ["--rate", str(options.rate), "--duration", f"{SECONDS}s"]
-        told("calm", bench(cluster, options, *steady))
         middle = middle_key(cluster)
-        for change in ("split", "merge"):
-            running = bench(cluster, options, *steady)
-            time.sleep(SECONDS / 3)
-            began = time.monotonic()
-            cluster.run(cluster.nodes, ["--keyspace", KEYSPACE, "range", change, middle])
-            took = time.monotonic() - began
-            told(change, running)
-            print(f"{change} at {middle} done after {took:.1f} s", flush=True)
+        longest = {"calm": [], "split": [], "merge": []}
+        for _ in range(options.times):
+            for change, found in longest.items():
+                running = bench(cluster, options, *steady)
+                if change != "calm":
+                    time.sleep(SECONDS / 6)
+                    cluster.run(cluster.nodes, ["--keyspace", KEYSPACE, "range", change, middle])
+                    if running.poll() is not None:
+                        raise SystemExit(f"a {change} has outlasted the puts")
+                found.append(told(change, running))
+        for change, found in longest.items():
+            print(f"{change:8} longest put: median {statistics.median(found):.0f} ms, at most {max(found):.0f} ms")
     finally:
         cluster.stop()
 

@@ -262,8 +262,11 @@ pub(super) fn joined(windows: [Option<ClientWindow>; 2], parts: &[Vec<u32>; 2]) 
             }
         }));
     }
-    all.results
-        .sort_unstable_by_key(|result| (result.sequence, result.part));
+    let place = |result: &WireResult| (result.sequence, result.part);
+    all.results.sort_unstable_by_key(place);
+    // Both know what a common parent knew: it would double with each split and merge.
+    let each_once: BTreeMap<_, _> = all.results.drain(..).map(|it| (place(&it), it)).collect();
+    all.results.extend(each_once.into_values());
     all
 }
 
@@ -409,6 +412,19 @@ mod tests {
             start: Bytes::copy_from_slice(start.as_bytes()),
             end: Bytes::copy_from_slice(end.as_bytes()),
         }
+    }
+
+    #[test]
+    fn a_window_does_not_grow_by_being_cut_and_joined_again_and_again() {
+        let mut windows = Windows::default();
+        windows.remember(ClientId(1), 5, 1, result(50), 100);
+        let (mut window, mut parts) = (windows.take_dirty().remove(0).1, Vec::new());
+        for _ in 0..5 {
+            let halves = [keys("a", "m"), keys("m", "z")].map(|half| (half, parts.clone()));
+            let (all, numbers) = joined_parts(halves);
+            (window, parts) = (Some(joined([window.clone(), window], &numbers)), all);
+        }
+        assert_eq!(window.unwrap().results.len(), 2);
     }
 
     #[test]
