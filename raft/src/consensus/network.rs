@@ -25,6 +25,7 @@ use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId};
 
 use crate::consensus::append_batching::{Merged, Paced};
+use crate::consensus::probes::{Election, Probed};
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::types::{
     Consensus, LogId, Vote, log_id_from_wire, log_id_term, log_id_to_wire, payload_of,
@@ -59,6 +60,7 @@ pub(crate) struct Factory {
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledged {
     upto: Mutex<BTreeMap<NodeId, LogId>>,
+    pub(super) election: Mutex<Election>,
     /// How full each follower's memory is, in percent.
     memory: Mutex<BTreeMap<NodeId, u32>>,
     /// How full it is at most at the followers that make a majority with the leader.
@@ -133,6 +135,7 @@ impl Factory {
             calls: self.calls.clone(),
             acknowledged: self.acknowledged.clone(),
             is_followed: Arc::default(),
+            probed: Arc::default(),
         }
     }
 }
@@ -150,6 +153,7 @@ pub(crate) struct Network {
     pub(super) acknowledged: Arc<Acknowledged>,
     /// Whether somebody waits for commits there, as its last answer said.
     is_followed: Arc<AtomicBool>,
+    pub(super) probed: Arc<Probed>,
 }
 
 impl Network {
@@ -165,7 +169,7 @@ impl Network {
             .await
     }
 
-    async fn append(
+    pub(super) async fn append(
         &self,
         request: AppendEntriesRequest<Consensus>,
     ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
@@ -337,7 +341,11 @@ impl RaftNetworkV2<Consensus> for Network {
                 async move {
                     let previous = request.prev_log_id;
                     let last = request.entries.last().map(|e| e.log_id).or(previous);
-                    let response = network.append(request).await;
+                    let response = match network.has_already(&request).await {
+                        Ok(true) => Ok(AppendEntriesResponse::Success),
+                        Ok(false) => network.append(request).await,
+                        Err(error) => Err(error),
+                    };
                     drop(ticket);
                     let response = response?;
                     if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
@@ -356,12 +364,19 @@ impl RaftNetworkV2<Consensus> for Network {
         request: VoteRequest<Consensus>,
         option: RPCOption,
     ) -> Result<VoteResponse<Consensus>, RPCError<Consensus>> {
+        let election = &self.acknowledged.election;
+        let term = vote_to_wire(&request.vote).term;
+        election.lock().asks(term, request.last_log_id);
         let body = Body::Vote(vote_request_to_wire(&request, false));
         match self
             .call(Class::Consensus, body, pace::patient(option.hard_ttl()))
             .await
         {
-            Ok(Body::VoteResponse(response)) => Ok(vote_response_from_wire(&response)),
+            Ok(Body::VoteResponse(response)) => {
+                let response = vote_response_from_wire(&response);
+                election.lock().answered(self.target, response.last_log_id);
+                Ok(response)
+            }
             other => Err(unexpected(other)),
         }
     }

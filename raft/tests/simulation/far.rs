@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 /// Beside the way: disks, and up to 2 ms for each message.
 const WORK: Duration = Duration::from_millis(12);
@@ -113,4 +114,33 @@ fn nodes_80_ms_apart() {
 #[test]
 fn nodes_250_ms_apart() {
     at("nodes_250_ms_apart", 250);
+}
+
+#[test]
+fn a_new_leader_does_not_search_a_long_log_over_the_way() {
+    let round_trip = Duration::from_millis(80);
+    let settings = Settings {
+        distance: round_trip / 2,
+        purge_entries: 100_000,
+        ..Settings::default()
+    };
+    let name = "a_new_leader_does_not_search_a_long_log_over_the_way";
+    run_all(name, 2, &settings, |world| async move {
+        let leader = world.await_leader().await;
+        for _ in 0..16 {
+            join_all((0..256).map(|_| timed_put(&world, leader))).await;
+        }
+        let (group, next) = (world.group(leader).unwrap(), (leader + 1) % 3);
+        let handed = group.move_leader(id_of(next), within(PATIENCE)).await;
+        handed.unwrap();
+        while !world.group(next).unwrap().is_leader() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        let took = timed_put(&world, next).await;
+        println!("the first put: {took:?}");
+        // By halves it is ten.
+        if took > 6 * round_trip {
+            world.report_violation(format!("the first put took {took:?}"));
+        }
+    });
 }
