@@ -118,6 +118,7 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
             "register cannot be had at eventual",
         ),
         (&["--nemesis=gremlin"], "no nemesis `gremlin`"),
+        (&["--workload=set,gremlin"], "invalid value 'gremlin'"),
         (&["--nemesis=majority-ring", "--nodes=3"], "takes 4 nodes"),
         (
             &["--workload=mixed", "--mode=strong"],

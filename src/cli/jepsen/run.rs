@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_lab::{ForeignStore, HostsKind, LabError, Nemesis, Plan, PlanOptions, WorkloadKind};
+use quorate_lab::{
+    Cell, ForeignStore, HostsKind, LabError, Matrix, Nemesis, Plan, PlanOptions, WorkloadKind,
+};
 use quorate_types::{Ladder, Mode, chain, parse_duration};
 
 use crate::cli::error::CliError;
@@ -40,9 +42,10 @@ before anything starts.
 
 Exit codes: 0 the promise held and all came back, 1 it did not, 2 the run does not tell.")]
 pub(in crate::cli) struct RunArgs {
-    /// What clients do
-    #[arg(long, value_name = "WORKLOAD", default_value = "register")]
-    workload: WorkloadKind,
+    /// What clients do; with commas, a run for each
+    #[arg(long, value_name = "WORKLOAD[,…]", default_value = "register")]
+    #[arg(value_delimiter = ',', action = clap::ArgAction::Set)]
+    workload: Vec<WorkloadKind>,
     /// Many runs, each of another workload, nemesis, level and mode: quick, nightly, or a file
     #[arg(long, value_name = "FILE|quick|nightly")]
     #[arg(conflicts_with_all = ["workload", "nemesis", "level", "mode"])]
@@ -165,10 +168,25 @@ fn nemeses(text: &str) -> Result<Vec<Nemesis>, CliError> {
     text.split(',').map(parse).collect()
 }
 
+/// The runs that are asked for; none: it is a single one.
+fn many_runs(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
+    if let Some(name) = &args.matrix {
+        return matrix::read(name).map(Some);
+    }
+    let nemeses = nemeses(&args.nemesis)?;
+    let cell = |workload: &WorkloadKind| Cell {
+        workload: *workload,
+        nemeses: nemeses.clone(),
+        level: args.level.clone(),
+        mode: args.mode,
+    };
+    let cells: Vec<Cell> = args.workload.iter().map(cell).collect();
+    Ok((cells.len() > 1).then_some(Matrix { cells, time: None }))
+}
+
 pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
-    if let Some(name) = &args.matrix {
-        let matrix = matrix::read(name)?;
+    if let Some(matrix) = many_runs(&args)? {
         let how = matrix::How {
             time: args.time,
             jobs: args.jobs.into(),
@@ -202,15 +220,15 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
         })
         .transpose()?;
     let dir = args.dir.unwrap_or_else(|| {
-        let name = match &args.matrix {
-            Some(_) => "matrix",
-            None => args.workload.name(),
+        let name = match (&args.matrix, &args.workload[..]) {
+            (None, [one]) => one.name(),
+            _ => "matrix",
         };
         PathBuf::from("quorate-jepsen").join(format!("{name}-{}", args.seed))
     });
     let dir = std::path::absolute(&dir).map_err(|error| CliError::file("use", &dir, error))?;
     Ok(PlanOptions {
-        workload: args.workload,
+        workload: args.workload[0],
         nemeses: nemeses(&args.nemesis)?,
         nodes: args.nodes,
         time: args.time.unwrap_or(TIME_DEFAULT),
