@@ -185,6 +185,8 @@ async fn readers_beside_flushes_see_whole_positions() {
                 let mut reads = 0;
                 while !stop.load(Ordering::Relaxed) {
                     read_whole(&table, applied.load(Ordering::Acquire), reader);
+                    let mut both = table.get_together(&[b"k000", b"k019"]).unwrap();
+                    assert_eq!(both.pop(), both.pop());
                     reads += 1;
                 }
                 reads

@@ -13,6 +13,7 @@ mod proxy;
 
 mod audit;
 mod backups;
+mod batches;
 mod clocks;
 mod commands;
 mod compare;

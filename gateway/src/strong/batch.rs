@@ -23,7 +23,7 @@ use crate::request::{receipt, validate};
 use crate::routing::attempt::Prefer;
 use crate::routing::heirs::tell_truthfully;
 use crate::routing::leader::{Errand, Unserved, truthful};
-use crate::strong::operations::{Attach, Prepared, results, take_puts};
+use crate::strong::operations::{Attach, Prepared, read_together, results, take_puts};
 use crate::strong::session::{Saw, Session, consistency_of};
 use crate::strong::write::{Committed, Write};
 
@@ -217,7 +217,7 @@ impl Gateway {
             let here = |group: Arc<Group>| async move {
                 let stood = self.stand_in_session(&group, None, want, session, context.deadline);
                 let standing = stood.await?;
-                let read = part.operations.iter().map(|one| one.read(&group)).collect();
+                let read = read_together(&part.operations, &group);
                 let receipt =
                     || self.read_receipt(session, &group, standing, Saw::Values, level, &context);
                 read_results(read, receipt).map_err(Unserved::Refused)

@@ -90,17 +90,24 @@ impl Prepared {
         };
         TransactionOperation { operation }
     }
+}
 
-    /// What a get sees in the table now.
-    pub(crate) fn read(&self, group: &Group) -> Result<v1::OperationResult, GatewayError> {
-        group.count_request(Some(&self.key));
-        let version = group.table().get(&self.key).map_err(stored)?;
-        Ok(v1::OperationResult {
+/// What gets see in the table now, all at one moment: no entry is seen in part.
+pub(crate) fn read_together(
+    gets: &[Prepared],
+    group: &Group,
+) -> Result<Vec<v1::OperationResult>, GatewayError> {
+    let keys: Vec<&[u8]> = gets.iter().map(|get| &get.key[..]).collect();
+    let versions = group.table().get_together(&keys).map_err(stored)?;
+    let results = gets.iter().zip(versions).map(|(get, version)| {
+        group.count_request(Some(&get.key));
+        v1::OperationResult {
             found: version.is_some(),
-            entry: version.map(|version| key_value(self.user_key(), version)),
+            entry: version.map(|version| key_value(get.user_key(), version)),
             ..v1::OperationResult::default()
-        })
-    }
+        }
+    });
+    Ok(results.collect())
 }
 
 /// The results of the operations that ran, in their order. Of an earlier attempt the range

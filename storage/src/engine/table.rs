@@ -303,17 +303,37 @@ impl RangeTable {
         self.look_up(key, Some(revision))
     }
 
+    /// The newest version of each key, in their order, all as of one applied position. Calls of
+    /// [`RangeTable::get`] in a row are not: an entry may be applied between two of them.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub fn get_together(&self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, EngineError> {
+        let state = self.state()?;
+        let in_memory = keys.iter().map(|key| self.in_memory(&state, key, None));
+        let in_memory: Vec<_> = in_memory.collect();
+        let view = state.view.clone();
+        drop(state);
+        let versions = keys.iter().zip(in_memory);
+        let versions = versions.map(|(key, known)| known.map_or_else(|| view.get(key), Ok));
+        self.engine.watched(versions.collect())
+    }
+
+    /// What a read of `key` finds, where memory decides that. None: the file does.
+    fn in_memory(&self, state: &State, key: &[u8], at: Option<u64>) -> Option<Option<Version>> {
+        if !self.range.contains(key) {
+            return Some(None);
+        }
+        let layers = state.layers.iter().rev().map(|layer| layer.table.as_ref());
+        let mut tables = std::iter::once(&state.active).chain(layers);
+        tables.find_map(|table| Some(table.get(key)?.visible(at)?.version()))
+    }
+
     fn look_up(&self, key: &[u8], at: Option<u64>) -> Result<Option<Version>, EngineError> {
         let state = self.state()?;
         check_floor(&state, at)?;
-        if !self.range.contains(key) {
-            return Ok(None);
-        }
-        let layers = state.layers.iter().rev().map(|layer| layer.table.as_ref());
-        for table in std::iter::once(&state.active).chain(layers) {
-            if let Some(slot) = table.get(key).and_then(|slots| slots.visible(at)) {
-                return Ok(slot.version());
-            }
+        if let Some(known) = self.in_memory(&state, key, at) {
+            return Ok(known);
         }
         let view = state.view.clone();
         let past = at.map(|at| (state.past(self.range.id), at));
