@@ -413,16 +413,25 @@ impl Engine {
             if meta.as_ref().is_some_and(|meta| meta.interval != interval) {
                 return Err(EngineError::IntervalDiffers { range });
             }
-            let open = ranges.values().filter(|other| !other.has_ended());
-            let open = open.map(|other| (other.id, other.interval.clone()));
-            let stored = view.ranges(MetaKind::Range)?.into_iter();
-            let stored = stored.filter(|(_, meta)| !meta.has_ended);
-            let stored = stored.map(|(id, meta)| (id, meta.interval));
+            let is_in_the_way = |other, keys: &_| other != range && overlap(&interval, keys);
             let has_keys = meta.as_ref().is_none_or(|meta| !meta.has_ended);
-            for (other, other_interval) in open.chain(stored).filter(|_| has_keys) {
-                if other != range && overlap(&interval, &other_interval) {
-                    return Err(EngineError::Overlap { range, other });
-                }
+            let mut open = ranges
+                .values()
+                .filter(|other| has_keys && !other.has_ended());
+            let open = open.find(|other| is_in_the_way(other.id, &other.interval));
+            let mut found = open.map(|other| other.id);
+            // Ranges on disk were held against each other when they were new.
+            if meta.is_none() {
+                // Not as a list: a Raft group reserves a megabyte that it hardly uses, which is resident if a
+                // list has just lain there.
+                view.each_range(MetaKind::Range, |other, stored| {
+                    if !stored.has_ended && is_in_the_way(other, &stored.interval) {
+                        found.get_or_insert(other);
+                    }
+                })?;
+            }
+            if let Some(other) = found {
+                return Err(EngineError::Overlap { range, other });
             }
             Ok(Range::new(range, interval.clone(), meta.as_ref(), view))
         });

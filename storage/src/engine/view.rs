@@ -263,6 +263,16 @@ impl FileView {
     /// Ranges that have a record of this kind, in ascending order.
     pub(super) fn ranges(&self, kind: MetaKind) -> Result<Vec<(u64, RangeMeta)>, EngineError> {
         let mut ranges = Vec::new();
+        self.each_range(kind, |id, meta| ranges.push((id, meta)))?;
+        Ok(ranges)
+    }
+
+    /// The same one by one, without memory for all.
+    pub(super) fn each_range(
+        &self,
+        kind: MetaKind,
+        mut see: impl FnMut(u64, RangeMeta),
+    ) -> Result<(), EngineError> {
         let mut next = Some(0_u64);
         while let Some(from) = next {
             let start = meta_name(from, MetaKind::Range, &[]);
@@ -273,10 +283,10 @@ impl FileView {
             let id = name.value().first_chunk().map(|id| u64::from_be_bytes(*id));
             let id = id.ok_or_else(|| EngineError::corrupt(name.value(), "nameless metadata"))?;
             if let Some(meta) = self.range_meta(id, kind)? {
-                ranges.push((id, meta));
+                see(id, meta);
             }
             next = id.checked_add(1);
         }
-        Ok(ranges)
+        Ok(())
     }
 }
