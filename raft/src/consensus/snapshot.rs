@@ -176,7 +176,10 @@ impl Spool {
     /// Starts an empty spool file, replacing one of an earlier attempt.
     pub(crate) fn create(disk: Arc<dyn Disk>, path: PathBuf) -> Result<Spool, SnapshotError> {
         let file = disk.open(&path, OpenMode::OpenOrCreate)?;
-        file.set_len(0)?;
+        // ext4 writes a file that was cut to nothing to the disk when it is closed, also one that is removed.
+        if !file.is_empty()? {
+            file.set_len(0)?;
+        }
         Ok(Spool {
             disk,
             path,

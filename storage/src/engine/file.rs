@@ -7,6 +7,7 @@ use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
 use redb::{Database, ReadableDatabase, WriteTransaction};
@@ -176,6 +177,7 @@ impl Drop for Writer<'_> {
     /// else. If the last one did not come (an error, a panic), the file is
     /// neither closed nor written to any more: on the disk it stays as it was.
     fn drop(&mut self) {
+        self.file.counts.syncs_early.store(false, Ordering::Relaxed);
         if self.is_partial.get()
             && let Some(Open { database, .. }) = self.open.take()
         {
@@ -196,6 +198,13 @@ impl Writer<'_> {
     /// after a crash (which would read the whole file).
     pub(super) fn begin(&self) -> Result<WriteTransaction, EngineError> {
         begin_durable(self.database())
+    }
+
+    /// Has what this writer writes reach the disk in small pieces. Syncs of the log, which clients wait
+    /// for, then stand behind one piece and not behind all. Not for flushes: their pages are scattered,
+    /// and a node would take a sixth fewer puts.
+    pub(super) fn sync_in_pieces(&self) {
+        self.file.counts.syncs_early.store(true, Ordering::Relaxed);
     }
 
     /// Ends a step of what the next durable commit makes durable as a whole,

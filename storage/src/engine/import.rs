@@ -36,6 +36,7 @@ pub(super) fn run(
         return Err(refused("they are of another interval"));
     }
     let writer = file.writer()?;
+    writer.sync_in_pieces();
     let transaction = writer.begin()?;
     {
         let mut tables = Tables::open(&transaction)?;

@@ -15,7 +15,7 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use redb::StorageBackend;
 
@@ -31,6 +31,8 @@ const SECTOR_BYTES: usize = 512;
 const HEADER_AT: usize = 16;
 /// Most bytes that redb's header may have.
 const HEADER_BYTES_MAX: usize = SECTOR_BYTES - HEADER_AT - 4;
+/// See [`PageCounts::syncs_early`].
+const UNSYNCED_BYTES_MAX: usize = 2 << 20;
 const MAGIC: [u8; 8] = *b"QUORENG\n";
 /// Version of the block layout described above.
 pub(super) const LAYOUT_VERSION: u32 = 1;
@@ -55,6 +57,10 @@ impl PageDamage {
 pub(super) struct PageCounts {
     pub(super) bytes_written: AtomicU64,
     pub(super) syncs: AtomicU64,
+    unsynced_bytes: AtomicUsize,
+    /// Whether the file is synced after each [`UNSYNCED_BYTES_MAX`], before redb asks for it: redb allows
+    /// any write to last at any time.
+    pub(super) syncs_early: AtomicBool,
 }
 
 /// redb's view of one file.
@@ -130,7 +136,16 @@ impl Pages {
             stored.extend_from_slice(block);
             stored.extend_from_slice(&block_sum(number, block));
         }
-        self.write_counted(&stored, stored_offset(first))
+        self.write_counted(&stored, stored_offset(first))?;
+        let counts = &self.counts;
+        let unsynced = counts
+            .unsynced_bytes
+            .fetch_add(data.len(), Ordering::Relaxed)
+            + data.len();
+        if unsynced >= UNSYNCED_BYTES_MAX && counts.syncs_early.load(Ordering::Relaxed) {
+            self.sync_data()?;
+        }
+        Ok(())
     }
 
     fn write_counted(&self, data: &[u8], offset: u64) -> io::Result<()> {
@@ -168,6 +183,7 @@ impl StorageBackend for Pages {
 
     fn sync_data(&self) -> io::Result<()> {
         self.counts.syncs.fetch_add(1, Ordering::Relaxed);
+        self.counts.unsynced_bytes.store(0, Ordering::Relaxed);
         self.file.sync_data()
     }
 
@@ -261,6 +277,24 @@ mod tests {
         let mut head = [0; 9];
         pages.read(0, &mut head).unwrap();
         assert_eq!(head, [9; 9]);
+    }
+
+    #[test]
+    fn much_is_synced_in_pieces_where_that_is_asked_for() {
+        let pages = pages(&SimDisk::new());
+        let syncs_after = |blocks: usize| {
+            for block in 1..=blocks {
+                let offset = (block * BLOCK_BYTES) as u64;
+                pages.write(offset, &[7; BLOCK_BYTES]).unwrap();
+            }
+            pages.counts.syncs.swap(0, Ordering::Relaxed)
+        };
+        let piece = UNSYNCED_BYTES_MAX / BLOCK_BYTES;
+        assert_eq!(syncs_after(2 * piece), 0);
+        pages.counts.syncs_early.store(true, Ordering::Relaxed);
+        assert_eq!(syncs_after(1), 1);
+        assert_eq!(syncs_after(piece - 1), 0);
+        assert_eq!(syncs_after(2 * piece), 2);
     }
 
     #[test]
