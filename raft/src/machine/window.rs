@@ -3,7 +3,7 @@
 //! A function of the log alone: every replica that applied the same entries holds the same window.
 //! Plain code over values; who stores it is not decided here.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_proto::internal::{ClientWindow, KeySpan, client_window::Result as WireResult};
@@ -44,15 +44,40 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Client {
     floor: u64,
-    /// By sequence, and part of the range: see [`Windows::parts`].
-    results: BTreeMap<(u64, u32), Remembered>,
+    /// Sorted by [`Place`], each once. Nearly all come at its end and leave at its beginning.
+    results: VecDeque<(Place, Remembered)>,
     last_used: Revision,
 }
 
+/// A write's sequence, and the part of the range that a result is of: see [`Windows::parts`].
+type Place = (u64, u32);
+
 impl Client {
+    /// How many results lie before a place.
+    fn before(&self, place: Place) -> usize {
+        match self.results.back() {
+            Some((last, _)) if *last >= place => {
+                self.results.partition_point(|(at, _)| *at < place)
+            }
+            Some(_) | None => self.results.len(),
+        }
+    }
+
     fn results_of(&self, sequence: u64) -> impl Iterator<Item = (u32, &Remembered)> {
-        let all = self.results.range((sequence, 0)..=(sequence, u32::MAX));
-        all.map(|((_, part), result)| (*part, result))
+        let from = self.results.range(self.before((sequence, 0))..);
+        from.map_while(move |((of, part), result)| (*of == sequence).then_some((*part, result)))
+    }
+
+    fn set(&mut self, place: Place, result: Remembered) {
+        let at = self.before(place);
+        match self
+            .results
+            .get_mut(at)
+            .filter(|(known, _)| *known == place)
+        {
+            Some((_, known)) => *known = result,
+            None => self.results.insert(at, (place, result)),
+        }
     }
 }
 
@@ -144,12 +169,12 @@ impl Windows {
         results_max: u32,
     ) {
         let known = self.clients.entry(client).or_default();
-        known.results.insert((sequence, 0), result);
+        known.set((sequence, 0), result);
         // Whoever first tried it may have a clock ahead of the revision's.
         let used = result.revision.max(Revision(first_tried));
         known.last_used = known.last_used.max(used);
         while known.results.len() > results_max.max(1) as usize {
-            if let Some(((oldest, _), _)) = known.results.pop_first() {
+            if let Some(((oldest, _), _)) = known.results.pop_front() {
                 known.floor = known.floor.max(oldest);
             }
         }
@@ -192,7 +217,7 @@ impl Windows {
             return Err(format!("{} clients remembered", self.clients.len()));
         }
         for (id, client) in &self.clients {
-            let mut results = client.results.keys();
+            let mut results = client.results.iter().map(|(place, _)| place);
             // What a joined range remembered may lie below the other one's floor.
             if results.any(|(sequence, part)| *sequence <= client.floor && *part == 0) {
                 return Err(format!(
@@ -226,7 +251,7 @@ impl Client {
 
 impl From<ClientWindow> for Client {
     fn from(stored: ClientWindow) -> Client {
-        let results = stored.results.into_iter().map(|r| {
+        let results = each_once(stored.results).into_iter().map(|r| {
             let remembered = Remembered {
                 revision: Revision(r.revision),
                 succeeded: r.succeeded,
@@ -262,12 +287,23 @@ pub(super) fn joined(windows: [Option<ClientWindow>; 2], parts: &[Vec<u32>; 2]) 
             }
         }));
     }
-    let place = |result: &WireResult| (result.sequence, result.part);
-    all.results.sort_unstable_by_key(place);
     // Both know what a common parent knew: it would double with each split and merge.
-    let each_once: BTreeMap<_, _> = all.results.drain(..).map(|it| (place(&it), it)).collect();
-    all.results.extend(each_once.into_values());
+    all.results = each_once(all.results);
     all
+}
+
+/// Results in the order of their places; of several in one place the last.
+fn each_once(mut results: Vec<WireResult>) -> Vec<WireResult> {
+    let place = |result: &WireResult| (result.sequence, result.part);
+    results.sort_by_key(place);
+    results.dedup_by(|later, kept| {
+        let is_same = place(later) == place(kept);
+        if is_same {
+            *kept = *later;
+        }
+        is_same
+    });
+    results
 }
 
 /// The parts of two ranges that are joined, each once, and by range the new numbers of its own: of all
@@ -329,6 +365,18 @@ mod tests {
             Verdict::New,
             "pipelined, out of order"
         );
+    }
+
+    #[test]
+    fn writes_that_come_out_of_order_are_found_and_the_lowest_leave_first() {
+        let mut windows = Windows::default();
+        for sequence in [5, 2, 9, 7, 3, 7] {
+            windows.remember(ClientId(1), sequence, 1, result(sequence), 3);
+        }
+        let verdicts = [3, 4, 5, 7, 8, 9].map(|it| windows.verdict(ClientId(1), it, 1, || None));
+        let [five, seven, nine] = [5, 7, 9].map(|it| Verdict::Committed(result(it)));
+        let (below, new) = (Verdict::BelowWindow, Verdict::New);
+        assert_eq!(verdicts, [below, new, five, seven, new, nine]);
     }
 
     #[test]
