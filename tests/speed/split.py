@@ -4,8 +4,9 @@
     cargo build --release
     python3 tests/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]
 
-Three nodes hold one range. Clients write at a steady rate, first while nothing happens, then while the
-range is cut in its middle, and then while that is undone: the longest put is how long its keys waited.
+Three nodes hold one range. Clients write at a steady rate, first while nothing happens, then while the range
+is cut at one key after the other, and then while that is undone: the longest put is how long its keys waited.
+With --in-turns each cut is undone before the next one, so that ranges which were joined are cut.
 """
 
 import argparse
@@ -35,23 +36,13 @@ def told(name, running):
     return latency["max"]
 
 
-def middle_key(cluster):
-    """About the middle one, by the first place in which the first and the last key differ."""
-    ends = []
-    for order in ([], ["--reverse"]):
-        scan = ["--keyspace", KEYSPACE, "scan", "--keys-only", "--limit", "1", *order]
-        ends.append(json.loads(cluster.run(cluster.nodes, scan).splitlines()[0]))
-    first, last = [end.get("key") or end["entries"][0]["key"] for end in ends]
-    same = next(at for at, (one, other) in enumerate(zip(first, last)) if one != other)
-    return first[:same] + chr((ord(first[same]) + ord(last[same]) + 1) // 2)
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
     parser.add_argument("--rate", type=int, default=500, help="puts a second")
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--times", type=int, default=9, help="that it is cut and joined")
+    parser.add_argument("--in-turns", action="store_true")
     options = parser.parse_args()
     cluster = Cluster(options.binary, SECONDS)
     try:
@@ -59,17 +50,19 @@ def main():
         # As much as comes in this time; most of it is superseded again, and kept as history.
         told("filling", bench(cluster, options, "--depth", "16", "--duration", "20s"))
         steady = ["--rate", str(options.rate), "--duration", f"{SECONDS}s"]
-        middle = middle_key(cluster)
+        cuts = [f"bench/{options.keys * at // (options.times + 1):012}" for at in range(1, options.times + 1)]
         longest = {"calm": [], "split": [], "merge": []}
-        for _ in range(options.times):
-            for change, found in longest.items():
-                running = bench(cluster, options, *steady)
-                if change != "calm":
-                    time.sleep(SECONDS / 6)
-                    cluster.run(cluster.nodes, ["--keyspace", KEYSPACE, "range", change, middle])
-                    if running.poll() is not None:
-                        raise SystemExit(f"a {change} has outlasted the puts")
-                found.append(told(change, running))
+        steps = [(change, cut) for change in longest for cut in cuts]
+        if options.in_turns:
+            steps.sort(key=lambda step: step[1])
+        for change, cut in steps:
+            running = bench(cluster, options, *steady)
+            if change != "calm":
+                time.sleep(SECONDS / 6)
+                cluster.run(cluster.nodes, ["--keyspace", KEYSPACE, "range", change, cut])
+                if running.poll() is not None:
+                    raise SystemExit(f"a {change} has outlasted the puts")
+            longest[change].append(told(change, running))
         for change, found in longest.items():
             print(f"{change:8} longest put: median {statistics.median(found):.0f} ms, at most {max(found):.0f} ms")
     finally:

@@ -182,10 +182,13 @@ impl Search<'_> {
                     if self.order.rounds() > self.policy.pauses_max || self.lacks_majority() {
                         return None;
                     }
-                    let end = Instant::now() + pause;
-                    let end = deadline.map_or(end, |deadline| end.min(deadline));
                     // Boxed: the rarer way should not make every request's future larger.
-                    Box::pin(tokio::time::sleep_until(end)).await;
+                    Box::pin(
+                        self.gateway
+                            .node()
+                            .pause_for_leader(self.range.id, pause, deadline),
+                    )
+                    .await;
                     let first = self.gateway.first_choice(self.range, self.policy.prefer);
                     self.order.hint(first);
                 }

@@ -41,6 +41,33 @@ pub async fn split(world: &World, keyspace: &str, at: &str) -> Vec<u64> {
     }
 }
 
+#[test]
+fn over_oceans_a_split_holds_writes_up_for_a_few_round_trips() {
+    const ONE_WAY: Duration = Duration::from_millis(40);
+    in_world(3, async |world| {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.network.set_distance(ONE_WAY);
+        // Round trips are measured meanwhile.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut longest = Duration::ZERO;
+        let writes = async {
+            loop {
+                let began = Instant::now();
+                world.ask(0, put(KEYSPACE, "z", "v")).await.unwrap();
+                longest = longest.max(began.elapsed());
+            }
+        };
+        tokio::select! {
+            () = writes => {}
+            _ = split(&world, KEYSPACE, "m") => {}
+        }
+        assert!(
+            longest > ONE_WAY * 2 && longest < ONE_WAY * 24,
+            "{longest:?}"
+        );
+    });
+}
+
 pub fn ranges(world: &World, node: usize) -> Vec<RangeId> {
     let catalog = world.nodes[node].catalog();
     let ranges = &catalog.keyspace(KEYSPACE).unwrap().ranges;

@@ -203,28 +203,18 @@ impl Inbound {
 impl PeerHandler for Inner {
     fn receive(&self, from: NodeId, envelopes: Vec<wire::Envelope>) {
         for envelope in envelopes {
-            let Some(body) = envelope.body else { continue };
             let range = RangeId(envelope.group);
-            let barred = if is_of_replicas(&body) {
-                self.disks.fault_of_peer(from)
-            } else {
-                None
-            };
-            match (barred, envelope.response) {
-                // Its word counts for nothing: neither a vote nor that it has stored something.
-                (Some(fault), true) => {
-                    let body = failure(&fault.to_string());
-                    self.calls.complete(from, envelope.id, body);
-                }
-                (Some(fault), false) => {
-                    self.refuse(from, range, envelope.id, &fault.to_string());
-                }
-                (None, true) => self.calls.complete(from, envelope.id, body),
-                (None, false) if is_for_one(&body) && !self.is_meant(range, envelope.added) => {
-                    let problem = "the replica that is meant is gone";
-                    self.refuse(from, range, envelope.id, problem);
-                }
-                (None, false) => self.dispatch(from, range, envelope.id, body),
+            // Whoever has begun an heir first asks for votes at once.
+            let is_early = matches!(envelope.body, Some(Body::Vote(_)))
+                && self.group(range).is_none()
+                && self.expects_heir(range);
+            if !is_early {
+                self.take_envelope(from, envelope);
+            } else if let Some(inner) = self.this() {
+                tokio::spawn(async move {
+                    inner.await_heir(range).await;
+                    inner.take_envelope(from, envelope);
+                });
             }
         }
     }
@@ -273,6 +263,32 @@ fn is_for_one(body: &Body) -> bool {
 }
 
 impl Inner {
+    fn take_envelope(&self, from: NodeId, envelope: wire::Envelope) {
+        let Some(body) = envelope.body else { return };
+        let range = RangeId(envelope.group);
+        let barred = if is_of_replicas(&body) {
+            self.disks.fault_of_peer(from)
+        } else {
+            None
+        };
+        match (barred, envelope.response) {
+            // Its word counts for nothing: neither a vote nor that it has stored something.
+            (Some(fault), true) => {
+                let body = failure(&fault.to_string());
+                self.calls.complete(from, envelope.id, body);
+            }
+            (Some(fault), false) => {
+                self.refuse(from, range, envelope.id, &fault.to_string());
+            }
+            (None, true) => self.calls.complete(from, envelope.id, body),
+            (None, false) if is_for_one(&body) && !self.is_meant(range, envelope.added) => {
+                let problem = "the replica that is meant is gone";
+                self.refuse(from, range, envelope.id, problem);
+            }
+            (None, false) => self.dispatch(from, range, envelope.id, body),
+        }
+    }
+
     /// Whether the replica here is the one that a sender means, by what tells it from former ones.
     fn is_meant(&self, range: RangeId, added: u32) -> bool {
         let group = self.groups.read().get(&range).map(|group| group.id);

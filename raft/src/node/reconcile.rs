@@ -473,6 +473,7 @@ impl Inner {
         let mut gone = self.all_groups();
         gone.retain(|group| !is_wanted(group));
         for group in gone {
+            self.await_handed_down(&group, wanted).await;
             if let Err(error) = group.raft.shutdown().await {
                 tracing::warn!(range = %group.range, %error, "a closed replica did not stop well");
             }

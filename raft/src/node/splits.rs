@@ -4,6 +4,7 @@
 //! Whoever leads a range takes its next step; who leads after this node finds in the catalog and in the
 //! log how far it is.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,8 +33,16 @@ const FLUSH_AHEAD_BYTES: usize = 128 << 10;
 const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
 const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
 const END_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two attempts to lead an heir: the others begin theirs a moment later.
-const CAMPAIGN_PAUSE: Duration = Duration::from_millis(20);
+/// An attempt to lead an heir is given so long, and two round trips. The next one voids its votes.
+const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
+/// How long a request waits for an heir's leader before it asks others: this node may be the last to begin it.
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
+/// How long a request for a vote waits for an heir to begin here.
+const VOTE_WAIT_MAX: Duration = Duration::from_millis(200);
+/// How long a range that has ended is kept open for its heirs to begin.
+const BEGIN_MAX: Duration = Duration::from_secs(2);
+/// How often those who wait for an heir look at it.
+const HEIR_LOOK: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 
 /// What a leader remembers of its range's end.
@@ -84,9 +93,56 @@ impl RaftNode {
             self.inner.note_ended(ended);
         }
     }
+
+    /// A request's pause between two rounds over a range's replicas, which ends by `deadline`. Where the
+    /// range is about to begin here, it lasts until that has a leader, or a moment at the most: asking
+    /// around would only take processors from those who begin it.
+    pub async fn pause_for_leader(
+        &self,
+        range: RangeId,
+        pause: Duration,
+        deadline: Option<Instant>,
+    ) {
+        let after = |pause| {
+            let end = Instant::now() + pause;
+            deadline.map_or(end, |deadline| end.min(deadline))
+        };
+        let is_led = || self.group(range).is_some_and(|it| it.leader().is_some());
+        if !is_led() && self.inner.expects_heir(range) {
+            look_until(after(LEADER_WAIT_MAX), is_led).await;
+        } else {
+            tokio::time::sleep_until(after(pause)).await;
+        }
+    }
 }
 
 impl Inner {
+    /// Whether a range is an heir whose split or merge is not over, with a replica here.
+    pub(crate) fn expects_heir(&self, range: RangeId) -> bool {
+        let view = self.catalog.borrow();
+        heirs_in(&view).any(|(heir, _)| heir == range) && view.part_of(range, self.node).is_some()
+    }
+
+    /// Waits a moment for the replica of an heir to open.
+    pub(crate) async fn await_heir(&self, range: RangeId) {
+        let until = Instant::now() + VOTE_WAIT_MAX;
+        look_until(until, || self.group(range).is_some()).await;
+    }
+
+    /// Lets a replica that has come to a split give its keys to the heirs before it is closed, if all of
+    /// them are `wanted` here: they would have to be copied from another node.
+    pub(crate) async fn await_handed_down(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
+        let end = group.shared.machine.lock().ended().cloned();
+        let Some(End { heirs, .. }) = end.filter(|end| end.joined.is_empty()) else {
+            return;
+        };
+        let is_missing = |heir: &wire::Heir| {
+            wanted.contains(&RangeId(heir.range))
+                && matches!(self.engine.has_range(heir.range), Ok(false))
+        };
+        look_until(Instant::now() + BEGIN_MAX, || !heirs.iter().all(is_missing)).await;
+    }
+
     pub(crate) fn note_ended(&self, range: RangeId) {
         let mut ended = self.ended.lock();
         if !ended.insert(range) {
@@ -137,8 +193,8 @@ impl Inner {
             let parents = view.range(heir).map(|(_, heir)| &heir.lineage.parents);
             // Of two that are joined the left one's leader goes on.
             let first = parents.and_then(|parents| parents.first().copied());
-            if let (Some(_), Some(heir)) = (first.and_then(leads), self.group(heir)) {
-                tokio::spawn(campaign(heir));
+            if let (Some(parent), Some(heir)) = (first.and_then(leads), self.group(heir)) {
+                tokio::spawn(campaign(heir, parent.pace.majority()));
             }
         }
     }
@@ -239,13 +295,20 @@ fn heirs_in(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
 }
 
 /// Has the replica here lead, if nobody does: whoever led the parent, so that clients find it.
-async fn campaign(heir: Arc<Group>) {
+/// `round_trip`: to the nearest majority.
+async fn campaign(heir: Arc<Group>, round_trip: Duration) {
     let until = Instant::now() + CAMPAIGN_MAX;
     while heir.leader().is_none() && Instant::now() < until {
         if heir.raft.trigger().elect(false).await.is_err() {
             return;
         }
-        tokio::time::sleep(CAMPAIGN_PAUSE).await;
+        tokio::time::sleep(CAMPAIGN_PAUSE + 2 * round_trip).await;
+    }
+}
+
+async fn look_until(until: Instant, is_so: impl Fn() -> bool) {
+    while !is_so() && Instant::now() < until {
+        tokio::time::sleep_until(until.min(Instant::now() + HEIR_LOOK)).await;
     }
 }
 
