@@ -246,7 +246,8 @@ fn an_error_in_a_page_is_noticed() {
         return;
     };
     let mut browser = Browser::start(&chromium);
-    browser.open("data:text/html,<p>shown<script>noSuchFunction()</script>");
+    // The script comes first: what stands before one may be shown before it has run.
+    browser.open("data:text/html,<script>noSuchFunction()</script><p>shown");
     browser.shows("shown");
     assert_eq!(browser.complaints().len(), 1, "{:?}", browser.complaints());
 }
