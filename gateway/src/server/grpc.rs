@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::middleware::map_response;
 use axum::response::Response as AxumResponse;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
 use quorate_proto::FILE_DESCRIPTOR_SET;
 use quorate_proto::v1::access_server::AccessServer;
 use quorate_proto::v1::admin_server::AdminServer;
@@ -29,6 +29,7 @@ use crate::backup::BackupService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::server::admin::AdminService;
+use crate::server::gathering::Gathering;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
@@ -148,6 +149,7 @@ pub(crate) async fn serve_routes(
     stopped: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
     let incoming = listener.connections(port, CONNECTIONS_MAX);
+    let incoming = incoming.map_ok(Gathering::new);
     Server::builder()
         .accept_http1(accepts_http1)
         .max_concurrent_streams(CONNECTION_STREAMS_MAX)

@@ -4,6 +4,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod connections;
+mod gathering;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod kv;

@@ -1,0 +1,182 @@
+//! Sends a small answer in one packet.
+//!
+//! HTTP/2 hands over a frame of 256 bytes or more apart from its head, and flushes it before it takes the
+//! next frame. An answer and the status behind it would so be two system calls and two packets, and wake
+//! the client twice. Not here: what a connection is (`secure`).
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
+
+/// More than this is not worth copying.
+const HELD_MAX_BYTES: usize = 8 << 10;
+
+/// A connection that holds back a small write of several pieces, past one flush, for what follows it.
+///
+/// Only for a writer that flushes whenever its task runs, as HTTP's do, and shuts down at its end.
+pub(crate) struct Gathering<T> {
+    connection: T,
+    held: Vec<u8>,
+    /// The last write was held, and no flush has come since.
+    expects_more: bool,
+}
+
+impl<T> Gathering<T> {
+    pub(crate) fn new(connection: T) -> Gathering<T> {
+        Gathering {
+            connection,
+            held: Vec::new(),
+            expects_more: false,
+        }
+    }
+}
+
+impl<T: AsyncWrite + Unpin> Gathering<T> {
+    fn poll_send_held(&mut self, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.held.is_empty() {
+            match ready!(Pin::new(&mut self.connection).poll_write(task, &self.held))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                // A connection that rests keeps no memory.
+                sent => self.held = self.held[sent..].to_vec(),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(task, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
+        let fits = self.held.len() + bytes <= HELD_MAX_BYTES;
+        self.expects_more = fits && pieces.len() > 1;
+        if self.expects_more || fits && !self.held.is_empty() {
+            self.held.reserve(bytes);
+            for piece in pieces {
+                self.held.extend_from_slice(piece);
+            }
+            return Poll::Ready(Ok(bytes));
+        }
+        ready!(self.poll_send_held(task))?;
+        Pin::new(&mut self.connection).poll_write_vectored(task, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.expects_more) {
+            // Nothing more may come: then the next flush does.
+            task.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_send_held(task))?;
+        Pin::new(&mut self.connection).poll_flush(task)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send_held(task))?;
+        Pin::new(&mut self.connection).poll_shutdown(task)
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Gathering<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_read(task, buffer)
+    }
+}
+
+impl<T: Connected> Connected for Gathering<T> {
+    type ConnectInfo = T::ConnectInfo;
+
+    fn connect_info(&self) -> T::ConnectInfo {
+        self.connection.connect_info()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    async fn write_frame(to: &mut (impl AsyncWrite + Unpin), body: &[u8]) -> usize {
+        let pieces = [IoSlice::new(b"head "), IoSlice::new(body)];
+        let written = to.write_vectored(&pieces).await.unwrap();
+        to.flush().await.unwrap();
+        written
+    }
+
+    #[tokio::test]
+    async fn an_answer_leaves_together_with_its_status() {
+        let mut sending = Gathering::new(Vec::new());
+        write_frame(&mut sending, b"answer").await;
+        sending.write_all(b" status").await.unwrap();
+        assert_eq!(sending.connection, b"");
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, b"head answer status");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_nothing_follows_is_sent_all_the_same() {
+        let (near, mut far) = duplex(64);
+        tokio::spawn(async move {
+            let mut sending = Gathering::new(near);
+            let pieces = [IoSlice::new(b"head "), IoSlice::new(b"event")];
+            assert_eq!(sending.write_vectored(&pieces).await.unwrap(), 10);
+            let flush_and_rest = |task: &mut Context<'_>| {
+                assert!(Pin::new(&mut sending).poll_flush(task).is_ready());
+                Poll::<()>::Pending
+            };
+            poll_fn(flush_and_rest).await;
+        });
+        let mut got = [0; 10];
+        let read = tokio::time::timeout(Duration::from_secs(1), far.read_exact(&mut got));
+        read.await.unwrap().unwrap();
+        assert_eq!(&got, b"head event");
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_all_in_order_and_little_waits_for_it() {
+        let (near, mut far) = duplex(100);
+        let send = async {
+            let (mut sending, mut sent) = (Gathering::new(near), Vec::new());
+            for (byte, length) in (0..).zip([300, 5_000, 5_000, 20_000, 1, 300]) {
+                let body = vec![byte; length];
+                let frame = [b"head ", &body[..]].concat();
+                let written = write_frame(&mut sending, &body).await;
+                sending.write_all(&frame[written..]).await.unwrap();
+                assert!(sending.held.len() <= HELD_MAX_BYTES);
+                sent.extend(frame);
+            }
+            sending.shutdown().await.unwrap();
+            sent
+        };
+        let mut got = Vec::new();
+        let (sent, read) = tokio::join!(send, far.read_to_end(&mut got));
+        assert_eq!(read.unwrap(), sent.len());
+        assert!(got == sent);
+    }
+}
