@@ -35,6 +35,9 @@ const KEEP_INTERVAL: Duration = Duration::from_millis(500);
 const BEGIN_PAUSE: Duration = Duration::from_secs(1);
 /// How old what is kept of others' progress may be, while no disk changes.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
+/// A peer is refused at once, and named once it has gone on for so long. Beats of a process that was killed
+/// may arrive behind those of the next one, and look like an old copy's until that beats again.
+const TELL_AFTER: Duration = Duration::from_secs(1);
 
 /// Why a node's folder must not take part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,11 +136,18 @@ pub(crate) struct Disks {
 struct Met {
     disks: BTreeMap<NodeId, Disk>,
     /// Peers whose disk must not take part.
-    barred: BTreeMap<NodeId, DiskFault>,
+    barred: BTreeMap<NodeId, Barred>,
     /// A disk is another one than the file says, or in another life.
     has_changed: bool,
     saved: Option<Instant>,
     has_progress: bool,
+}
+
+/// Why a peer is refused.
+struct Barred {
+    fault: DiskFault,
+    /// Since when it is; none: the log has said so.
+    untold_since: Option<Instant>,
 }
 
 impl Disks {
@@ -172,14 +182,25 @@ impl Disks {
         if !self.any_barred.load(Ordering::Relaxed) {
             return None;
         }
-        self.met.lock().barred.get(&peer).copied()
+        self.met.lock().barred.get(&peer).map(|it| it.fault)
     }
 
     /// A peer must not take part.
     fn bar_peer(&self, peer: NodeId, fault: DiskFault) {
-        let before = self.met.lock().barred.insert(peer, fault);
+        let anew = || Barred {
+            fault,
+            untold_since: Some(Instant::now()),
+        };
+        let mut met = self.met.lock();
+        let barred = met.barred.entry(peer).or_insert_with(anew);
+        if barred.fault != fault {
+            *barred = anew();
+        }
         self.any_barred.store(true, Ordering::Relaxed);
-        if before != Some(fault) {
+        let may_be_late = matches!(fault, DiskFault::OldCopy { .. });
+        let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= TELL_AFTER;
+        if barred.untold_since.take_if(is_due).is_some() {
+            drop(met);
             tracing::error!(%peer, "a node must not take part: {fault}");
         }
     }
@@ -187,7 +208,7 @@ impl Disks {
     /// How many peers are of another cluster.
     fn foreign_peers(&self) -> usize {
         let met = self.met.lock();
-        let foreign = |fault: &&DiskFault| **fault == DiskFault::OtherCluster;
+        let foreign = |it: &&Barred| it.fault == DiskFault::OtherCluster;
         met.barred.values().filter(foreign).count()
     }
 
@@ -529,5 +550,25 @@ mod tests {
         };
         assert!(disks.hear(peer, sound, 121, true));
         assert_eq!(disks.fault_of_peer(peer), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_beats_of_a_killed_process_are_refused_and_accuse_nobody() {
+        let (disks, peer) = (Disks::new(), NodeId(3));
+        let is_told = || disks.met.lock().barred[&peer].untold_since.is_none();
+        let killed = Disk {
+            reached: 10,
+            started: 4,
+            ..MET
+        };
+        for _ in 0..3 {
+            assert!(disks.hear(peer, MET, 120, true));
+            assert!(!disks.hear(peer, killed, 100, true));
+            assert!(disks.fault_of_peer(peer).is_some() && !is_told());
+            tokio::time::sleep(TELL_AFTER).await;
+        }
+        // One that goes on is no late one: a machine that was put back as it ran.
+        assert!(!disks.hear(peer, killed, 101, true));
+        assert!(is_told());
     }
 }
