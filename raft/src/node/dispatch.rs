@@ -204,8 +204,8 @@ impl PeerHandler for Inner {
     fn receive(&self, from: NodeId, envelopes: Vec<wire::Envelope>) {
         for envelope in envelopes {
             let range = RangeId(envelope.group);
-            // Whoever has begun an heir first asks for votes at once.
-            let is_early = matches!(envelope.body, Some(Body::Vote(_)))
+            // Whoever has begun an heir first asks for votes at once, and leads with those of a majority.
+            let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
                 && self.group(range).is_none()
                 && self.expects_heir(range);
             if !is_early {

@@ -37,8 +37,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(2);
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for an heir's leader before it asks others: this node may be the last to begin it.
 const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
-/// How long a request for a vote waits for an heir to begin here.
-const VOTE_WAIT_MAX: Duration = Duration::from_millis(200);
+/// How long a message of another replica waits for an heir to begin here.
+const MESSAGE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long a range that has ended is kept open for its heirs to begin.
 const BEGIN_MAX: Duration = Duration::from_secs(2);
 /// How often those who wait for an heir look at it.
@@ -125,7 +125,7 @@ impl Inner {
 
     /// Waits a moment for the replica of an heir to open.
     pub(crate) async fn await_heir(&self, range: RangeId) {
-        let until = Instant::now() + VOTE_WAIT_MAX;
+        let until = Instant::now() + MESSAGE_WAIT_MAX;
         look_until(until, || self.group(range).is_some()).await;
     }
 
