@@ -31,6 +31,10 @@ use crate::node::Inner;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a chunk is sent again that could not be sent, or whose connection broke.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
+/// Behind a chunk comes a rest of so many times what it took, up to a limit: disks and processors of both ends are
+/// the clients' for most of the time, and a transfer gets slower as they get busier.
+const REST: u32 = 3;
+const REST_MAX: Duration = Duration::from_millis(15);
 /// A receiver that was not heard for so long is given up: an export holds old pages of the engine.
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How often a receiver that installs is asked how far it is.
@@ -93,6 +97,7 @@ impl Network {
         };
         let mut number = 0;
         loop {
+            let began = Instant::now();
             let Some(answer) = sending.ask(number).await? else {
                 tokio::time::sleep(RESEND_PAUSE).await;
                 continue;
@@ -105,6 +110,10 @@ impl Network {
                 sending.still_installs()?;
                 tokio::time::sleep(INSTALL_POLL_INTERVAL).await;
             } else {
+                // A range of one chunk is no burden.
+                if number > 0 {
+                    tokio::time::sleep(REST_MAX.min(began.elapsed() * REST)).await;
+                }
                 number = answer.next;
             }
         }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use errand::apart;
+pub(crate) use errand::waiting;
 pub use fault::FaultDisk;
 pub use real::RealDisk;
 pub use sim::SimDisk;
@@ -82,6 +83,10 @@ pub trait Disk: Send + Sync + Debug {
         bell: Doorbell,
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle>;
+
+    /// Has the calling worker take the processors only as far as others leave them, for the rest of its life.
+    /// Only a worker with a thread of its own does.
+    fn give_way(&self) {}
 
     /// Time since some fixed moment, for measuring how long the disk takes.
     fn elapsed(&self) -> Duration;

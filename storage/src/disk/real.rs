@@ -1,6 +1,7 @@
 //! The operating system's disk.
 //!
-//! Thin on purpose: every method is one or two system calls.
+//! Thin on purpose: every method is one or two system calls. While one waits for the disk, a node's other
+//! tasks go on: see [`waiting`].
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -9,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use super::errand::{has_other_tasks, waiting};
 use super::worker::spawn_thread;
 use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle};
 
@@ -16,6 +18,9 @@ use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle
 const LOCK_FILE: &str = "LOCK";
 /// One write of zeros ahead of data: a page.
 const FILL_WRITE_BYTES: usize = 4096;
+/// A tenth of a busy thread's share: enough to come to an end, since flushes may wait for that.
+#[cfg(target_os = "linux")]
+const GIVING_WAY_NICENESS: i32 = 10;
 
 /// Files and threads of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,7 +60,7 @@ impl Disk for RealDisk {
             OpenMode::ReadOnly => &mut options,
         };
         Ok(Arc::new(RealFile {
-            file: options.open(path)?,
+            file: waiting(|| options.open(path))?,
         }))
     }
 
@@ -73,15 +78,15 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        std::fs::rename(from, to)
+        waiting(|| std::fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        std::fs::remove_file(path)
+        waiting(|| std::fs::remove_file(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        waiting(|| File::open(dir)?.sync_all())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -111,6 +116,13 @@ impl Disk for RealDisk {
         spawn_thread(name, bell, worker)
     }
 
+    /// Elsewhere a priority is that of the whole process.
+    #[cfg(target_os = "linux")]
+    fn give_way(&self) {
+        // Where it is not allowed, the work is done all the same.
+        let _ = rustix::process::nice(GIVING_WAY_NICENESS);
+    }
+
     fn elapsed(&self) -> Duration {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
         START.elapsed()
@@ -130,17 +142,56 @@ struct RealFile {
     file: File,
 }
 
+/// What came of a read that must not wait for the disk.
+#[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+enum Cached {
+    /// It is done.
+    Whole,
+    /// Some or all of it is on the disk alone.
+    Lacking,
+    /// The system, or the file system, has no such reads.
+    Unknown,
+}
+
+impl RealFile {
+    #[cfg(target_os = "linux")]
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> Cached {
+        use rustix::io::{Errno, ReadWriteFlags, preadv2};
+
+        let wanted = buffer.len();
+        let into = &mut [io::IoSliceMut::new(buffer)];
+        match preadv2(&self.file, into, offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) if read == wanted => Cached::Whole,
+            Ok(_) | Err(Errno::AGAIN) => Cached::Lacking,
+            Err(_) => Cached::Unknown,
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn read_cached(&self, _buffer: &mut [u8], _offset: u64) -> Cached {
+        Cached::Unknown
+    }
+}
+
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(buffer, offset)
+        if !has_other_tasks() {
+            return self.file.read_exact_at(buffer, offset);
+        }
+        // Most reads find their pages in memory, and are done sooner than a thread is handed over.
+        match self.read_cached(buffer, offset) {
+            Cached::Whole => Ok(()),
+            Cached::Lacking => waiting(|| self.file.read_exact_at(buffer, offset)),
+            Cached::Unknown => self.file.read_exact_at(buffer, offset),
+        }
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+        waiting(|| self.file.write_all_at(data, offset))
     }
 
     /// Page by page: what is written in one large piece becomes one large folio of the page cache,
@@ -148,17 +199,81 @@ impl DiskFile for RealFile {
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         let mut at = offset;
         for page in zeros.chunks(FILL_WRITE_BYTES) {
-            self.file.write_all_at(page, at)?;
+            self.write_at(page, at)?;
             at += page.len() as u64;
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        waiting(|| self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        waiting(|| self.file.sync_data())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// A named pipe is a disk that answers only once another task has opened its other end.
+    #[test]
+    fn other_tasks_go_on_while_one_waits_for_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        let made = Command::new("mkfifo").arg(&pipe).status();
+        assert!(made.unwrap().success());
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).build().unwrap();
+        let (tell, opened) = std::sync::mpsc::channel();
+        runtime.spawn(async move {
+            let other_end = pipe.clone();
+            tokio::spawn(async move { OpenOptions::new().write(true).open(other_end) });
+            tell.send(RealDisk.open(&pipe, OpenMode::ReadOnly).is_ok())
+        });
+        let opened = opened.recv_timeout(Duration::from_secs(30));
+        runtime.shutdown_background();
+        assert_eq!(opened, Ok(true));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_worker_gives_way_alone() {
+        let niceness = || rustix::process::nice(0).unwrap();
+        let before = niceness();
+        let work = move || {
+            RealDisk.give_way();
+            niceness()
+        };
+        let lowered = crate::disk::apart(&RealDisk, "test", work).await.unwrap();
+        assert_eq!(lowered, Some((before + GIVING_WAY_NICENESS).min(19)));
+        assert_eq!(niceness(), before);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_read_is_whole_whatever_part_of_it_is_in_memory() {
+        use rustix::fs::{Advice, fadvise};
+
+        const BYTES: usize = 8 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let written: Vec<u8> = (0..BYTES).map(|at| (at % 251) as u8).collect();
+        let file = RealDisk.open(&path, OpenMode::CreateNew).unwrap();
+        file.write_at(&written, 0).unwrap();
+        file.sync_data().unwrap();
+        for cached in [BYTES, BYTES / 2, 0] {
+            let same = File::open(&path).unwrap();
+            fadvise(same, cached as u64, None, Advice::DontNeed).unwrap();
+            let mut read = vec![0; BYTES];
+            file.read_at(&mut read, 0).unwrap();
+            assert!(read == written, "with {cached} bytes in memory");
+        }
+        let beyond = file.read_at(&mut [0; 2], BYTES as u64 - 1).unwrap_err();
+        assert_eq!(beyond.kind(), io::ErrorKind::UnexpectedEof);
     }
 }

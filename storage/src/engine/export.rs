@@ -14,6 +14,7 @@ use super::error::EngineError;
 use super::history::{HistoryKey, checked_part, runs_above};
 use super::record::{self, RangeMeta};
 use super::view::{FileView, MetaKind, Rows};
+use crate::disk::waiting;
 
 /// Version of chunks and items.
 pub(super) const EXPORT_VERSION: u8 = 1;
@@ -234,7 +235,8 @@ impl Iterator for Export {
         if self.ended {
             return None;
         }
-        match self.fill() {
+        // Once for a chunk, and not for each of its pages.
+        match waiting(|| self.fill()) {
             Ok(()) => Some(Ok(self.cut_chunk())),
             Err(error) => {
                 self.ended = true;

@@ -19,7 +19,7 @@ use super::pages::{self, PageCounts, Pages};
 use super::range::{FlushJob, Range};
 use super::record;
 use super::view::{CURRENT, FileView, META, MetaKind, meta_name};
-use crate::disk::{Disk, Doorbell, FolderLock, OpenMode};
+use crate::disk::{Disk, Doorbell, FolderLock, OpenMode, waiting};
 
 /// The range number under which a file's own records stand.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
@@ -142,7 +142,8 @@ impl EngineFile {
 
     /// Waits for other writers and begins to write.
     pub(super) fn writer(&self) -> Result<Writer<'_>, EngineError> {
-        let open = self.open.lock();
+        let free = self.open.try_lock();
+        let open = free.unwrap_or_else(|| waiting(|| self.open.lock()));
         if open.is_none() {
             return Err(EngineError::Closed);
         }

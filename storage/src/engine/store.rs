@@ -176,6 +176,20 @@ impl Inner {
         done.unwrap_or(Err(EngineError::Panicked))
     }
 
+    /// The same for long work, which clients' requests go before.
+    pub(super) async fn in_background<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
+    ) -> Result<T, EngineError> {
+        let disk = self.disk.clone();
+        let giving_way = move || {
+            disk.give_way();
+            work()
+        };
+        self.apart(name, giving_way).await
+    }
+
     /// The file that holds a range.
     pub(super) fn file_of(&self, range: u64) -> Arc<EngineFile> {
         let inherited = self.inherited.read().get(&range).cloned();

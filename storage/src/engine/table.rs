@@ -467,7 +467,7 @@ impl RangeTable {
     ) -> Result<Option<Position>, EngineError> {
         let table = self.clone();
         self.engine
-            .apart("engine-import", move || import(&table))
+            .in_background("engine-import", move || import(&table))
             .await
     }
 }
