@@ -15,8 +15,6 @@ use crate::seam::RangePlacement;
 
 /// Beside more rows than this a write waits.
 const ROWS_MAX: usize = 256;
-/// Beside so many the range may end: writes that have waited come all at once.
-const ROWS_AT_END_MAX: usize = 4 * ROWS_MAX;
 /// What one write waits at the most.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
@@ -49,7 +47,7 @@ impl EventualNode {
         let replica = self.inner.replicas.read().get(&range).cloned();
         replica.is_none_or(|replica| {
             replica.note_ending(true);
-            !replica.is_draining() || replica.overlay_rows() <= ROWS_AT_END_MAX
+            replica.is_drained()
         })
     }
 }

@@ -52,7 +52,8 @@ impl Hints {
             return false;
         }
         let kept = Kept {
-            key: hint.key.clone(),
+            // A copy: a part would keep the whole message in memory.
+            key: Bytes::copy_from_slice(&hint.key),
             bytes: hint.bytes(),
             wanted: hint.wanted,
             holders: hint.holders.clone(),

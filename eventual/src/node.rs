@@ -17,6 +17,7 @@ use quorate_proto::internal::{
     Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
     stores_taken::Refused,
 };
+use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::Engine;
 use quorate_storage::log::{LogError, NodeLog, Vote};
 use quorate_types::causal::{Actor, Clock, Dots, KeyState};
@@ -108,7 +109,7 @@ pub(crate) struct Inner {
     pub(crate) places: Arc<dyn Placements>,
     pub(crate) committed_state: Arc<dyn CommittedState>,
     pub(crate) replicas: RwLock<BTreeMap<RangeId, Arc<Replica>>>,
-    pub(crate) opening: Mutex<()>,
+    pub(crate) opening: DiskMutex<()>,
     pub(crate) moved: Moved,
     pub(crate) names: Mutex<Names>,
     pub(crate) latencies: Latencies,
@@ -206,7 +207,7 @@ impl EventualNode {
             places,
             committed_state,
             replicas: RwLock::default(),
-            opening: Mutex::default(),
+            opening: DiskMutex::default(),
             moved: Moved::default(),
             names: Mutex::default(),
             latencies: Latencies::default(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Change, Position, RangeTable, Version};
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::causal::{
@@ -29,6 +29,7 @@ mod absorb_queue;
 mod broken;
 mod closed;
 mod count;
+mod drain;
 mod open;
 mod overlay;
 mod pages;
@@ -140,7 +141,7 @@ pub(crate) struct Replica {
     committed_state: Option<Arc<dyn CommittedState>>,
     /// See [`Replica::is_whole`].
     whole: AtomicBool,
-    state: Mutex<State>,
+    state: DiskMutex<State>,
 }
 
 /// What changes together.
@@ -412,7 +413,10 @@ impl Replica {
         if state.is_warm(key) {
             let new = Some(record_hash(key, after));
             state.tree.change(key, before.hash(key), new);
-            state.unsettled.note(key, &known, after);
+            // A copy, where it is kept: the key may be a part of a message with many values.
+            let kept = (!after.beyond().is_empty()).then(|| Bytes::copy_from_slice(key));
+            let kept = kept.as_ref().unwrap_or(key);
+            state.unsettled.note(kept, &known, after);
             if self.committed_state.is_some() {
                 state.overlay.note(key, !before.is_stored);
             }

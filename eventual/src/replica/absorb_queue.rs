@@ -28,6 +28,8 @@ impl Fresh {
         if self.turn_of.contains_key(&key) {
             return;
         }
+        // A copy: it may be a part of a message with many values, and may wait for as long as a partition.
+        let key = Bytes::copy_from_slice(&key);
         let turn = (since, self.next);
         self.next += 1;
         self.turn_of.insert(key.clone(), turn);
@@ -78,6 +80,13 @@ impl Fresh {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use crate::replica::absorb_queue::*;
+
+    #[test]
+    fn a_key_that_waits_keeps_no_message_in_memory() {
+        let (mut fresh, message) = (Fresh::default(), Bytes::from(vec![7; 1 << 20]));
+        fresh.insert(message.slice(..8));
+        assert!(message.is_unique() && !fresh.is_empty());
+    }
 
     #[test]
     fn keys_have_their_turn_in_the_order_of_their_first_change() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
@@ -71,7 +71,7 @@ impl Replica {
             rows,
             committed_state,
             whole: AtomicBool::new(false),
-            state: Mutex::new(State {
+            state: DiskMutex::new(State {
                 clock,
                 count: Count::new(counter),
                 index: table.durable().map_or(0, |position| position.index),

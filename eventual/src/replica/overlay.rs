@@ -12,6 +12,7 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use super::absorb_queue::{Fresh, Turn};
+use super::drain::Drain;
 use super::stillness::Stillness;
 use super::{Replica, State, Synced, record_hash};
 use crate::error::EventualError;
@@ -39,8 +40,6 @@ const TRIM_WAIT_MAX_MILLISECONDS: u64 = 5_000;
 const FLUSH_AGAIN: Duration = Duration::from_secs(2);
 /// Rows beside which a peer's clock is taken over, in one go.
 pub(super) const MERGE_ROWS_MAX: usize = 16_384;
-/// A range that is about to end is drained for so long at the most: its rows may be waiting for a repair.
-const DRAIN_MAX: Duration = Duration::from_secs(15);
 /// Looks that a mark is kept for though the log has not been told of its base.
 const MARK_PASSES_MAX: u32 = 10;
 
@@ -183,8 +182,8 @@ pub(super) struct Overlay {
     watched: Option<Watched>,
     /// How often rows have gone.
     trims: u32,
-    /// Since when the range is known to be about to end.
-    ending: Option<Instant>,
+    /// None: the range is not known to be about to end.
+    drain: Option<Drain>,
 }
 
 /// What a replica beside a log held at some moment.
@@ -219,12 +218,15 @@ impl Overlay {
     }
 
     fn is_draining(&self) -> bool {
-        self.ending.is_some_and(|since| since.elapsed() < DRAIN_MAX)
+        self.drain.is_some_and(|drain| drain.goes_on(self.rows))
     }
 
     /// Rows have gone.
     pub(super) fn trimmed(&mut self) {
         self.trims = self.trims.wrapping_add(1);
+        if let Some(drain) = &mut self.drain {
+            drain.rows_went();
+        }
     }
 
     /// The clock took in dots without their records: what was marked before says nothing of them.
@@ -374,15 +376,25 @@ impl Replica {
         let Some(before) = watched.replace(now) else {
             return false;
         };
-        let mut stuck = !gaps.common(&before.gaps).is_empty();
-        if !stuck && state.overlay.rows > 0 {
-            let looked = self.each_row(self.rows.records_from(&[]), |_, version| {
-                stuck |= version.revision <= before.index;
-                Ok(())
-            });
-            stuck |= looked.is_err();
+        let has_rows = state.overlay.rows > 0;
+        // Writers do not wait for the look at the rows.
+        drop(guard);
+        !gaps.common(&before.gaps).is_empty()
+            || has_rows && self.has_row_as_old_as(before.index).unwrap_or(true)
+    }
+
+    /// Whether a row has not changed since an entry. Reads up to the first one that has not.
+    fn has_row_as_old_as(&self, index: u64) -> Result<bool, EventualError> {
+        let (start, end) = self.rows.records_from(&[]);
+        let mut next = Some(start);
+        while let Some(start) = next {
+            let page = self.page(start, end.clone())?;
+            if page.rows.iter().any(|(_, row)| row.revision <= index) {
+                return Ok(true);
+            }
+            next = page.resume;
         }
-        stuck
+        Ok(false)
     }
 
     /// Whether the log's state on this disk may not know all of a key.
@@ -403,8 +415,16 @@ impl Replica {
 
     /// Takes note whether the range is about to end.
     pub(crate) fn note_ending(&self, is_ending: bool) {
-        let ending = &mut self.state.lock().overlay.ending;
-        *ending = is_ending.then(|| ending.unwrap_or_else(Instant::now));
+        let drain = &mut self.state.lock().overlay.drain;
+        *drain = is_ending.then(|| drain.unwrap_or_else(Drain::begin));
+    }
+
+    /// Whether so few rows are left that the range may end.
+    pub(crate) fn is_drained(&self) -> bool {
+        let state = self.state.lock();
+        let Overlay { drain, rows, .. } = state.overlay;
+        // They are counted while the tree is built.
+        state.is_over || state.warming.is_none() && drain.is_some_and(|it| it.is_done(rows))
     }
 
     /// Whether rows go as soon as they may, since the range is about to end.

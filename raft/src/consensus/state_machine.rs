@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use parking_lot::Mutex;
 use prost::Message;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
+use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{
     Change, EngineError, Heir, Position, RangeTable, ScanPage, ScanRequest, Version,
 };
@@ -87,7 +87,7 @@ pub(crate) fn members_record(members: Membership) -> (Bytes, Bytes) {
 #[derive(Clone)]
 pub struct Shared {
     pub(crate) table: RangeTable,
-    pub(crate) machine: Arc<Mutex<Machine>>,
+    pub(crate) machine: Arc<DiskMutex<Machine>>,
     pub(crate) applied: watch::Sender<AppliedAt>,
     pub(crate) feed: Feed,
     pub(crate) hook: Option<ChangeHook>,

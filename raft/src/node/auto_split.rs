@@ -2,7 +2,7 @@
 //! leader, which alone looks how large they are.
 //!
 //! Measuring reads all of a range. So it is done where what was flushed since the last time could have
-//! made it too large, and is at least half of that; of one range at a time, in a tenth of the time.
+//! made it too large, and is at least half of that; of one range at a time, with rests in between.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// Rest after a range was measured, in times of how long that took.
 const REST: u32 = 9;
+/// The longest rest. Ranges grow meanwhile, and would take longer to measure with each time.
+const REST_MAX: Duration = Duration::from_secs(10);
 /// Ranges of a cluster that split at the same time by themselves. Each is in the catalog with two heirs.
 const SPLITS_MAX: usize = 4;
 const RANGES_PER_SPLIT: usize = 3;
@@ -111,7 +113,7 @@ impl Inner {
         self.step(&group, move |inner, group| async move {
             let began = Instant::now();
             let halves = inner.measure_range(&group).await;
-            let rest = began.elapsed() * REST;
+            let rest = REST_MAX.min(began.elapsed() * REST);
             *inner.next_measure.0.lock() = Some(Instant::now() + rest);
             if let Some(halves) = halves.filter(|halves| halves.bytes >= max) {
                 inner.split_large(&group, halves).await;

@@ -9,6 +9,7 @@
 
 mod errand;
 pub mod fault;
+mod lock;
 mod real;
 pub mod sim;
 mod worker;
@@ -22,6 +23,7 @@ use std::time::Duration;
 pub use errand::apart;
 pub(crate) use errand::waiting;
 pub use fault::FaultDisk;
+pub use lock::DiskMutex;
 pub use real::RealDisk;
 pub use sim::SimDisk;
 pub use worker::{Doorbell, Next, Worker, WorkerHandle};

@@ -19,7 +19,7 @@ use super::pages::{self, PageCounts, Pages};
 use super::range::{FlushJob, Range};
 use super::record;
 use super::view::{CURRENT, FileView, META, MetaKind, meta_name};
-use crate::disk::{Disk, Doorbell, FolderLock, OpenMode, waiting};
+use crate::disk::{Disk, DiskMutex, Doorbell, FolderLock, OpenMode};
 
 /// The range number under which a file's own records stand.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
@@ -31,7 +31,7 @@ pub(super) struct EngineFile {
     pub(super) bell: Doorbell,
     /// Held for as long as a write transaction and the view it leads to are in
     /// the making. None once closed.
-    open: Mutex<Option<Open>>,
+    open: DiskMutex<Option<Open>>,
     residents: Mutex<Residents>,
     /// Ranges that froze something.
     frozen: Mutex<BTreeSet<u64>>,
@@ -72,7 +72,7 @@ impl EngineFile {
             name,
             counts,
             bell: Doorbell::new(),
-            open: Mutex::new(Some(Open {
+            open: DiskMutex::new(Some(Open {
                 database,
                 _folder: folder,
             })),
@@ -142,8 +142,7 @@ impl EngineFile {
 
     /// Waits for other writers and begins to write.
     pub(super) fn writer(&self) -> Result<Writer<'_>, EngineError> {
-        let free = self.open.try_lock();
-        let open = free.unwrap_or_else(|| waiting(|| self.open.lock()));
+        let open = self.open.lock();
         if open.is_none() {
             return Err(EngineError::Closed);
         }

@@ -67,7 +67,7 @@ impl RangeTable {
         let interval = self.range.interval.clone();
         let walked = self
             .engine
-            .in_background("engine-walk", move || walk(&view, &interval));
+            .apart("engine-walk", move || walk(&view, &interval));
         self.engine.watched(walked.await)
     }
 }

@@ -161,7 +161,7 @@ pub(super) struct Inner {
     inherited: RwLock<HashMap<u64, Arc<EngineFile>>>,
     ticker: Doorbell,
     workers: Mutex<Vec<WorkerHandle>>,
-    disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn Disk>,
 }
 
 impl Inner {
@@ -174,20 +174,6 @@ impl Inner {
         let done = apart(&*self.disk, name, work).await;
         let done = done.map_err(EngineError::io("started a worker"))?;
         done.unwrap_or(Err(EngineError::Panicked))
-    }
-
-    /// The same for long work, which clients' requests go before.
-    pub(super) async fn in_background<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
-    ) -> Result<T, EngineError> {
-        let disk = self.disk.clone();
-        let giving_way = move || {
-            disk.give_way();
-            work()
-        };
-        self.apart(name, giving_way).await
     }
 
     /// The file that holds a range.

@@ -456,7 +456,7 @@ impl RangeTable {
         Ok(self.engine.watched(meta)?.position)
     }
 
-    /// The same away from the caller's thread: of a large range it takes long.
+    /// The same away from the caller's thread: of a large range it takes long, and requests go first.
     /// `import` is given the table, and calls [`RangeTable::import`].
     ///
     /// # Errors
@@ -466,9 +466,11 @@ impl RangeTable {
         import: impl FnOnce(&Self) -> Result<Option<Position>, EngineError> + Send + 'static,
     ) -> Result<Option<Position>, EngineError> {
         let table = self.clone();
-        self.engine
-            .in_background("engine-import", move || import(&table))
-            .await
+        let giving_way = move || {
+            table.engine.disk.give_way();
+            import(&table)
+        };
+        self.engine.apart("engine-import", giving_way).await
     }
 }
 
