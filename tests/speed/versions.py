@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Single puts of two versions of the program, each with three nodes of its own, in turn.
+"""Single puts and gets of two versions of the program, each with three nodes of its own, in turn.
 
     cargo build --profile dist
     python3 tests/speed/versions.py OLD target/dist/quorate [--seconds 4] [--rounds 5]
@@ -13,7 +13,7 @@ from eventual import Cluster
 from planes import bench, compare
 
 KEYSPACE = "versions"
-LOADS = [("put, 64 unary", 64, 1), ("put, 256 in flight", 4, 64)]
+LOADS = [("put, 64 unary", "put", 64, 1), ("put, 256 in flight", "put", 4, 64), ("get, 64 unary", "get", 64, 1)]
 
 
 def main():
@@ -28,9 +28,9 @@ def main():
         for name in ("old", "new"):
             clusters[name] = Cluster(getattr(options, name), options.seconds)
             clusters[name].run(clusters[name].nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong"])
-        for load, clients, depth in LOADS:
+        for load, workload, clients, depth in LOADS:
             kinds = {
-                name: lambda cluster=cluster: bench(cluster, KEYSPACE, "put", clients, depth)
+                name: lambda cluster=cluster: bench(cluster, KEYSPACE, workload, clients, depth)
                 for name, cluster in clusters.items()
             }
             compare(load, options.rounds, kinds)
