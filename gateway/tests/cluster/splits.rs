@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_gateway::WatchService;
 use quorate_proto::v1::outcome_response::State;
+use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::planted::Bug;
 use quorate_types::{ClientId, RangeId, RequestHandle, RequestId};
@@ -633,5 +635,32 @@ fn keys_that_stay_together_are_never_parted() {
             "{:?}",
             spans()
         );
+    });
+}
+
+#[test]
+fn a_node_that_has_missed_a_split_does_not_take_up_a_watch_of_the_halves() {
+    in_world(71, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.put(0, KEYSPACE, "10", "before").await;
+        let mut watching = begin(&world, 1, watch(KEYSPACE, "")).await;
+        let parent = *watching.positions.keys().next().unwrap();
+        world.isolate(0);
+        split(&world, KEYSPACE, "30").await;
+        while watching.positions.len() < 3 {
+            watching.step().await;
+        }
+        // Of a client that has come through the split, and of one that began behind it.
+        for first in [parent, parent + 1] {
+            let positions = watching.positions.range(first..);
+            let request = v1::WatchRequest {
+                positions: positions.map(|(_, told)| told.clone()).collect(),
+                ..watch(KEYSPACE, "")
+            };
+            let service = WatchService::new(world.gateways[0].clone());
+            let opened = service.watch(tonic::Request::new(request)).await;
+            let code = opened.err().map(|status| status.code());
+            assert_eq!(code, Some(tonic::Code::Unavailable), "from range {first}");
+        }
     });
 }
