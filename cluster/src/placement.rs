@@ -408,6 +408,21 @@ mod tests {
     }
 
     #[test]
+    fn a_busy_range_stands_for_several_in_a_new_nodes_share() {
+        let mut base = catalog();
+        base.nodes.iter_mut().for_each(|node| node.zone.clear());
+        for range in &mut base.ranges {
+            range.replicas = vec![1, 2, 3];
+        }
+        let moves = |busy: f64| {
+            let ids = base.ranges.iter().map(|range| RangeId(range.id));
+            let costs = ids.zip([busy].into_iter().chain(std::iter::repeat(1.0)));
+            settle(base.clone(), &Costs::new(costs.collect())).1
+        };
+        assert_eq!([1.0, 6.0, 33.0].map(moves), [11, 9, 1]);
+    }
+
+    #[test]
     fn heavy_ranges_spread_and_come_to_rest() {
         for heavy in 1..=4 {
             let mut base = catalog();

@@ -28,7 +28,7 @@ async fn verify(dir: &Path) -> (i32, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
     let audit = "admin,default=writes,default/pay/=all";
-    let cluster = Cluster::start_with(&[format!("--audit={audit}")]).await;
+    let cluster = Cluster::start_with(1, &[format!("--audit={audit}")]).await;
     let dir = cluster.dir().join("node-1/audit");
     for arguments in [
         &["put", "a", "secret value"][..],

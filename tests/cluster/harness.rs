@@ -174,10 +174,11 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one node with more arguments, and waits until it serves.
-    pub async fn start_with(more: &[String]) -> Cluster {
+    /// As `start`, with more arguments for each node.
+    pub async fn start_with(nodes: u64, more: &[String]) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None, beside());
-        cluster.found(&[(1, free_address())], |_| more.to_vec());
+        let addresses = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
+        cluster.found(&addresses, |_| more.to_vec());
         cluster.ready().await;
         cluster
     }

@@ -70,7 +70,9 @@ async fn a_replica_moves_by_hand_and_survives_restarts_on_both_sides() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_gets_its_share() {
-    let mut cluster = Cluster::start(3).await;
+    // Shares count load too: on a fast disk the one busy range would stand for several of the others.
+    let by_number = ["--range-max-requests=1000000000".to_owned()];
+    let mut cluster = Cluster::start_with(3, &by_number).await;
     let create = ["keyspace", "create", "many", "--partitioning", "hash(16)"];
     cluster.expect(0, &create).await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");

@@ -271,10 +271,13 @@ async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
     let dir: TempDir = tempfile::tempdir().unwrap();
     let file = dir.path().join("jwks.json");
     std::fs::write(&file, keys).unwrap();
-    let mut cluster = Cluster::start_with(&[
-        format!("--jwt-keys={}", file.display()),
-        "--jwt-issuer=issuer".to_owned(),
-    ])
+    let mut cluster = Cluster::start_with(
+        1,
+        &[
+            format!("--jwt-keys={}", file.display()),
+            "--jwt-issuer=issuer".to_owned(),
+        ],
+    )
     .await;
     let run = async |cluster: &Cluster, token: &str, line: &str| {
         let mut command = cluster.command();
