@@ -199,7 +199,10 @@ async fn a_crash_leaves_the_parent_or_its_heirs() {
     for seed in 0..40 {
         let disk = SimDisk::new();
         let opened = Opened::new(&disk, options());
-        let model = fill(&opened, &mut Dice::new(seed), 120).await;
+        let mut model = fill(&opened, &mut Dice::new(seed), 120).await;
+        let last = model.write(2, 1, Some(5));
+        opened.table.apply(model.position, vec![last]);
+        opened.table.freeze_to_end(Vec::new());
         disk.fail_power_after(seed);
         // It fails where the power does before it is done.
         let _ = opened.table.end(heirs()).await;
@@ -222,7 +225,7 @@ async fn a_crash_leaves_the_parent_or_its_heirs() {
 }
 
 #[tokio::test]
-async fn nothing_ends_before_its_flush() {
+async fn a_range_ends_with_what_is_frozen_and_not_before_all_is() {
     let opened = Opened::new(&SimDisk::new(), options());
     let mut model = fill(&opened, &mut Dice::new(3), 10).await;
     let change = model.write(1, 1, Some(5));
@@ -232,7 +235,9 @@ async fn nothing_ends_before_its_flush() {
         ended,
         Err(EngineError::Unflushed { range: RANGE })
     ));
-    opened.table.flush_all(vec![]).await.unwrap();
+    opened.table.freeze_to_end(Vec::new());
     opened.table.end(heirs()).await.unwrap();
+    assert_eq!(opened.table.durable(), Some(model.position));
+    assert_eq!(opened.table.backlog_bytes(), 0);
     assert_split(&open_heirs(&opened), &model);
 }

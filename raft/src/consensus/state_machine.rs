@@ -149,11 +149,11 @@ impl RangeMachine {
         };
         let end = self.shared.machine.lock().ended().cloned();
         let table = self.shared.table.clone();
-        self.freeze();
-        let flushed = table.flushed(position(&applied)).await;
-        flushed.map_err(io::Error::other)?;
         let end = end.unwrap_or_default();
         if !end.joined.is_empty() {
+            self.freeze();
+            let flushed = table.flushed(position(&applied)).await;
+            flushed.map_err(io::Error::other)?;
             // The heir begins once the other range has ended here too: whoever is told sees to it.
             table.wait_for_neighbour();
             if let Some(tell) = self.on_end.take() {
@@ -161,6 +161,7 @@ impl RangeMachine {
             }
             return Ok(());
         }
+        table.freeze_to_end(self.changed_meta());
         let stored = table.meta_scan(b"").map_err(io::Error::other)?;
         // They are the range's own.
         let members = members_record(self.membership.membership().clone());
@@ -349,13 +350,17 @@ impl RangeMachine {
 
     /// Seals the table in memory with the metadata as of the same entry, for the flusher.
     pub(crate) fn freeze(&mut self) {
-        if self.applied.is_none() {
-            return;
+        if self.applied.is_some() {
+            self.shared.table.freeze(self.changed_meta());
         }
+    }
+
+    /// The metadata that has changed since the last call, and the members.
+    fn changed_meta(&self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = self.shared.machine.lock().take_meta();
         let membership = membership_to_wire(&self.membership).encode_to_vec();
         records.push((Bytes::from_static(META_MEMBERSHIP), Some(membership.into())));
-        self.shared.table.freeze(records);
+        records
     }
 
     /// Waits for the disk where memory is full: a follower that is slower than its leader, and a

@@ -97,7 +97,7 @@ pub enum EngineError {
     /// The range has ended: others have its keys. Read them there.
     #[error("range {range} has ended, and others have its keys")]
     Ended { range: u64 },
-    /// A range was to end before all that was applied to it had been flushed.
+    /// A range was to end before all that was applied to it was on its way to the disk.
     #[error("range {range} has writes in memory, and cannot end before their flush")]
     Unflushed { range: u64 },
     /// The index does not have all of the range's rows yet, or no longer.

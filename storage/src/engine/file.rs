@@ -100,6 +100,11 @@ impl EngineFile {
         self.residents.lock().ranges.values().cloned().collect()
     }
 
+    /// Whether a range is open here, and has not been dropped.
+    pub(super) fn holds(&self, range: u64) -> bool {
+        self.residents.lock().ranges.contains_key(&range)
+    }
+
     /// The range, which `make` builds from the open ranges and the newest view
     /// if it is not open yet.
     pub(super) fn range_or(

@@ -82,16 +82,34 @@ fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
     if jobs.is_empty() {
         return Ok(false);
     }
-    let mut transaction = writer.begin()?;
-    for job in &jobs {
-        for table in &job.tables {
-            transaction = flush_table(&writer, transaction, job, table, common)?;
+    let (transaction, flush) = Flush::write(&writer, &jobs, common)?;
+    flush.finish(writer.commit(transaction, &jobs)?);
+    Ok(true)
+}
+
+/// What ranges had frozen, once it is in a transaction.
+pub(super) struct Flush<'a> {
+    jobs: &'a [FlushJob],
+    collected: Vec<Collected>,
+    common: &'a Common,
+}
+
+impl<'a> Flush<'a> {
+    /// Writes all of it. Returns the transaction whose commit makes it durable.
+    pub(super) fn write(
+        writer: &Writer<'_>,
+        jobs: &'a [FlushJob],
+        common: &'a Common,
+    ) -> Result<(WriteTransaction, Flush<'a>), EngineError> {
+        let mut transaction = writer.begin()?;
+        for job in jobs {
+            for table in &job.tables {
+                transaction = flush_table(writer, transaction, job, table, common)?;
+            }
         }
-    }
-    let mut collected = Vec::new();
-    {
+        let mut collected = Vec::new();
         let mut tables = Tables::open(&transaction)?;
-        for job in &jobs {
+        for job in jobs {
             tables.flush_meta(job)?;
             let next = gc::history_step(
                 &mut tables,
@@ -101,16 +119,23 @@ fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
             )?;
             collected.push(next);
         }
+        drop(tables);
+        let flush = Flush {
+            jobs,
+            collected,
+            common,
+        };
+        Ok((transaction, flush))
     }
-    let freed = writer.commit(transaction, &jobs)?;
-    collected.iter().for_each(Collected::settle);
-    let rows = jobs
-        .iter()
-        .flat_map(|job| &job.tables)
-        .map(|table| table.len());
-    common.flushed(freed, rows.sum());
-    jobs.iter().for_each(FlushJob::announce);
-    Ok(true)
+
+    /// Tells those who wait, once the commit is shown. `freed`: the bytes of memory that this gave back.
+    pub(super) fn finish(self, freed: usize) {
+        self.collected.iter().for_each(Collected::settle);
+        let tables = self.jobs.iter().flat_map(|job| &job.tables);
+        let rows = tables.map(|table| table.len()).sum();
+        self.common.flushed(freed, rows);
+        self.jobs.iter().for_each(FlushJob::announce);
+    }
 }
 
 /// Writes a table in memory, in steps. Returns the transaction to go on with.

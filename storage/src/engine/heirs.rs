@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_types::planted::{Bug, is_planted};
+use redb::ReadableTable;
 
 use super::Position;
 use super::error::EngineError;
 use super::file::EngineFile;
-use super::flush::Tables;
-use super::history::runs_through;
+use super::flush::{Flush, Tables};
+use super::history::{HistoryKey, runs_through};
 use super::range::Range;
 use super::record::{self, Elder, RangeMeta};
 use super::store::Inner;
 use super::table::RangeTable;
-use super::view::{FileView, MetaKind, meta_name};
+use super::view::{MetaKind, meta_name};
 
 /// A range that takes over keys of another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,11 +37,13 @@ impl RangeTable {
     /// position (0, 0) on. Before a crash or error all is old, afterwards all is new. Does nothing
     /// where the range has ended before. Nobody may write to it meanwhile.
     ///
+    /// What is frozen is flushed by the same commit: the range's keys serve nobody until that is done.
+    ///
     /// Reads get [`EngineError::Ended`] from then on, and changes that are applied go nowhere;
     /// position and metadata go on.
     ///
     /// # Errors
-    /// [`EngineError::Unflushed`]; or as [`RangeTable::get`].
+    /// [`EngineError::Unflushed`]: not all that was applied is frozen. Or as [`RangeTable::get`].
     pub async fn end(&self, heirs: Vec<Heir>) -> Result<(), EngineError> {
         self.engine.common.check()?;
         let (engine, range) = (self.engine.clone(), self.range.clone());
@@ -51,60 +54,73 @@ impl RangeTable {
     }
 }
 
-fn end(engine: &Inner, range: &Range, heirs: &[Heir]) -> Result<(), EngineError> {
+fn end(engine: &Inner, range: &Arc<Range>, heirs: &[Heir]) -> Result<(), EngineError> {
     let file: Arc<EngineFile> = engine.file_of(range.id);
     let writer = file.writer()?;
-    let view = file.view();
+    // A range that has been dropped a moment ago still has what it froze.
+    let job = range.flush_job().filter(|_| file.holds(range.id));
     // Nobody else writes now: what is in the file stays so.
-    let Some(meta) = view.range_meta(range.id, MetaKind::Range)? else {
+    let meta = match &job {
+        Some(job) => Some(job.meta.clone()),
+        None => file.view().range_meta(range.id, MetaKind::Range)?,
+    };
+    let Some(meta) = meta else {
         return Err(EngineError::Dropped { range: range.id });
     };
     if meta.has_ended {
+        file.wake(range.id);
         return Ok(());
     }
     let state = range.state.read();
-    if state.memory_bytes() > 0 || state.applied != meta.position {
+    let frozen = job.as_ref().map_or(0, |job| job.tables.len());
+    if !state.active.is_empty() || state.layers.len() > frozen || state.applied != meta.position {
         return Err(EngineError::Unflushed { range: range.id });
     }
     drop(state);
-    let last_run = last_run(&view, range.id)?.filter(|_| !is_planted(Bug::HeirsWithoutHistory));
-    let elder = last_run.map(|last_run| Elder {
-        range: range.id,
-        last_run,
-    });
+    let (transaction, flush) = Flush::write(&writer, job.as_slice(), &engine.common)?;
+    hand_down(&mut Tables::open(&transaction)?, range.id, meta, heirs)?;
+    let view = writer.commit_apart(transaction)?;
+    range.state.write().end();
+    let freed = writer.show(&view, job.as_slice(), None);
+    for heir in heirs {
+        engine.stands_in(heir.range, &file);
+    }
+    flush.finish(freed);
+    Ok(())
+}
+
+/// Writes that a range has ended, and that its heirs begin with its history.
+fn hand_down(
+    tables: &mut Tables<'_>,
+    range: u64,
+    meta: RangeMeta,
+    heirs: &[Heir],
+) -> Result<(), EngineError> {
+    let last_run = last_run(&tables.history, range)?;
+    let last_run = last_run.filter(|_| !is_planted(Bug::HeirsWithoutHistory));
+    let elder = last_run.map(|last_run| Elder { range, last_run });
     let elders = meta.elders.iter().copied().chain(elder);
     let begun = RangeMeta {
         position: Some(Position::default()),
         elders: elders.filter(|elder| elder.last_run > meta.floor).collect(),
         ..meta.clone()
     };
+    for heir in heirs {
+        begin(tables, heir, &begun)?;
+    }
     let ended = RangeMeta {
         has_ended: true,
         ..meta
     };
-    let transaction = writer.begin()?;
-    {
-        let mut tables = Tables::open(&transaction)?;
-        for heir in heirs {
-            begin(&mut tables, heir, &begun)?;
-        }
-        put_record(&mut tables, range.id, &ended)?;
-    }
-    let view = writer.commit_apart(transaction)?;
-    range.state.write().end();
-    engine.common.free(writer.show(&view, &[], None));
-    for heir in heirs {
-        engine.stands_in(heir.range, &file);
-    }
-    Ok(())
+    put_record(tables, range, &ended)
 }
 
 /// The last run of history under a range's id.
-pub(super) fn last_run(view: &FileView, range: u64) -> Result<Option<u64>, EngineError> {
-    let last = view
-        .history
-        .range(runs_through(range, u64::MAX))?
-        .next_back();
+pub(super) fn last_run(
+    history: &impl ReadableTable<HistoryKey, &'static [u8]>,
+    range: u64,
+) -> Result<Option<u64>, EngineError> {
+    let last = history.range(runs_through(range, u64::MAX))?.next_back();
     let last = last.transpose()?;
     Ok(last.map(|(name, _)| name.value().1))
 }
@@ -147,13 +163,12 @@ mod tests {
 
     use super::*;
     use crate::disk::SimDisk;
-    use crate::engine::range::Seal;
-    use crate::engine::{Engine, EngineOptions};
+    use crate::engine::{Engine, EngineOptions, gc};
 
     const RANGE: u64 = 4;
 
-    #[tokio::test]
-    async fn a_flush_that_was_due_before_does_not_bring_the_parent_back() {
+    /// A range that is on the disk, and has frozen once more.
+    async fn frozen_to_end() -> (Engine, RangeTable) {
         let disk = Arc::new(SimDisk::new());
         let engine = Engine::open(disk, Path::new("/e"), EngineOptions::default()).unwrap();
         let table = engine
@@ -161,19 +176,24 @@ mod tests {
             .unwrap();
         table.apply(Position { term: 1, index: 1 }, Vec::new());
         table.flush_all(Vec::new()).await.unwrap();
-        // As a freeze does, but that the flusher hears of it later.
-        {
-            let mut state = table.range.state.write();
-            let meta = state.range_meta(&table.range.interval);
-            let before = state.next_layer;
-            let staged = [(Bytes::from_static(b"late"), Some(Bytes::new()))].into();
-            state.seals.push_back(Seal {
-                before,
-                meta,
-                staged,
-            });
-        }
-        table.end(Vec::new()).await.unwrap();
+        table.freeze_to_end(Vec::new());
+        (engine, table)
+    }
+
+    #[tokio::test]
+    async fn an_end_does_not_bring_a_dropped_range_back() {
+        let (engine, table) = frozen_to_end().await;
+        gc::mark_dropped(&table.engine.file_of(RANGE), RANGE).unwrap();
+        let ended = table.end(Vec::new()).await;
+        assert!(matches!(ended, Err(EngineError::Dropped { range: RANGE })));
+        assert!(!engine.has_range(RANGE).unwrap());
+        engine.close().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_freeze_that_comes_during_the_end_does_not_bring_the_parent_back() {
+        let (engine, table) = frozen_to_end().await;
+        table.range.state.write().end();
         let file = table.engine.file_of(RANGE);
         file.wake(RANGE);
         while !table.range.state.read().seals.is_empty() {

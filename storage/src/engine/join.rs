@@ -162,7 +162,7 @@ fn reaches_into(
 
 /// Under whose ids a range's history stands in its file.
 fn elders_of(view: &FileView, range: u64, meta: &RangeMeta) -> Result<Vec<Elder>, EngineError> {
-    let own = last_run(view, range)?.map(|last_run| Elder { range, last_run });
+    let own = last_run(&view.history, range)?.map(|last_run| Elder { range, last_run });
     Ok(meta.elders.iter().copied().chain(own).collect())
 }
 

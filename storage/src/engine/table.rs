@@ -182,6 +182,12 @@ impl RangeTable {
     /// moment: a value replaces what the key had, None removes it. Does not
     /// wait.
     pub fn freeze(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
+        self.freeze_to_end(meta);
+        self.engine.file_of(self.range.id).wake(self.range.id);
+    }
+
+    /// As [`RangeTable::freeze`], but leaves the flush to the [`RangeTable::end`] that follows.
+    pub fn freeze_to_end(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
         let range = &self.range;
         let mut state = range.state.write();
         if state.dropped {
@@ -195,8 +201,6 @@ impl RangeTable {
         };
         state.seals.push_back(seal);
         range.untouch();
-        drop(state);
-        self.engine.file_of(range.id).wake(range.id);
     }
 
     /// Waits until [`RangeTable::durable`] has reached `position`.
