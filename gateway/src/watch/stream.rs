@@ -37,8 +37,6 @@ use crate::watch::limits::Opened;
 
 /// How often a stream without events says how far it has come, unless its client wants otherwise.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-/// How long a watch waits for the newest catalog, among near nodes.
-const CATALOG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shortest and longest that a client may want.
 const PROGRESS_INTERVAL_MS: std::ops::RangeInclusive<u32> = 100..=600_000;
 
@@ -82,35 +80,17 @@ impl Watch for WatchService {
         let opened = self.gateway.watches().open(connection)?;
         let name = &request.get_ref().keyspace;
         self.gateway.learn_keyspace(name).await;
-        let positions = &request.get_ref().positions;
-        self.gateway.learn_ranges(positions).await?;
+        // From the place of a range that had their keys before, it would tell again what the heirs have told.
+        let told = request.get_ref().positions.iter();
+        if let Some(youngest) = told.map(|position| RangeId(position.range)).max() {
+            self.gateway.learn_range(youngest).await?;
+        }
         let messages = self.gateway.watch(request.into_inner(), opened)?;
         Ok(Response::new(messages))
     }
 }
 
 impl Gateway {
-    /// Has this node know of the ranges that a client has been told of. From the place of one that had their
-    /// keys before, it would be told again what it has heard since.
-    ///
-    /// # Errors
-    ///
-    /// `RANGE_MOVED`: one may be newer than the catalog here, and no newer catalog is to be had.
-    async fn learn_ranges(&self, positions: &[v1::WatchPosition]) -> Result<(), GatewayError> {
-        let next = self.node().catalog().wire().next_range;
-        let Some(newer) = positions.iter().find(|told| told.range >= next) else {
-            return Ok(());
-        };
-        let deadline = Instant::now() + self.node().time_for(CATALOG_TIMEOUT);
-        let confirmed = self.node().confirmed_catalog(deadline);
-        match tokio::time::timeout_at(deadline, confirmed).await {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) | Err(_) => Err(GatewayError::RangeMoved {
-                range: RangeId(newer.range),
-            }),
-        }
-    }
-
     /// Begins a watch; it ends when its messages are dropped.
     pub(crate) fn watch(
         &self,
