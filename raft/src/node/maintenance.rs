@@ -30,6 +30,8 @@ use crate::node::write_pauses::WritePauses;
 const BEATS_A_GAUGE: u64 = 10;
 /// A clock must be far off for so many beats until that is an alarm.
 const BEATS_A_CLOCK_ALARM: u64 = 30;
+/// A peer that has been silent for so many beats is named in the log.
+const BEATS_A_WARNING: u64 = 20;
 /// So often the lease timers are looked at.
 const LEASE_INTERVAL: Duration = Duration::from_millis(200);
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -74,7 +76,7 @@ impl Inner {
 
     /// Tells the peers that this node lives, and wakes quiet groups whose leader does not.
     async fn beat(self: Arc<Self>) {
-        let mut silent: BTreeMap<NodeId, bool> = BTreeMap::new();
+        let mut silent_beats: BTreeMap<NodeId, u64> = BTreeMap::new();
         let mut beats: u64 = 0;
         let mut far_beats = 0;
         loop {
@@ -84,11 +86,7 @@ impl Inner {
                 let beat = self.beat_for(peer);
                 // A peer that cannot be reached is noticed by its silence.
                 let _ = self.calls.tell(peer, Class::Consensus, 0, Body::Beat(beat));
-                let quiet_now = !self.inbound.heard_lately(peer);
-                let quiet_before = silent.insert(peer, quiet_now).unwrap_or(false);
-                if quiet_now && !quiet_before {
-                    self.wake_groups_led_by(peer);
-                }
+                self.note_silence(peer, silent_beats.entry(peer).or_default());
             }
             self.set_paces();
             self.follow_distances();
@@ -97,6 +95,22 @@ impl Inner {
             }
             beats += 1;
             tokio::time::sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    /// Counts the beats for which a peer has been silent, and does what follows from them.
+    fn note_silence(&self, peer: NodeId, beats: &mut u64) {
+        if self.inbound.heard_lately(peer) {
+            if std::mem::take(beats) >= BEATS_A_WARNING {
+                tracing::info!("node {peer} is in reach again");
+            }
+            return;
+        }
+        *beats += 1;
+        if *beats == 1 {
+            self.wake_groups_led_by(peer);
+        } else if *beats == BEATS_A_WARNING {
+            tracing::warn!("node {peer} is out of reach: `quorate status` says what that costs");
         }
     }
 

@@ -43,9 +43,9 @@ pub const EXAMPLE: &str = "Example:
 QUORATE_LOG sets what is logged: error, warn, info, debug, or by part, as in
 info,quorate_raft=debug.";
 
-/// What is logged where `QUORATE_LOG` says nothing. openraft's heartbeats call it an error that
-/// the group they belong to has been stopped, which every graceful stop does.
-const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=off";
+/// What is logged where `QUORATE_LOG` says nothing. openraft warns of each message that does not arrive, range
+/// by range, and two of its parts call it an error that a replica has been stopped. Every move does both.
+const LOG_DEFAULT: &str = "info,openraft=error,openraft::core::heartbeat=off,openraft::raft=off";
 const LOG_VARIABLE: &str = "QUORATE_LOG";
 
 /// Flags of `quorate server`.
