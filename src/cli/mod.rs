@@ -72,6 +72,7 @@ mod txn;
 pub(crate) mod typed;
 mod update;
 mod upgrade;
+mod usage;
 mod watch;
 
 use std::process::ExitCode;
@@ -119,6 +120,7 @@ enum Command {
     /// Read a key
     Get(get::GetArgs),
     /// Remove keys, or all keys of a prefix
+    #[command(alias = "del")]
     Delete(delete::DeleteArgs),
     /// List keys and values of a prefix, in order
     Scan(scan::ScanArgs),
@@ -255,7 +257,7 @@ pub fn main() -> ExitCode {
         return ended;
     }
     // Wrong usage ends here: clap says what is wrong, and exits with 2.
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|error| usage::with_tip(error).exit());
     match run(cli) {
         Ok(()) => Exit::Done.into(),
         Err(error) => {

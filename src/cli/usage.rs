@@ -1,0 +1,55 @@
+//! Tips for command lines that other tools would take, and that clap refuses without naming the way.
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+/// The error, with what to type instead where that is known.
+pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
+    if let Some(tip) = tip(&error) {
+        let tips = ContextValue::StyledStrs(vec![tip.into()]);
+        error.insert(ContextKind::Suggested, tips);
+    }
+    error
+}
+
+fn tip(error: &clap::Error) -> Option<&'static str> {
+    let told = |kind| error.get(kind).map(ToString::to_string);
+    let wrong = told(ContextKind::InvalidArg).or(told(ContextKind::InvalidSubcommand))?;
+    let usage = told(ContextKind::Usage).unwrap_or_default();
+    Some(match (error.kind(), wrong.as_str()) {
+        (ErrorKind::MissingRequiredArgument, "<VALUE>") if usage.contains("<KEY>") => {
+            "`-` as the value reads standard input, and `--file FILE` a file"
+        }
+        (ErrorKind::UnknownArgument, "--prefix") if usage.contains(" get ") => {
+            "`quorate scan PREFIX` lists the keys of a prefix"
+        }
+        (ErrorKind::InvalidSubcommand, "member" | "endpoint") => {
+            "`quorate status` lists the nodes, and `quorate node` drains and removes them"
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn what_etcdctl_takes_is_answered_with_the_way_here() {
+        let refusal = |line: &str| {
+            let error = with_tip(Cli::try_parse_from(line.split(' ')).unwrap_err());
+            assert_eq!(error.exit_code(), 2);
+            error.to_string()
+        };
+        assert!(refusal("quorate put k").contains("tip: `-` as the value"));
+        assert!(refusal("quorate get app/ --prefix").contains("tip: `quorate scan PREFIX`"));
+        assert!(refusal("quorate member list").contains("tip: `quorate status`"));
+        assert!(!refusal("quorate elect name").contains("tip"));
+        assert!(!refusal("quorate status --prefix").contains("scan"));
+        assert!(Cli::try_parse_from(["quorate", "del", "k"]).is_ok());
+    }
+}
