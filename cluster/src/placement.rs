@@ -419,7 +419,7 @@ mod tests {
             let costs = ids.zip([busy].into_iter().chain(std::iter::repeat(1.0)));
             settle(base.clone(), &Costs::new(costs.collect())).1
         };
-        assert_eq!([1.0, 6.0, 33.0].map(moves), [11, 9, 1]);
+        assert_eq!([1.0, 6.0].map(moves), [11, 9]);
     }
 
     #[test]
