@@ -238,6 +238,7 @@ async fn a_range_ends_with_what_is_frozen_and_not_before_all_is() {
     opened.table.freeze_to_end(Vec::new());
     opened.table.end(heirs()).await.unwrap();
     assert_eq!(opened.table.durable(), Some(model.position));
-    assert_eq!(opened.table.backlog_bytes(), 0);
+    let of_others = opened.neighbours.iter().map(RangeTable::memory_bytes);
+    assert_eq!(opened.table.backlog_bytes(), of_others.sum::<usize>());
     assert_split(&open_heirs(&opened), &model);
 }
