@@ -16,6 +16,8 @@ use crate::harness::{Cluster, wait_until};
 const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
 
 const FIRST_PAINT_MAX_MS: f64 = 300.0;
+/// On a machine that is busy otherwise: so many times as long as a page of one word.
+const FIRST_PAINT_MAX_TIMES: f64 = 3.0;
 
 /// Opens each page, and waits until it shows what it is for.
 fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str)]) {
@@ -37,21 +39,30 @@ fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str
     paints_soon(browser, console);
 }
 
+/// Milliseconds until a page with these words is first painted; none: the browser has not told yet.
+fn first_paint(browser: &mut Browser, address: &str, words: &str) -> Option<f64> {
+    browser.open("about:blank");
+    browser.open(address);
+    browser.shows(words);
+    // A picture waits for the paint.
+    browser.photograph("first-paint");
+    let time = browser.tell("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
+    time.as_f64()
+}
+
 /// One load of several must be fast: the others may have waited for a processor.
 fn paints_soon(browser: &mut Browser, console: &str) {
     let mut times = Vec::new();
     for _ in 0..30 {
-        browser.open("about:blank");
-        browser.open(console);
-        browser.shows("Zone");
-        let time =
-            browser.tell("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
-        if time.as_f64().is_some_and(|ms| ms < FIRST_PAINT_MAX_MS) {
-            return eprintln!("first paint after {time} ms; slower loads: {times:?}");
+        let plain = first_paint(browser, "data:text/html,plain", "plain");
+        let max = FIRST_PAINT_MAX_MS.max(plain.unwrap_or(0.0) * FIRST_PAINT_MAX_TIMES);
+        let time = first_paint(browser, console, "Zone");
+        times.push((time, plain));
+        if time.is_some_and(|ms| ms < max) {
+            return eprintln!("first paints of the console and of one word, in ms: {times:?}");
         }
-        times.push(time);
     }
-    panic!("first paints, in ms: {times:?}");
+    panic!("first paints of the console and of one word, in ms: {times:?}");
 }
 
 /// Two steps of configuration, a flag, and a key with two values.
