@@ -68,6 +68,7 @@ fn end(engine: &Inner, range: &Arc<Range>, heirs: &[Heir]) -> Result<(), EngineE
         return Err(EngineError::Dropped { range: range.id });
     };
     if meta.has_ended {
+        // It has ended before. What it has frozen since is left to the flusher.
         file.wake(range.id);
         return Ok(());
     }
@@ -96,13 +97,12 @@ fn hand_down(
     meta: RangeMeta,
     heirs: &[Heir],
 ) -> Result<(), EngineError> {
-    let last_run = last_run(&tables.history, range)?;
-    let last_run = last_run.filter(|_| !is_planted(Bug::HeirsWithoutHistory));
-    let elder = last_run.map(|last_run| Elder { range, last_run });
-    let elders = meta.elders.iter().copied().chain(elder);
+    let mut elders = elders_of(&tables.history, range, &meta)?;
+    elders.retain(|elder| elder.last_run > meta.floor);
+    elders.retain(|elder| elder.range != range || !is_planted(Bug::HeirsWithoutHistory));
     let begun = RangeMeta {
         position: Some(Position::default()),
-        elders: elders.filter(|elder| elder.last_run > meta.floor).collect(),
+        elders,
         ..meta.clone()
     };
     for heir in heirs {
@@ -115,8 +115,18 @@ fn hand_down(
     put_record(tables, range, &ended)
 }
 
+/// Under whose ids a range's history stands in its file.
+pub(super) fn elders_of(
+    history: &impl ReadableTable<HistoryKey, &'static [u8]>,
+    range: u64,
+    meta: &RangeMeta,
+) -> Result<Vec<Elder>, EngineError> {
+    let own = last_run(history, range)?.map(|last_run| Elder { range, last_run });
+    Ok(meta.elders.iter().copied().chain(own).collect())
+}
+
 /// The last run of history under a range's id.
-pub(super) fn last_run(
+fn last_run(
     history: &impl ReadableTable<HistoryKey, &'static [u8]>,
     range: u64,
 ) -> Result<Option<u64>, EngineError> {

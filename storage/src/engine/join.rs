@@ -13,7 +13,7 @@ use super::Position;
 use super::error::EngineError;
 use super::flush::Tables;
 use super::gc;
-use super::heirs::{Heir, begin, last_run, put_record};
+use super::heirs::{Heir, begin, elders_of, put_record};
 use super::history::{checked_part, runs_above};
 use super::range::Range;
 use super::record::{self, Elder, RangeMeta};
@@ -83,8 +83,8 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
     let elders = if copies_history {
         Vec::new()
     } else {
-        let of_left = elders_of(&view, left.id, &one)?;
-        of_both(of_left, elders_of(&view, right.id, &two)?, floor)
+        let of_left = elders_of(&view.history, left.id, &one)?;
+        of_both(of_left, elders_of(&view.history, right.id, &two)?, floor)
     };
     let begun = RangeMeta {
         position: Some(Position::default()),
@@ -158,12 +158,6 @@ fn reaches_into(
         }
     }
     Ok(false)
-}
-
-/// Under whose ids a range's history stands in its file.
-fn elders_of(view: &FileView, range: u64, meta: &RangeMeta) -> Result<Vec<Elder>, EngineError> {
-    let own = last_run(&view.history, range)?.map(|last_run| Elder { range, last_run });
-    Ok(meta.elders.iter().copied().chain(own).collect())
 }
 
 /// Each once, as far as its history can be read above a floor.
