@@ -6,6 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
     if let Some(tip) = tip(&error) {
         let tips = ContextValue::StyledStrs(vec![tip.into()]);
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, tips);
     }
     error
@@ -21,6 +22,9 @@ fn tip(error: &clap::Error) -> Option<&'static str> {
         }
         (ErrorKind::UnknownArgument, "--prefix") if usage.contains(" get ") => {
             "`quorate scan PREFIX` lists the keys of a prefix"
+        }
+        (ErrorKind::UnknownArgument, "--at") if usage.contains(" range split ") => {
+            "the key stands by itself: `quorate range split KEY`"
         }
         (ErrorKind::InvalidSubcommand, "member" | "endpoint") => {
             "`quorate status` lists the nodes, and `quorate node` drains and removes them"
@@ -48,6 +52,8 @@ mod tests {
         assert!(refusal("quorate put k").contains("tip: `-` as the value"));
         assert!(refusal("quorate get app/ --prefix").contains("tip: `quorate scan PREFIX`"));
         assert!(refusal("quorate member list").contains("tip: `quorate status`"));
+        let split = refusal("quorate range split --at m");
+        assert!(split.contains("tip: the key") && !split.contains("similar"));
         assert!(!refusal("quorate elect name").contains("tip"));
         assert!(!refusal("quorate status --prefix").contains("scan"));
         assert!(Cli::try_parse_from(["quorate", "del", "k"]).is_ok());
