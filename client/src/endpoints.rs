@@ -12,7 +12,7 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
-use quorate_tls::{Connector, Credentials, Holder};
+use quorate_tls::{Connector, Credentials, Gathered, Holder, tcp_connector};
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use quorate_types::{FieldError, NodeId};
 use tokio::time::Instant;
@@ -219,11 +219,11 @@ impl Endpoint {
         let secure_dialer = dialer.clone().origin(origin);
         let connect = || match secure {
             // The connector has a time for TCP, and one for the handshake.
-            Some(secure) => secure_dialer.connect_with_connector_lazy(secure.clone()),
+            Some(secure) => secure_dialer.connect_with_connector_lazy(Gathered(secure.clone())),
             None => dialer
                 .clone()
                 .connect_timeout(CONNECT_TIMEOUT)
-                .connect_lazy(),
+                .connect_with_connector_lazy(Gathered(tcp_connector(CONNECT_TIMEOUT))),
         };
         let channels = (0..connections).map(|_| Way::Network(connect()));
         Ok(Self::new(address, channels.collect(), None))
@@ -329,7 +329,6 @@ fn dialer(address: &str) -> Result<Dialer, FieldError> {
         return Err(refused(address, "has no port"));
     }
     Ok(dialer
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE)
         .keep_alive_while_idle(true)

@@ -47,6 +47,15 @@ enum Called {
     Pages,
 }
 
+/// Makes connections without TLS, for `tonic`'s channels. What is written to them is not delayed.
+pub fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(connect_timeout));
+    tcp
+}
+
 /// Makes connections; for `tonic`'s channels, and by itself.
 #[derive(Clone, Debug)]
 pub struct Connector {
@@ -72,13 +81,9 @@ impl Connector {
     }
 
     fn new(credentials: Arc<Credentials>, connect_timeout: Duration, called: Called) -> Connector {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(connect_timeout));
         Connector {
             credentials,
-            tcp,
+            tcp: tcp_connector(connect_timeout),
             called,
         }
     }

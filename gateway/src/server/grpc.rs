@@ -16,6 +16,7 @@ use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
+use quorate_tls::Gathering;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use thiserror::Error;
 use tonic::service::Routes;
@@ -29,7 +30,6 @@ use crate::backup::BackupService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::server::admin::AdminService;
-use crate::server::gathering::Gathering;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
@@ -149,7 +149,7 @@ pub(crate) async fn serve_routes(
     stopped: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
     let incoming = listener.connections(port, CONNECTIONS_MAX);
-    let incoming = incoming.map_ok(Gathering::new);
+    let incoming = incoming.map_ok(Gathering::of_answers);
     Server::builder()
         .accept_http1(accepts_http1)
         .max_concurrent_streams(CONNECTION_STREAMS_MAX)

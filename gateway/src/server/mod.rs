@@ -4,7 +4,6 @@
 
 pub(crate) mod admin;
 pub(crate) mod connections;
-mod gathering;
 pub(crate) mod grpc;
 pub(crate) mod http;
 pub(crate) mod kv;

@@ -1,9 +1,11 @@
 //! A call that does nothing: what a unary call costs on this machine before any store begins.
 
 use quorate::bench::{BenchError, Connection, Operation, Target};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
+
+use crate::channel;
 
 /// The health check of gRPC servers as a target; what is asked is ignored.
 #[derive(Debug)]
@@ -20,25 +22,15 @@ impl EmptyTarget {
     pub fn new(endpoints: Vec<String>) -> Self {
         Self { endpoints }
     }
-
-    async fn channel(&self, number: usize) -> Result<Channel, tonic::transport::Error> {
-        let endpoint = &self.endpoints[number % self.endpoints.len()];
-        let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?;
-        endpoint.tcp_nodelay(true).connect().await
-    }
 }
 
 impl Target for EmptyTarget {
     type Connection = EmptyConnection;
 
     async fn connect(&self, number: usize, _depth: usize) -> Result<EmptyConnection, BenchError> {
-        match self.channel(number).await {
-            Ok(channel) => Ok(EmptyConnection(HealthClient::new(channel))),
-            Err(error) => Err(BenchError::Connect {
-                client: number,
-                problem: error.to_string(),
-            }),
-        }
+        let endpoint = &self.endpoints[number % self.endpoints.len()];
+        let channel = channel::connect(number, endpoint).await?;
+        Ok(EmptyConnection(HealthClient::new(channel)))
     }
 }
 

@@ -8,6 +8,7 @@ use quorate::bench::{BenchError, Connection, LoadOptions, Operation, Report, Tar
 use tokio::sync::Mutex;
 
 use crate::cell::Work;
+use crate::channel;
 use crate::store::{Counter, run_counted};
 
 /// Puts one kind of load on nodes that serve etcd's API.
@@ -63,7 +64,8 @@ impl Target for EtcdTarget {
 
     async fn connect(&self, number: usize, _depth: usize) -> Result<EtcdConnection, BenchError> {
         let endpoint = &self.endpoints[number % self.endpoints.len()];
-        let client = Client::connect([endpoint], None).await;
+        let channel = channel::connect(number, endpoint).await?;
+        let client = Client::from_channel(etcd_client::Channel::Tonic(channel), None).await;
         Ok(EtcdConnection {
             client: client.map_err(refused(number))?.kv_client(),
             read: self

@@ -8,6 +8,7 @@ mod against_etcd;
 mod against_etcd_api;
 mod cassandra;
 mod cell;
+mod channel;
 mod cluster;
 mod counted;
 mod empty;

@@ -1,35 +1,53 @@
-//! Sends a small answer in one packet.
+//! Sends a small call, or a small answer, in one packet.
 //!
 //! HTTP/2 hands over a frame of 256 bytes or more apart from its head, and flushes it before it takes the
 //! next frame. An answer and the status behind it would so be two system calls and two packets, and wake
-//! the client twice. Not here: what a connection is (`secure`).
+//! the client twice. A call would be three, since its headers go first, and cost the node a packet that
+//! only acknowledges them.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use http::Uri;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
+use tower_service::Service;
 
 /// More than this is not worth copying.
 const HELD_MAX_BYTES: usize = 8 << 10;
 
-/// A connection that holds back a small write of several pieces, past one flush, for what follows it.
+/// A connection that holds back a small write, past one flush, for what follows it.
 ///
 /// Only for a writer that flushes whenever its task runs, as HTTP's do, and shuts down at its end.
-pub(crate) struct Gathering<T> {
+#[derive(Debug)]
+pub struct Gathering<T> {
     connection: T,
     held: Vec<u8>,
     /// The last write was held, and no flush has come since.
     expects_more: bool,
+    /// A write of fewer pieces is known to be the last of its message.
+    pieces_min: usize,
 }
 
 impl<T> Gathering<T> {
-    pub(crate) fn new(connection: T) -> Gathering<T> {
+    /// A server's end.
+    pub fn of_answers(connection: T) -> Gathering<T> {
+        Gathering::holding(connection, 2)
+    }
+
+    /// A client's end.
+    fn of_calls(connection: T) -> Gathering<T> {
+        Gathering::holding(connection, 1)
+    }
+
+    fn holding(connection: T, pieces_min: usize) -> Gathering<T> {
         Gathering {
             connection,
             held: Vec::new(),
             expects_more: false,
+            pieces_min,
         }
     }
 }
@@ -63,7 +81,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
         let fits = self.held.len() + bytes <= HELD_MAX_BYTES;
-        self.expects_more = fits && pieces.len() > 1;
+        self.expects_more = fits && pieces.len() >= self.pieces_min;
         if self.expects_more || fits && !self.held.is_empty() {
             self.held.reserve(bytes);
             for piece in pieces {
@@ -113,6 +131,32 @@ impl<T: Connected> Connected for Gathering<T> {
     }
 }
 
+/// A connector for `tonic`'s channels whose connections gather their calls.
+#[derive(Clone, Debug)]
+pub struct Gathered<C>(pub C);
+
+impl<C, T> Service<Uri> for Gathered<C>
+where
+    C: Service<Uri, Response = TokioIo<T>>,
+    C::Future: Send + 'static,
+{
+    type Response = TokioIo<Gathering<T>>;
+    type Error = C::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, C::Error>> + Send>>;
+
+    fn poll_ready(&mut self, task: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
+        self.0.poll_ready(task)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = self.0.call(uri);
+        Box::pin(async move {
+            let connection = connecting.await?.into_inner();
+            Ok(TokioIo::new(Gathering::of_calls(connection)))
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
@@ -131,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_leaves_together_with_its_status() {
-        let mut sending = Gathering::new(Vec::new());
+        let mut sending = Gathering::of_answers(Vec::new());
         write_frame(&mut sending, b"answer").await;
         sending.write_all(b" status").await.unwrap();
         assert_eq!(sending.connection, b"");
@@ -139,11 +183,22 @@ mod tests {
         assert_eq!(sending.connection, b"head answer status");
     }
 
+    #[tokio::test]
+    async fn a_call_leaves_together_with_its_headers() {
+        let mut sending = Gathering::of_calls(Vec::new());
+        sending.write_all(b"headers ").await.unwrap();
+        sending.flush().await.unwrap();
+        write_frame(&mut sending, b"call").await;
+        assert_eq!(sending.connection, b"");
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, b"headers head call");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn what_nothing_follows_is_sent_all_the_same() {
         let (near, mut far) = duplex(64);
         tokio::spawn(async move {
-            let mut sending = Gathering::new(near);
+            let mut sending = Gathering::of_answers(near);
             let pieces = [IoSlice::new(b"head "), IoSlice::new(b"event")];
             assert_eq!(sending.write_vectored(&pieces).await.unwrap(), 10);
             let flush_and_rest = |task: &mut Context<'_>| {
@@ -162,7 +217,7 @@ mod tests {
     async fn a_slow_reader_gets_all_in_order_and_little_waits_for_it() {
         let (near, mut far) = duplex(100);
         let send = async {
-            let (mut sending, mut sent) = (Gathering::new(near), Vec::new());
+            let (mut sending, mut sent) = (Gathering::of_answers(near), Vec::new());
             for (byte, length) in (0..).zip([300, 5_000, 5_000, 20_000, 1, 300]) {
                 let body = vec![byte; length];
                 let frame = [b"head ", &body[..]].concat();
