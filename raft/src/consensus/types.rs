@@ -57,6 +57,9 @@ impl<T: OptionalSend + 'static> Responder<Consensus, T> for Waiting<T> {
     }
 }
 
+/// What a proposal comes to.
+pub(crate) type Written = openraft::raft::ClientWriteResult<Consensus>;
+
 /// First byte of a log payload: what the rest is.
 const PAYLOAD_BLANK: u8 = 0;
 const PAYLOAD_COMMAND: u8 = 1;

@@ -8,6 +8,7 @@ pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod pace;
+pub(crate) mod proposals;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod recent_events;
@@ -34,18 +35,19 @@ use quorate_proto::internal::Command;
 use quorate_storage::engine::RangeTable;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::network::Acknowledged;
 use crate::consensus::snapshot_nearby::Errands;
 use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
-use crate::consensus::types::{CommandBytes, Consensus, LogId, Waiting};
+use crate::consensus::types::{CommandBytes, Consensus, LogId};
 use crate::group::claims::Claims;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::{Due, LeaseTimer};
 use crate::group::load::Load;
 use crate::group::pace::Pace;
+use crate::group::proposals::Proposals;
 use crate::group::read_index::{Barrier, Rounds};
 use crate::group::read_lease::OwnLease;
 use crate::group::recent_events::Subscriber;
@@ -179,6 +181,7 @@ pub struct Group {
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
     pub(crate) clock: Arc<NodeClock>,
+    pub(crate) proposals: Proposals,
     pub(crate) rounds: Rounds,
     pub(crate) lease: OwnLease,
     /// A revision is being closed that no read waits for.
@@ -425,14 +428,9 @@ impl Group {
         bytes: CommandBytes,
         deadline: Instant,
     ) -> Result<(Applied, Option<LogId>), Refused> {
-        let (sender, receiver) = oneshot::channel();
-        let sent = self
-            .raft
-            .client_write_ff(bytes, Some(Waiting(sender)))
-            .await;
-        if sent.is_err() {
-            return Err(Refused::Final(ProposeError::Stopped));
-        }
+        // Over oceans many are under way without any load.
+        let sent = self.proposals.send(bytes, !self.pace.is_far()).await;
+        let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
             return Ok((Applied::nothing(Revision::ZERO), None));
         }

@@ -18,6 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+/// From this round trip on, a majority is far.
+const FAR: Duration = Duration::from_millis(15);
 /// Durations stretch by this much at the most: no network is worse, only a broken measurement.
 const STRETCH_MAX: f64 = 50.0;
 /// Answers are waited for this many round trips longer than openraft would: one for the answer, one
@@ -91,6 +93,11 @@ impl Pace {
     /// The round trip to the nearest voters that make a majority with this node.
     pub(crate) fn majority(&self) -> Duration {
         Duration::from_micros(self.majority.load(Ordering::Relaxed))
+    }
+
+    /// Whether that majority is so far away that nothing should wait for what was sent to it before.
+    pub(crate) fn is_far(&self) -> bool {
+        self.majority() >= FAR
     }
 
     /// Slows a leader down that nobody uses. Its followers stay as they are: they wait for longer

@@ -35,9 +35,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// A voter that has not answered by then is asked again, among near nodes.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// Where a majority is so far away, a round does not wait for the one before it, and so many begin in one
+/// Where a majority is far, a round does not wait for the one before it, and so many begin in one
 /// round trip: else a read would take two.
-const FAR: Duration = Duration::from_millis(15);
 const FAR_ROUNDS: u32 = 8;
 
 type Waiter = oneshot::Sender<Result<Barrier, ReadError>>;
@@ -178,13 +177,12 @@ impl Inner {
             if waiting.is_empty() {
                 return;
             }
-            let round_trip = self.pace.majority();
-            if round_trip < FAR {
-                self.serve(waiting).await;
-            } else {
+            if self.pace.is_far() {
                 let rounds = self.clone();
                 tokio::spawn(async move { rounds.serve(waiting).await });
-                tokio::time::sleep(round_trip / FAR_ROUNDS).await;
+                tokio::time::sleep(self.pace.majority() / FAR_ROUNDS).await;
+            } else {
+                self.serve(waiting).await;
             }
         }
     }

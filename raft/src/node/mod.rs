@@ -62,6 +62,7 @@ use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
 use crate::group::pace::{self, Pace};
+use crate::group::proposals::Proposals;
 use crate::group::read_index::Rounds;
 use crate::group::read_lease::OwnLease;
 use crate::group::reserved::Queue;
@@ -669,6 +670,7 @@ impl Inner {
             calm: Calm::default(),
             measured: Measured::default(),
             load: Load::default(),
+            proposals: Proposals::new(raft.clone()),
             raft,
             shared,
             calls: self.calls.clone(),

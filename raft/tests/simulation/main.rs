@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod bank;
+mod batches;
 mod clients;
 mod clocks;
 mod damage;

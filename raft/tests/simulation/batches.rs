@@ -1,0 +1,55 @@
+//! What many writers at once cost a leader's disk, and that few do not wait for each other.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use crate::clients::{put, within};
+use crate::world::{PATIENCE, Settings, Shared, run_all};
+
+const PUTS: u64 = 20;
+
+/// Writers that pause for a moment of their own before each put. The leader's syncs for a hundred puts, and
+/// the time that a put took on average.
+async fn write(world: &Shared, writers: u64) -> (u64, Duration) {
+    let leader = world.await_leader().await;
+    let (group, key) = world.group_of(leader, "default", b"key").unwrap();
+    let syncs = || world.raft(leader).unwrap().log().stats().syncs;
+    let before = syncs();
+    let writer = async |_| {
+        let mut took = Duration::ZERO;
+        for _ in 0..PUTS {
+            tokio::time::sleep(Duration::from_millis(world.roll(8))).await;
+            let began = Instant::now();
+            let proposed = group.propose(put(key.clone(), "value".into()), within(PATIENCE));
+            proposed.await.unwrap();
+            took += began.elapsed();
+            world.count_answer();
+        }
+        took
+    };
+    let took: Duration = join_all((0..writers).map(writer)).await.into_iter().sum();
+    let puts = writers * PUTS;
+    ((syncs() - before) * 100 / puts, took / puts as u32)
+}
+
+#[test]
+fn many_writers_share_the_leaders_syncs() {
+    let settings = Settings {
+        distance: Duration::from_millis(1),
+        memory_bytes: 64 << 20,
+        segment_bytes: 1 << 20,
+        purge_entries: 100_000,
+        ..Settings::default()
+    };
+    let name = "many_writers_share_the_leaders_syncs";
+    run_all(name, 2, &settings, |world| async move {
+        let (_, alone) = write(&world, 1).await;
+        let (syncs, took) = write(&world, 64).await;
+        println!("{syncs} syncs for 100 puts, which took {took:?}, and {alone:?} alone");
+        if syncs > 6 || took > 2 * alone {
+            world.report_violation(format!("{syncs} syncs for 100 puts, which took {took:?}"));
+        }
+    });
+}
