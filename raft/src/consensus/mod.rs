@@ -7,6 +7,7 @@ pub(crate) mod lease_wait;
 pub(crate) mod log_store;
 pub(crate) mod network;
 mod probes;
+mod rivals;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_nearby;

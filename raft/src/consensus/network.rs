@@ -26,6 +26,7 @@ use quorate_types::{NodeId, RangeId};
 
 use crate::consensus::append_batching::{Merged, Paced};
 use crate::consensus::probes::{Election, Probed};
+use crate::consensus::rivals::Rivals;
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::types::{
     Consensus, LogId, Vote, log_id_from_wire, log_id_term, log_id_to_wire, payload_of,
@@ -61,6 +62,7 @@ pub(crate) struct Factory {
 pub(crate) struct Acknowledged {
     upto: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
+    pub(crate) rivals: Rivals,
     /// How full each follower's memory is, in percent.
     memory: Mutex<BTreeMap<NodeId, u32>>,
     /// How full it is at most at the followers that make a majority with the leader.
@@ -391,7 +393,11 @@ impl RaftNetworkV2<Consensus> for Network {
             .call(Class::Consensus, body, pace::patient(option.hard_ttl()))
             .await
         {
-            Ok(Body::VoteResponse(response)) => Ok(vote_response_from_wire(&response)),
+            Ok(Body::VoteResponse(mut response)) => {
+                let term = vote_to_wire(&request.vote).term;
+                response.granted &= !self.acknowledged.rivals.gives_way(term);
+                Ok(vote_response_from_wire(&response))
+            }
             other => Err(unexpected(other)),
         }
     }

@@ -668,7 +668,14 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
 async fn serve_vote(group: &Group, request: &wire::VoteRequest) -> Body {
     let vote = vote_request_from_wire(request);
     let response = if request.pre_vote {
-        group.raft.pre_vote(vote).await
+        let (rival, last) = (request.vote.unwrap_or_default(), vote.last_log_id);
+        group.raft.pre_vote(vote).await.inspect(|own| {
+            // The longer log goes first, then the lower number.
+            if own.vote_granted && (last > own.last_log_id || rival.node < group.id) {
+                let rivals = &group.acknowledged.rivals;
+                rivals.give_way(rival.term, group.pace.patience());
+            }
+        })
     } else {
         group.raft.vote(vote).await
     };

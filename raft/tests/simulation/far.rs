@@ -70,8 +70,7 @@ async fn costs(world: Shared, round_trip: Duration) {
     fail_over(&world, leader, round_trip).await;
 }
 
-/// As long as with near nodes, and some round trips. One in four times the votes are split at first,
-/// and it takes a second campaign.
+/// As long as with near nodes, and some round trips.
 async fn fail_over(world: &Shared, leader: usize, round_trip: Duration) {
     world.kill(leader);
     let took = timed(async {
@@ -114,6 +113,35 @@ fn nodes_80_ms_apart() {
 #[test]
 fn nodes_250_ms_apart() {
     at("nodes_250_ms_apart", 250);
+}
+
+#[test]
+fn two_that_are_left_do_not_split_their_votes() {
+    let settings = Settings {
+        distance: Duration::from_millis(40),
+        ..Settings::default()
+    };
+    let name = "two_that_are_left_do_not_split_their_votes";
+    run_all(name, 1, &settings, |world| async move {
+        let mut splits = 0;
+        for _ in 0..30 {
+            let leader = world.await_leader().await;
+            // Long enough for the pace to follow the distance.
+            for _ in 0..30 {
+                timed_put(&world, leader).await;
+            }
+            let term = |node| world.group(node).unwrap().leads_in().unwrap();
+            let before = term(leader);
+            world.kill(leader);
+            splits += term(world.await_leader().await) - before - 1;
+            world.restart(leader).await.unwrap();
+        }
+        println!("{splits} terms are lost in 30 fail-overs");
+        // Where nobody gives way it is one in four.
+        if splits > 2 {
+            world.report_violation(format!("{splits} terms are lost"));
+        }
+    });
 }
 
 #[test]
