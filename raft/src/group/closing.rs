@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, command};
@@ -13,7 +12,7 @@ use quorate_types::Revision;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use tokio::time::Instant;
 
-use crate::group::{Group, ProposeError, ReadError};
+use crate::group::{Group, ProposeError, ReadError, leader_calls};
 
 impl Group {
     /// Makes reads at `revision` complete here: waits until it is closed, and has the leader close
@@ -30,14 +29,8 @@ impl Group {
                     revision: revision.0,
                 });
                 let left = deadline.saturating_duration_since(Instant::now());
-                let asked = self
-                    .calls
-                    .call(leader, Class::Consensus, self.range.0, body, left)
-                    .await;
-                match asked {
-                    Ok(Body::ReadIndexResponse(answer)) if answer.ok => {}
-                    Ok(_) | Err(_) => return Err(ReadError::NotLeader { hint: Some(leader) }),
-                }
+                let group = (&self.raft, &*self.calls, self.range);
+                leader_calls::ask(group, leader, body, left).await?;
             }
             None => return Err(ReadError::NotLeader { hint: None }),
         }

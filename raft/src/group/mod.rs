@@ -4,6 +4,7 @@ pub(crate) mod claims;
 mod closing;
 pub(crate) mod committed_view;
 pub(crate) mod compare;
+mod leader_calls;
 pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;

@@ -69,8 +69,8 @@ impl Proposals {
         }
     }
 
-    /// Sends a command on its way; without `may_wait`, at once. None: the replica has stopped, and the
-    /// command has no effect. If it stops later, the answer is dropped.
+    /// Sends a command on its way; without `may_wait` it begins no batch. None: the replica has stopped,
+    /// and the command has no effect. If it stops later, the answer is dropped.
     pub(crate) async fn send(
         &self,
         command: CommandBytes,

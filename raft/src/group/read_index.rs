@@ -28,7 +28,7 @@ use crate::consensus::state_machine::AppliedAt;
 use crate::consensus::types::{Vote, log_id_term, vote_to_wire};
 use crate::group::pace::Pace;
 use crate::group::wrong_leases::WrongLeases;
-use crate::group::{RangeRaft, ReadError};
+use crate::group::{RangeRaft, ReadError, leader_calls};
 
 /// A round that has no answer by then has none, among near nodes.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -317,28 +317,10 @@ impl Inner {
 
     /// A follower's round: the leader does one, and tells what came of it.
     async fn ask(&self, leader: NodeId) -> Result<Barrier, ReadError> {
-        let body = Body::ReadIndex(wire::ReadIndexRequest {});
-        let hint = Some(leader);
-        match self
-            .calls
-            .call(
-                leader,
-                Class::Consensus,
-                self.range.0,
-                body,
-                self.patience(),
-            )
-            .await
-        {
-            Ok(Body::ReadIndexResponse(answer)) if answer.ok => {
-                let wire::LogId { term, index } = answer.log_id.unwrap_or_default();
-                Ok(Barrier { term, index })
-            }
-            Ok(Body::ReadIndexResponse(answer)) => {
-                let hint = (answer.leader_hint != 0).then_some(NodeId(answer.leader_hint));
-                Err(ReadError::NotLeader { hint })
-            }
-            Ok(_) | Err(_) => Err(ReadError::NotLeader { hint }),
-        }
+        let group = (&self.raft, &*self.calls, self.range);
+        let question = Body::ReadIndex(wire::ReadIndexRequest {});
+        let answer = leader_calls::ask(group, leader, question, self.patience()).await?;
+        let wire::LogId { term, index } = answer.log_id.unwrap_or_default();
+        Ok(Barrier { term, index })
     }
 }

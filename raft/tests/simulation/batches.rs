@@ -1,4 +1,4 @@
-//! What many writers at once cost a leader's disk, and that few do not wait for each other.
+//! What many writers at once cost a leader's disk, and how long they wait for each other.
 
 use std::time::Duration;
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_types::Revision;
 use tokio::time::Instant;
 
 use crate::clients::{put, within};
@@ -140,6 +141,49 @@ fn two_that_are_left_do_not_split_their_votes() {
         // Where nobody gives way it is one in four.
         if splits > 2 {
             world.report_violation(format!("{splits} terms are lost"));
+        }
+    });
+}
+
+#[test]
+fn a_follower_waits_for_no_leader_that_has_been_replaced() {
+    let round_trip = Duration::from_millis(80);
+    let settings = Settings {
+        distance: round_trip / 2,
+        ..Settings::default()
+    };
+    let name = "a_follower_waits_for_no_leader_that_has_been_replaced";
+    run_all(name, 3, &settings, |world| async move {
+        let leader = world.await_leader().await;
+        for _ in 0..30 {
+            timed_put(&world, leader).await;
+        }
+        let follower = world.all().find(|node| *node != leader).unwrap();
+        let group = world.group(follower).unwrap();
+        world.isolate(leader);
+        let is_replaced = || group.leader().is_some_and(|now| now != id_of(leader));
+        let reads = async {
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            group.read_barrier(within(PATIENCE)).await.unwrap_err();
+        };
+        let closes = async {
+            let revision = Revision(world.clock_now());
+            group
+                .close_at(revision, within(PATIENCE))
+                .await
+                .unwrap_err();
+        };
+        let elects = async {
+            while !is_replaced() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let (read, closed, elected) = futures::join!(timed(reads), timed(closes), timed(elects));
+        println!("elected after {elected:?}; reads waited for {read:?}, closing for {closed:?}");
+        if read.max(closed) > elected + WORK {
+            world.report_violation(format!(
+                "{read:?} and {closed:?}, elected after {elected:?}"
+            ));
         }
     });
 }
