@@ -134,6 +134,12 @@ impl Liveness {
         self.is_reachable(node, now) && self.peers.get(&node).is_some_and(|it| now >= it.steady_at)
     }
 
+    /// Whether it is, and has not just come back: after a cut, other nodes may reach it seconds later than this one.
+    pub fn has_stayed(&mut self, node: NodeId, now: Duration) -> bool {
+        let came_back = self.peers.get(&node).and_then(|peer| peer.returns.back());
+        came_back.is_none_or(|at| now >= *at + STEADY_AFTER) && self.is_steady(node, now)
+    }
+
     /// What is known of a peer.
     pub fn look(&mut self, node: NodeId, now: Duration) -> PeerLiveness {
         let (reachable, steady) = (self.is_reachable(node, now), self.is_steady(node, now));
@@ -294,6 +300,18 @@ mod tests {
         assert_eq!(liveness.look(PEER, ms(0)).phi, PHI_SHOWN_MAX);
         assert!(!liveness.beat(PEER, ms(0)));
         assert!(liveness.is_steady(PEER, ms(0)));
+    }
+
+    #[test]
+    fn who_comes_back_has_stayed_after_five_seconds() {
+        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
+        beats(&mut liveness, 0, 1_000);
+        assert!(liveness.has_stayed(PEER, ms(1_000)));
+        silence(&mut liveness, 1_000, 3_000);
+        assert!(!liveness.has_stayed(PEER, ms(3_000)));
+        beats(&mut liveness, 3_000, 8_000);
+        assert!(liveness.is_steady(PEER, ms(7_999)) && !liveness.has_stayed(PEER, ms(7_999)));
+        assert!(liveness.has_stayed(PEER, ms(8_000)));
     }
 
     #[test]

@@ -188,6 +188,12 @@ impl Inbound {
         self.liveness.lock().is_steady(node, now)
     }
 
+    /// Whether it is, and has not just come back.
+    pub(crate) fn has_stayed(&self, node: NodeId) -> bool {
+        let now = self.origin.elapsed();
+        self.liveness.lock().has_stayed(node, now)
+    }
+
     /// The usual round trip to a peer; none: it was not measured.
     pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.round_trips.lock().get(&node)?.usual()
