@@ -14,7 +14,7 @@ use crate::consensus::types::{CommandBytes, Waiting, Written};
 use crate::group::RangeRaft;
 
 /// With fewer under way than this, a proposal waits for nothing.
-const BUSY: usize = 8;
+const BUSY: usize = 32;
 /// So many wait for nothing either: a larger batch saves little, and processors would stand idle.
 const BATCH_FULL: usize = 128;
 /// The longest wait for those before.

@@ -48,7 +48,8 @@ fn many_writers_share_the_leaders_syncs() {
         let (_, alone) = write(&world, 1).await;
         let (syncs, took) = write(&world, 64).await;
         println!("{syncs} syncs for 100 puts, which took {took:?}, and {alone:?} alone");
-        if syncs > 6 || took > 2 * alone {
+        // Without batches it is 16.
+        if syncs > 8 || took > 2 * alone {
             world.report_violation(format!("{syncs} syncs for 100 puts, which took {took:?}"));
         }
     });
