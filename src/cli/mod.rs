@@ -287,7 +287,7 @@ impl Drop for LeftBehind {
 
 /// A node's tasks run in the order in which they were woken. Tokio would run the one that was woken last
 /// first, and so take each request by itself through all of the code. In order, those that wait pass each
-/// step together, in a quarter less processor time. The switch needs `.cargo/config.toml`.
+/// step together, in less processor time. The switch needs `.cargo/config.toml`.
 fn node_threads() -> Builder {
     #[cfg_attr(not(tokio_unstable), allow(unused_mut))]
     let mut builder = Builder::new_multi_thread();
