@@ -49,7 +49,7 @@ fn many_writers_share_the_leaders_syncs() {
         let (syncs, took) = write(&world, 64).await;
         println!("{syncs} syncs for 100 puts, which took {took:?}, and {alone:?} alone");
         // Without batches it is 16.
-        if syncs > 8 || took > 2 * alone {
+        if syncs > 6 || took > 2 * alone {
             world.report_violation(format!("{syncs} syncs for 100 puts, which took {took:?}"));
         }
     });
