@@ -35,7 +35,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this program knows. A release that adds a log command, or a field that
 /// must not be lost, has a higher one than the release before it.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(8);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes know of disks that take the place of lost ones.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 /// From this version on all nodes know of transactions over several ranges.
