@@ -10,7 +10,7 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{HybridClock, NodeId, Timestamp};
 use tokio::time::Instant;
 
-use crate::clock_offsets::{Clocks, Verdict, is_far};
+use crate::clock_offsets::{Clocks, Offset, Sample, Verdict, is_far};
 use crate::environment::Clock;
 
 /// One clock for all groups of a node.
@@ -26,8 +26,8 @@ pub struct NodeClock {
     correction: AtomicI64,
     cautious: AtomicI64,
     is_judged: AtomicBool,
-    /// See [`Clocks::apart`].
-    apart: AtomicU64,
+    /// See [`Clocks::farthest`].
+    farthest: AtomicU64,
 }
 
 impl NodeClock {
@@ -43,7 +43,7 @@ impl NodeClock {
             correction: AtomicI64::new(0),
             cautious: AtomicI64::new(0),
             is_judged: AtomicBool::new(false),
-            apart: AtomicU64::new(0),
+            farthest: AtomicU64::new(0),
         }
     }
 
@@ -85,13 +85,19 @@ impl NodeClock {
         hybrid.tick(now)
     }
 
-    /// Takes what a peer's clock shows. Returns how far that is ahead of this node's, microseconds.
-    pub fn hear(&self, peer: NodeId, clock: Timestamp) -> i64 {
-        let offset = clock.0.wrapping_sub(self.own().0).cast_signed();
+    /// Records the clock in a peer's heartbeat. The peer read it no earlier than `not_before`, if the
+    /// heartbeat completed a round trip.
+    pub fn hear(&self, peer: NodeId, clock: Timestamp, not_before: Option<Instant>) {
+        // In this order, a pause between the two readings only widens the interval.
+        let difference = clock.0.wrapping_sub(self.own().0).cast_signed();
+        let sample = Sample {
+            difference,
+            round_trip: not_before.map(|at| at.elapsed()),
+            received: self.origin.elapsed(),
+        };
         let mut peers = self.peers.lock();
-        peers.hear(peer, offset);
+        peers.hear(peer, sample);
         self.judge(&peers);
-        offset
     }
 
     /// To be called often: follows a clock that is being set right slowly, forgets who is no peer
@@ -100,20 +106,41 @@ impl NodeClock {
         self.own();
         let mut known = self.peers.lock();
         self.base.store(self.look().1, Ordering::Relaxed);
-        known.keep(peers);
+        known.refresh(peers, self.origin.elapsed());
         self.judge(&known)
     }
 
-    /// To be called often: works out anew how far this clock is from the others, by the round trips to them.
-    pub fn compare(&self, round_trip: impl Fn(NodeId) -> Duration) {
-        let micros = |peer| i64::try_from(round_trip(peer).as_micros()).unwrap_or(i64::MAX);
-        let apart = self.peers.lock().apart(micros);
-        self.apart.store(apart, Ordering::Relaxed);
+    /// Bounds on a peer's clock minus this node's own; `None` if no heartbeat of it has arrived.
+    pub fn offset_of(&self, peer: NodeId) -> Option<Offset> {
+        self.peers.lock().offset(peer)
     }
 
-    /// How far this node's own clock surely is from those of a majority.
-    pub fn apart(&self) -> Duration {
-        Duration::from_micros(self.apart.load(Ordering::Relaxed))
+    /// Whether the clock of one of `nodes` is certainly more than `bound` from this node's own. `nodes`
+    /// is called only if that holds for some peer.
+    pub fn is_any_beyond(&self, bound: Duration, nodes: impl FnOnce() -> Vec<NodeId>) -> bool {
+        let is_beyond = |micros| Duration::from_micros(micros) > bound;
+        if !is_beyond(self.farthest.load(Ordering::Relaxed)) {
+            return false;
+        }
+        let mut offsets = nodes().into_iter().filter_map(|node| self.offset_of(node));
+        offsets.any(|offset| is_beyond(offset.certain().unsigned_abs()))
+    }
+
+    /// How far the clock that assigns a range's revisions may be ahead of [`NodeClock::now`]:
+    /// [`CLOCK_OFFSET_MAX`], or more if the measured offsets do not rule that out. `leader` leads the range.
+    pub fn uncertainty(&self, leader: Option<NodeId>) -> Duration {
+        let peers = self.peers.lock();
+        let verdict = peers.verdict();
+        let latest = leader.map_or(verdict.latest, |leader| peers.latest_with(leader));
+        let ahead = u64::try_from(latest.saturating_sub(verdict.correction)).unwrap_or(0);
+        Duration::from_micros(ahead).max(CLOCK_OFFSET_MAX)
+    }
+
+    /// A time that the own clock of every known node has reached.
+    pub fn earliest(&self) -> Timestamp {
+        let own = self.own();
+        let earliest = self.peers.lock().verdict().earliest;
+        Timestamp(own.0.saturating_add_signed(earliest))
     }
 
     fn look(&self) -> (Timestamp, i64) {
@@ -128,7 +155,7 @@ impl NodeClock {
         let by = base - self.base.swap(base, Ordering::Relaxed);
         if is_far(by) {
             tracing::warn!(by_ms = by / 1_000, "this node's clock has jumped");
-            peers.own_jumped(by);
+            peers.own_jumped(by, self.origin.elapsed());
             self.judge(&peers);
         }
     }
@@ -137,6 +164,7 @@ impl NodeClock {
         let verdict = peers.verdict();
         self.correction.store(verdict.correction, Ordering::Relaxed);
         self.cautious.store(verdict.cautious, Ordering::Relaxed);
+        self.farthest.store(peers.farthest(), Ordering::Relaxed);
         self.is_judged.store(peers.are_known(), Ordering::Relaxed);
         verdict
     }

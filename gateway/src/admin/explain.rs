@@ -8,7 +8,6 @@ use std::time::Duration;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::staleness::{HolderOutlook, visible_after};
 use quorate_proto::v1;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Mode, NodeId, RangeId, Timestamp, per_mille};
 
 use crate::admin::recent_latencies::Kind;
@@ -292,7 +291,7 @@ impl Gateway {
         let group = self.node().group(range);
         let age = group.as_ref().map(|group| {
             let closed = Timestamp(group.closed().0);
-            self.node().now().saturating_duration_since(closed) + CLOCK_OFFSET_MAX
+            self.node().now().saturating_duration_since(closed) + group.clock_uncertainty()
         });
         Seen {
             holders: self

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_cluster::catalog::{CatalogView, RangeView};
+use quorate_cluster::clock_offsets::is_far;
 use quorate_cluster::merges::{nearer, with_old_names};
 use quorate_cluster::transport::CallError;
 use quorate_eventual::quorum::Holders;
@@ -22,7 +23,6 @@ use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::{EventualAnswer, EventualHandler, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Timestamp};
 use tokio::time::Instant;
 
@@ -105,13 +105,10 @@ impl Peers for RaftPeers {
         let catalog = self.0.catalog();
         let present = catalog.nodes().iter().filter(|node| !node.removed);
         let is_near = |node: &NodeId| {
-            let offset = self.0.peer_clock_offset_ms(*node);
+            // The lower end: values must not be removed early by a clock that may be ahead.
+            let offset = self.0.peer_clock_offset(*node);
             let heard = self.0.peer_reachable(*node);
-            *node == self.0.node_id()
-                || heard
-                    && offset.is_some_and(|offset| {
-                        u128::from(offset.unsigned_abs()) <= CLOCK_OFFSET_MAX.as_millis()
-                    })
+            *node == self.0.node_id() || heard && offset.is_some_and(|offset| !is_far(offset.lower))
         };
         let (near, all) = present.fold((0, 0), |(near, all), node| {
             (near + usize::from(is_near(&node.id)), all + 1)

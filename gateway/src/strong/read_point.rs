@@ -136,10 +136,13 @@ impl Gateway {
         spent: Spent,
         deadline: Instant,
     ) -> Result<ReadSnapshot, Unserved> {
-        self.not_in_future(at).map_err(Unserved::Refused)?;
         let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
-        group.close_at(at, limit).await?;
-        let staleness = Some(age_bound(self.node().now(), at));
+        // A revision that the range has closed is readable, also if this node's clock is behind it.
+        if let Err(error) = group.close_at(at, limit).await {
+            self.not_in_future(at).map_err(Unserved::Refused)?;
+            return Err(error.into());
+        }
+        let staleness = Some(self.age_bound(group, at));
         Ok(ReadSnapshot {
             at: Some(at),
             revision: at,
@@ -162,8 +165,8 @@ impl Gateway {
         })
     }
 
-    /// `bounded`: served while own clock - closed <= age - clock offset. A closed timestamp that is
-    /// too old, as on an idle range, is raised on demand.
+    /// `bounded`: served while own clock - closed <= age - clock uncertainty. A closed timestamp
+    /// that is too old, as on an idle range, is raised on demand.
     async fn stand_within(
         &self,
         group: &Arc<Group>,
@@ -173,7 +176,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<ReadSnapshot, Unserved> {
         let Some(allowed) = age
-            .checked_sub(CLOCK_OFFSET_MAX)
+            .checked_sub(group.clock_uncertainty())
             .filter(|left| !left.is_zero())
         else {
             // Closer than clocks are: only a confirmed read is known to be as fresh.
@@ -196,8 +199,8 @@ impl Gateway {
         } else {
             group.close_at(target, limit).await
         };
-        let now = self.node().now();
-        if age_of(now, group.closed()) <= allowed {
+        let best = self.age_bound(group, group.closed());
+        if best <= age {
             return Ok(self.newest(group, spent.confirmed()));
         }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
@@ -205,12 +208,11 @@ impl Gateway {
         {
             return Err(Unserved::Elsewhere { hint: Some(leader) });
         }
-        let best = Some(age_bound(now, group.closed()));
         let range = group.range_id();
         Err(Unserved::NotNow(GatewayError::StalenessExceeded {
             range,
             wanted: age,
-            best,
+            best: Some(best),
         }))
     }
 
@@ -223,9 +225,14 @@ impl Gateway {
         range.is_some_and(|(_, range)| !has_majority(range, &self.missing(range)))
     }
 
+    /// How old the state at `closed` is at the most, on anybody's clock.
+    fn age_bound(&self, group: &Group, closed: Revision) -> Duration {
+        age_of(self.node().now(), closed) + group.clock_uncertainty()
+    }
+
     /// The newest state here: a prefix of the log that has at least all that is closed.
     pub(crate) fn newest(&self, group: &Group, spent: Spent) -> ReadSnapshot {
-        let staleness = Some(age_bound(self.node().now(), group.closed()));
+        let staleness = Some(self.age_bound(group, group.closed()));
         ReadSnapshot {
             at: None,
             revision: group.applied_revision(),
@@ -252,9 +259,4 @@ async fn close(group: &Group, wanted: Revision, deadline: Instant) -> Result<(),
 
 fn age_of(now: Timestamp, closed: Revision) -> Duration {
     now.saturating_duration_since(Timestamp(closed.0))
-}
-
-/// How old the state at `closed` is at the most, on anybody's clock.
-fn age_bound(now: Timestamp, closed: Revision) -> Duration {
-    age_of(now, closed) + CLOCK_OFFSET_MAX
 }

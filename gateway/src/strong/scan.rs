@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Operation, Partitioning, ReadLevel, Revision, Timestamp, prefix_end};
 use tokio::time::Instant;
@@ -238,7 +237,7 @@ impl Gateway {
             ReadLevel::Bounded(age) => {
                 // Each was fresh enough when asked; the ones asked first may not be any more.
                 let now = self.node().now();
-                let allowed = age.saturating_sub(CLOCK_OFFSET_MAX);
+                let allowed = age.saturating_sub(self.node().clock_uncertainty());
                 let least = Revision(now.saturating_sub(allowed / 2).0);
                 let fresh = now.saturating_duration_since(Timestamp(oldest.0)) <= allowed;
                 Ok(if fresh { oldest } else { least.max(oldest) })

@@ -64,7 +64,8 @@ impl LeaseWait {
         let awaited =
             to_wait_out(lease, voted, commands).filter(|it| it.ends != self.waited_out)?;
         self.waited_out = awaited.ends;
-        let now = self.clock.surely(false)?;
+        // The lease ends by its holder's clock, which may be behind this node's.
+        let now = self.clock.earliest();
         let left = awaited.ends.saturating_sub(now.0).min(awaited.lasts);
         (left > 0).then(|| Duration::from_micros(left))
     }

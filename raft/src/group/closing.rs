@@ -15,6 +15,12 @@ use tokio::time::Instant;
 use crate::group::{Group, ProposeError, ReadError, leader_calls};
 
 impl Group {
+    /// How far the clock behind this range's revisions may be ahead of this node's. Add it to an age
+    /// that is computed from a revision. At least [`CLOCK_OFFSET_MAX`].
+    pub fn clock_uncertainty(&self) -> Duration {
+        self.clock.uncertainty(self.leader())
+    }
+
     /// Makes reads at `revision` complete here: waits until it is closed, and has the leader close
     /// it where nothing else does.
     pub async fn close_at(&self, revision: Revision, deadline: Instant) -> Result<(), ReadError> {

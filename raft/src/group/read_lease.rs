@@ -6,9 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
+use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal::{Command, ReadLease, command};
-use quorate_types::Timestamp;
+use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
 use crate::group::read_index::Barrier;
@@ -60,14 +62,15 @@ fn command_of(lease: ReadLease) -> Command {
 
 impl Group {
     /// As [`Group::read_barrier_of`] a key, or of the range, by this leader's lease: right if no two clocks
-    /// are more than `bound` apart. None: it holds none now, or its clock is known to be past the bound.
+    /// are more than `bound` apart. None: it holds none now, or a replica's clock is known to be past the
+    /// bound.
     pub async fn read_by_lease(
         self: &Arc<Self>,
         key: Option<&[u8]>,
         bound: Duration,
         deadline: Instant,
     ) -> Option<Result<ReadPoint, ReadError>> {
-        if !self.is_leader() || self.clock.apart() > bound {
+        if !self.is_leader() || self.clock.is_any_beyond(bound, || self.member_nodes()) {
             return None;
         }
         let now = Instant::now();
@@ -93,6 +96,13 @@ impl Group {
                 Err(error) => Err(error),
             },
         )
+    }
+
+    /// The nodes of all voters and learners: any of them may have to wait out the lease.
+    fn member_nodes(&self) -> Vec<NodeId> {
+        let metrics = self.raft.server_metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        membership.nodes().map(|(id, _)| node_of(*id)).collect()
     }
 
     /// Renews it for as long as this replica leads and reads come.

@@ -350,7 +350,6 @@ impl Inner {
         wire::NodeBeat {
             started: self.started,
             catalog_epoch: catalog.epoch(),
-            clock: self.clock.own().0,
             version: CLUSTER_VERSION.0,
             disk: Some(self.disks.own()),
             reached: self.log.stats().reached,

@@ -113,8 +113,6 @@ pub(crate) struct PeerState {
     pub(crate) started: u64,
     /// When that start was first heard of.
     known_since: Instant,
-    /// The peer's clock minus ours, microseconds, delay included.
-    pub(crate) clock_offset: i64,
     /// The newest version of a cluster that its program knows.
     pub(crate) version: ClusterVersion,
     pub(crate) catalog_epoch: u64,
@@ -534,6 +532,8 @@ impl Inner {
             Some(_) | None => (0, Duration::ZERO),
         };
         wire::NodeBeat {
+            // Read after `held`, so that it lies within the round trip that the peer measures.
+            clock: self.clock.own().0,
             sent: self.beat_time(),
             echo,
             held: u64::try_from(held.as_micros()).unwrap_or(u64::MAX),
@@ -548,11 +548,13 @@ impl Inner {
         self.started.wrapping_add(passed)
     }
 
-    fn measure(&self, from: NodeId, beat: &wire::NodeBeat) {
+    /// Records the round trip that a heartbeat completes. Returns the earliest time it can have been sent.
+    fn measure(&self, from: NodeId, beat: &wire::NodeBeat) -> Option<Instant> {
+        let arrived = Instant::now();
         let sent_ago = self.beat_time().wrapping_sub(beat.echo);
         let lives = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         if beat.echo == 0 || sent_ago > lives || beat.held > sent_ago {
-            return;
+            return None;
         }
         let round_trip = Duration::from_micros(sent_ago - beat.held);
         let mut round_trips = self.inbound.round_trips.lock();
@@ -560,10 +562,12 @@ impl Inner {
             .entry(from)
             .or_default()
             .take(round_trip, beat.echo);
+        arrived.checked_sub(round_trip)
     }
 
     fn take_beat(&self, from: NodeId, beat: &wire::NodeBeat) {
-        self.measure(from, beat);
+        let not_before = self.measure(from, beat);
+        self.clock.hear(from, Timestamp(beat.clock), not_before);
         if self.inbound.take_beat_of(from) {
             tracing::info!(peer = %from, "heard again");
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())
@@ -584,7 +588,6 @@ impl Inner {
             agreed,
             known_since: known.map_or_else(Instant::now, |known| known.known_since),
             started: beat.started,
-            clock_offset: self.clock.hear(from, Timestamp(beat.clock)),
             version: ClusterVersion(beat.version),
             catalog_epoch: beat.catalog_epoch,
             disk: beat.disk.unwrap_or_default(),

@@ -114,13 +114,11 @@ impl Inner {
         }
     }
 
-    /// Takes over the round trips that beats have measured, and what follows from them for this node's clock.
+    /// Takes over the round trips that beats have measured.
     fn follow_distances(&self) {
         let view = self.catalog.borrow().clone();
         let round_trip = |peer| self.inbound.round_trip(peer);
         self.distances.follow(&view, self.node, round_trip);
-        self.clock
-            .compare(|peer| round_trip(peer).unwrap_or_default());
     }
 
     /// Has each group follow the round trips to its voters, and how many others are awake.
@@ -164,7 +162,7 @@ impl Inner {
     fn judge_clock(&self, peers: &[NodeId], far: u64) -> u64 {
         let verdict = self.clock.tend(peers);
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.correction as f64 / 1e6);
-        if verdict == Verdict::default() {
+        if !verdict.is_alarming() {
             self.alarms.clear(Subject::Clock);
             return 0;
         }

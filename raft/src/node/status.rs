@@ -7,6 +7,7 @@ use bytes::Bytes;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
+use quorate_cluster::clock_offsets::Offset;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
@@ -109,14 +110,19 @@ impl RaftNode {
         self.inner.ask_report(node, of_no_replica()).await?.node
     }
 
-    /// How a peer's clock differs from this node's, as its last beat showed (delay included).
+    /// The part of a peer's clock offset that message delay cannot explain, milliseconds.
     pub fn peer_clock_offset_ms(&self, node: NodeId) -> Option<i64> {
-        self.inner
-            .inbound
-            .peers
-            .lock()
-            .get(&node)
-            .map(|p| p.clock_offset / 1_000)
+        Some(self.peer_clock_offset(node)?.certain() / 1_000)
+    }
+
+    /// Bounds on a peer's clock minus this node's; `None` if no heartbeat of it has arrived.
+    pub fn peer_clock_offset(&self, node: NodeId) -> Option<Offset> {
+        self.inner.clock.offset_of(node)
+    }
+
+    /// As [`crate::Group::clock_uncertainty`], for a range whose leader is not known.
+    pub fn clock_uncertainty(&self) -> Duration {
+        self.inner.clock.uncertainty(None)
     }
 }
 
