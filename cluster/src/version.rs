@@ -51,6 +51,8 @@ pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on all nodes know of regions, leases for reads, and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
+/// From this version on all nodes know the steps of a linearizable read of several ranges.
+pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.

@@ -32,6 +32,7 @@ use crate::request::request_ids::RequestIds;
 use crate::request::response::{Answer, effect_of, hold, payload_bytes, receipt_in};
 use crate::request::schema::Schemas;
 use crate::request::validate;
+use crate::strong::linearizable_snapshot::SnapshotQueues;
 use crate::watch::limits::Watches;
 
 /// Ranges without a replica here whose last server is remembered; beyond, all are forgotten.
@@ -68,6 +69,7 @@ struct Shared {
     watches: Watches,
     schemas: Schemas,
     attempts: OwnAttempts,
+    snapshot_queues: SnapshotQueues,
     passwords: Passwords,
     accounts: Accounts,
     jwts: Jwts,
@@ -105,6 +107,7 @@ impl Gateway {
             watches: Watches::default(),
             schemas: Schemas::default(),
             attempts: OwnAttempts::default(),
+            snapshot_queues: SnapshotQueues::default(),
             passwords: Passwords::default(),
             accounts: Accounts::default(),
             jwts: Jwts::default(),
@@ -127,6 +130,11 @@ impl Gateway {
     /// Its transactions over several ranges.
     pub(crate) fn attempts(&self) -> &OwnAttempts {
         &self.shared.attempts
+    }
+
+    /// Its linearizable reads of several ranges that wait to pause writes.
+    pub(crate) fn snapshot_queues(&self) -> &SnapshotQueues {
+        &self.shared.snapshot_queues
     }
 
     /// Passwords that are looked at.

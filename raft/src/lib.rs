@@ -16,6 +16,7 @@ pub use group::committed_view::CommittedView;
 pub use group::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
 pub use group::reserved::Reserved;
 pub use group::saving::PageWanted;
+pub use group::write_gate::{WRITE_PAUSE_MAX, WritePause, WritePermit};
 pub use group::{Group, ProposeError, Proposed, ReadError, ReadPoint};
 pub use node::backlog::MemoryFull;
 pub use node::disks::{DiskFault, Standing};

@@ -1,8 +1,8 @@
 //! Scans: pages of a prefix or an interval in key order, all of one snapshot, over one range or
 //! many.
 //!
-//! A scan of several ranges reads all of them at one revision: at least what every range had last
-//! when asked after the scan came (`linearizable`), what all have closed (`bounded`, `stale`), or
+//! A scan of several ranges reads all of them at one revision: one that shows their state at a
+//! moment during the scan (`linearizable_snapshot`), what all have closed (`bounded`, `stale`), or
 //! what the session has seen. Each range closes that revision before it is read. The revision
 //! travels in the page token, so later pages, through any gateway, belong to the same snapshot.
 //! Keyspaces without history cannot do that: they serve one page of one range, or stale pages.
@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Operation, Partitioning, ReadLevel, Revision, Timestamp, prefix_end};
@@ -217,6 +218,14 @@ impl Gateway {
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<Revision, GatewayError> {
+        let has_dots = |range: &&RangeView| !scan.session.wanted(range.id).dots.is_empty();
+        if self.verifies_snapshot(scan) {
+            if ranges.iter().any(has_dots) {
+                // Waits until the logs have committed the session's eventual writes.
+                self.ask_all(scan, ranges).await?;
+            }
+            return Box::pin(self.linearizable_revision(ranges, scan.context.deadline)).await;
+        }
         let known = self.ask_all(scan, ranges).await?;
         let newest = known.iter().copied().max().unwrap_or(Revision::ZERO);
         let wanted = ranges
@@ -224,7 +233,6 @@ impl Gateway {
             .map(|range| scan.session.wanted(range.id).revision)
             .max();
         // What a session has seen and the log has committed lately is not in the oldest state.
-        let has_dots = |range: &&RangeView| !scan.session.wanted(range.id).dots.is_empty();
         let oldest = if ranges.iter().any(has_dots) {
             newest
         } else {
@@ -238,6 +246,10 @@ impl Gateway {
                 // Each was fresh enough when asked; the ones asked first may not be any more.
                 let now = self.node().now();
                 let allowed = age.saturating_sub(self.node().clock_uncertainty());
+                if allowed.is_zero() {
+                    // No clock can show that an older state is fresh enough.
+                    return Ok(newest.max(oldest));
+                }
                 let least = Revision(now.saturating_sub(allowed / 2).0);
                 let fresh = now.saturating_duration_since(Timestamp(oldest.0)) <= allowed;
                 Ok(if fresh { oldest } else { least.max(oldest) })
@@ -250,6 +262,12 @@ impl Gateway {
                 })
             }
         }
+    }
+
+    /// Whether the scan is linearizable, and all nodes know how to verify its snapshot.
+    fn verifies_snapshot(&self, scan: &Scan<'_>) -> bool {
+        scan.level == ReadLevel::Linearizable
+            && self.node().catalog().cluster_version() >= LINEARIZABLE_SCANS_VERSION
     }
 
     /// Asks all ranges what they have last, by the level.

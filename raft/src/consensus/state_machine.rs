@@ -64,6 +64,8 @@ pub struct AppliedAt {
     pub floor: Revision,
     /// Of the last command that could change a key.
     pub last_change: Revision,
+    /// No entry after this index has changed a key. Replicas may differ in how close the bound is.
+    pub changed_index: u64,
     /// Puts must have been held against unique indexes under it; 0: they need not.
     pub guard: u64,
     /// The log has ended the range: others have its keys.
@@ -246,6 +248,11 @@ impl RangeMachine {
     }
 
     fn publish(&self) {
+        self.publish_with(None);
+    }
+
+    /// `changed_index`: as in [`AppliedAt`]; `None`: the last applied entry may have changed a key.
+    fn publish_with(&self, changed_index: Option<u64>) {
         let machine = self.shared.machine.lock();
         let (term, index) = self
             .applied
@@ -263,6 +270,7 @@ impl RangeMachine {
             may_write: machine.transactions().writers().next().is_some(),
             floor: machine.floor(),
             last_change: machine.last_change(),
+            changed_index: changed_index.unwrap_or(index),
             guard: machine.guard(),
             has_ended: machine.ended().is_some(),
         };
@@ -338,7 +346,8 @@ impl RangeMachine {
             feed.push(events, machine.complete());
         }
         drop(machine);
-        self.publish();
+        let changed_index = self.shared.applied.borrow().changed_index;
+        self.publish_with((!changed).then_some(changed_index));
         for (responder, reply) in answers {
             responder.send(reply);
         }

@@ -16,6 +16,7 @@ pub(crate) mod recent_events;
 pub(crate) mod reserved;
 pub(crate) mod saving;
 pub(crate) mod voters;
+pub(crate) mod write_gate;
 mod wrong_leases;
 
 use std::collections::BTreeSet;
@@ -53,6 +54,7 @@ use crate::group::read_index::{Barrier, Rounds};
 use crate::group::read_lease::OwnLease;
 use crate::group::recent_events::Subscriber;
 use crate::group::reserved::{Queue, Turn};
+use crate::group::write_gate::{WriteGate, is_gated};
 use crate::machine::etcd::Revisions;
 use crate::machine::leases::{Lease, LeaseName};
 use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
@@ -185,6 +187,8 @@ pub struct Group {
     pub(crate) proposals: Proposals,
     pub(crate) rounds: Rounds,
     pub(crate) lease: OwnLease,
+    /// Pauses of writes for scans of several ranges.
+    pub(crate) gate: WriteGate,
     /// A revision is being closed that no read waits for.
     pub(crate) is_closing: AtomicBool,
     /// From where it is asked as the leader.
@@ -349,10 +353,12 @@ impl Group {
         let bytes = CommandBytes::encode(&command);
         let is_held = self.range != RangeId::META && is_held(command.operation.as_ref());
         let is_queued = self.queue.is_before(command.operation.as_ref());
+        let is_gated = is_gated(command.operation.as_ref());
         drop(command);
         let way = Way {
             is_held,
             is_queued,
+            is_gated,
             waits,
         };
         self.decide(bytes, way, started, deadline)
@@ -378,6 +384,11 @@ impl Group {
                 retry_after: full.retry_after,
             })?;
         }
+        let _permit = if way.is_gated {
+            Some(self.admit_write(started, deadline).await)
+        } else {
+            None
+        };
         let mut refusals = 0;
         let mut turn: Option<Turn<'_>> = None;
         if way.is_queued {
@@ -673,6 +684,8 @@ struct Way {
     is_held: bool,
     /// Others wait for one of its keys.
     is_queued: bool,
+    /// It waits while a scan pauses writes.
+    is_gated: bool,
     /// It waits for reserved keys, or else is refused.
     waits: bool,
 }

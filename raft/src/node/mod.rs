@@ -66,6 +66,7 @@ use crate::group::proposals::Proposals;
 use crate::group::read_index::Rounds;
 use crate::group::read_lease::OwnLease;
 use crate::group::reserved::Queue;
+use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
 use crate::node::alarms::{Alarms, Subject};
 use crate::node::auto_merge::Calm;
@@ -678,6 +679,7 @@ impl Inner {
             distances: self.distances.clone(),
             rounds,
             lease: OwnLease::new(self.options.read_lease),
+            gate: WriteGate::default(),
             is_closing: AtomicBool::new(false),
             writers: Writers::default(),
             errands: Errands::default(),

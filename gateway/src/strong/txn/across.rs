@@ -146,6 +146,8 @@ impl Gateway {
             if write.context.is_over() {
                 return Err(Unserved::NotNow(GatewayError::TimedOut));
             }
+            let context = &write.context;
+            let _permit = group.admit_write(context.arrived, context.deadline).await;
             let attempt = self.new_attempt(tries);
             let _driven = self.attempts().drive(attempt);
             // The first one is fast where nobody is in the way, the others take their turns.
@@ -322,12 +324,16 @@ impl Gateway {
                 Step::Prepare(prepare)
             }
         };
+        let began = across.write.context.arrived;
         let mut steps: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
         for part in across.others {
             let step = prepare(part);
             steps.push(Box::pin(async move {
                 loop {
-                    match self.take_step(part.range, &step, deadline).await {
+                    match self
+                        .take_step_since(part.range, &step, began, deadline)
+                        .await
+                    {
                         // It keeps what it has, and waits for its turn.
                         Ok(Answer::Reserved(_)) if queues && Instant::now() < deadline => {}
                         taken => return taken,

@@ -1,5 +1,5 @@
-//! The steps of transactions over several ranges, and of unique indexes, each taken by the leader of one
-//! range, here or on another node. All can be taken again: who has lost an answer asks once more.
+//! The steps of transactions and linearizable reads over several ranges, and of unique indexes, each taken by
+//! the leader of one range, here or on another node. All can be taken again: who has lost an answer asks once more.
 
 use std::time::Duration;
 
@@ -25,9 +25,13 @@ use crate::request::request_ids::unnamed;
 use crate::request::response::key_value;
 use crate::routing::attempt::{self, Policy, Prefer};
 use crate::routing::leader::Unserved;
+use crate::strong::linearizable_snapshot::mark_here;
 
 /// How long one answer is waited for: a step whose answer is lost is taken again.
 const ANSWER_MAX: Duration = Duration::from_millis(1_500);
+/// How long a reservation waits for a scan's pause of writes. The transaction then lifts its other
+/// reservations and starts again, because the scan may be waiting for them.
+const PAUSE_WAIT_MAX: Duration = Duration::from_millis(5);
 
 impl Gateway {
     /// Has the leader of a range take a step.
@@ -42,15 +46,27 @@ impl Gateway {
         step: &Step,
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
+        self.take_step_since(range, step, Instant::now(), deadline)
+            .await
+    }
+
+    /// As [`Gateway::take_step`], for a transaction or read that began at `began`.
+    pub(crate) async fn take_step_since(
+        &self,
+        range: &RangeView,
+        step: &Step,
+        began: Instant,
+        deadline: Instant,
+    ) -> Result<Answer, GatewayError> {
         let policy = Policy::of_request(Prefer::Leader, Instant::now(), deadline);
         let mut search = self.search(range, policy);
         let mut why = None;
         while let Some(node) = search.next().await {
             let taken = if node == self.node_id() {
                 let until = deadline.min(Instant::now() + ANSWER_MAX);
-                self.step_here(range.id, step.clone(), until).await
+                self.step_here(range.id, step.clone(), began, until).await
             } else {
-                self.step_there(node, range.id, step, deadline).await
+                self.step_there(node, range.id, step, began, deadline).await
             };
             match taken {
                 Ok(answer) => return Ok(answer),
@@ -105,6 +121,7 @@ impl Gateway {
         node: NodeId,
         range: RangeId,
         step: &Step,
+        began: Instant,
         deadline: Instant,
     ) -> Result<Answer, Unserved> {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -112,6 +129,7 @@ impl Gateway {
         let sent = TransactionStep {
             timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             step: Some(step.clone()),
+            age_micros: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
         match self.ask_peer(node, range, sent, left).await {
             Ok(TransactionAnswer {
@@ -153,9 +171,12 @@ impl Gateway {
         step: TransactionStep,
     ) -> TransactionAnswer {
         let timeout = Duration::from_millis(u64::from(step.timeout_ms)).min(ANSWER_MAX);
+        let now = Instant::now();
+        let began = now.checked_sub(Duration::from_micros(step.age_micros));
         let taken = match step.step {
             Some(step) if !self.is_stopping() => {
-                self.step_here(range, step, Instant::now() + timeout).await
+                self.step_here(range, step, began.unwrap_or(now), now + timeout)
+                    .await
             }
             _ => Err(Unserved::Elsewhere { hint: None }),
         };
@@ -189,18 +210,31 @@ impl Gateway {
         &self,
         range: RangeId,
         step: Step,
+        began: Instant,
         deadline: Instant,
     ) -> Result<Answer, Unserved> {
         let Some(group) = self.node().group(range) else {
             return Err(Unserved::Elsewhere { hint: None });
         };
-        if !group.is_leader() {
+        if !group.is_leader() && needs_leader(&step) {
             let hint = group.leader();
             return Err(Unserved::Elsewhere { hint });
         }
+        let waits = matches!(step, Step::Queue(_));
         match step {
-            Step::Prepare(prepare) => self.reserve(&group, prepare, false, deadline).await,
-            Step::Queue(prepare) => self.reserve(&group, prepare, true, deadline).await,
+            Step::Prepare(prepare) | Step::Queue(prepare) => {
+                let limit = Instant::now() + PAUSE_WAIT_MAX;
+                let Some(_permit) = group.admit_write_before(began, limit).await else {
+                    return Ok(Answer::Late(true));
+                };
+                self.reserve(&group, prepare, waits, deadline).await
+            }
+            Step::Mark(mark) => Box::pin(mark_here(&group, mark, began, deadline)).await,
+            Step::Verify(verify) => Box::pin(self.verify_here(&group, verify, deadline)).await,
+            Step::Resume(pause_id) => {
+                group.resume_writes(pause_id);
+                Ok(Answer::Finished(true))
+            }
             Step::Finish(finish) => {
                 let command = unnamed(command::Operation::Finish(finish));
                 group.propose(command, deadline).await?;
@@ -287,6 +321,15 @@ impl Gateway {
         };
         let refused = refused.unwrap_or_else(|| unexpected_outcome(&proposed));
         Err(Unserved::Refused(refused))
+    }
+}
+
+/// Whether only a leader can take a step. Any replica can serve a read that pauses no writes.
+fn needs_leader(step: &Step) -> bool {
+    match step {
+        Step::Mark(mark) => mark.pause_id != 0,
+        Step::Verify(verify) => verify.pause_id != 0,
+        _ => true,
     }
 }
 

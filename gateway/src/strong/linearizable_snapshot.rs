@@ -1,0 +1,271 @@
+//! Chooses the revision at which a linearizable read sees several ranges, without trusting any clock.
+//!
+//! Revisions of different ranges come from different clocks, so a later write can have a lower revision.
+//! An attempt therefore has two rounds:
+//!
+//! 1. **Mark.** Each range reports its log index and last revision. The snapshot is the highest revision.
+//! 2. **Verify.** Each range closes that revision, confirms its leadership, and reports whether any key has
+//!    changed since its mark.
+//!
+//! If none has, the snapshot is exactly the state of all ranges at the moment between the two rounds.
+//!
+//! The first attempt delays no write. If it fails, the leaders pause writes from Mark to Verify in the
+//! following attempts. Concurrent reads of the same ranges through one gateway share these attempts, and
+//! after each one the gateway leaves the ranges unpaused for as long as it took.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use quorate_cluster::catalog::RangeView;
+use quorate_proto::internal::transaction_answer::{Answer, Marked};
+use quorate_proto::internal::transaction_step::Step;
+use quorate_proto::internal::{MarkRange, VerifyRange};
+use quorate_raft::{Group, WRITE_PAUSE_MAX, WritePause};
+use quorate_types::{RangeId, Revision};
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::routing::leader::Unserved;
+use crate::strong::scan::RANGES_ASKED_MAX;
+
+/// How long the first pause may last among near nodes. It doubles whenever it was too short.
+const PAUSE_FIRST: Duration = Duration::from_millis(250);
+/// How far ahead of its clock a range closes another range's revision. This covers clocks that are off
+/// in opposite directions, and keeps a range that is far in the future from dragging others along.
+const CLOSE_AHEAD_MAX: Duration = Duration::from_secs(2);
+
+/// One queue for each set of ranges that reads through this gateway are waiting to pause.
+#[derive(Default)]
+pub(crate) struct SnapshotQueues(Mutex<BTreeMap<Vec<RangeId>, Weak<Queue>>>);
+
+#[derive(Default)]
+struct Queue {
+    /// Counts the attempts that have begun.
+    attempts: AtomicU64,
+    /// Held by the read that makes attempts.
+    turn: tokio::sync::Mutex<Turn>,
+}
+
+#[derive(Default)]
+struct Turn {
+    /// The number of the last attempt that succeeded; 0: none.
+    attempt: u64,
+    /// The revision that it chose.
+    revision: Revision,
+    /// The next pause begins no earlier.
+    rest_until: Option<Instant>,
+}
+
+impl SnapshotQueues {
+    fn of(&self, ranges: &[&RangeView]) -> Arc<Queue> {
+        let mut ids: Vec<RangeId> = ranges.iter().map(|range| range.id).collect();
+        ids.sort_unstable();
+        let mut queues = self.0.lock();
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let known = queues.entry(ids).or_default();
+        let queue = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&queue);
+        queue
+    }
+}
+
+/// Resumes writes if an attempt fails or is cancelled before its second round has done so.
+struct ResumeOnDrop<'a> {
+    gateway: &'a Gateway,
+    ranges: &'a [&'a RangeView],
+    pause: Option<WritePause>,
+}
+
+impl Drop for ResumeOnDrop<'_> {
+    fn drop(&mut self) {
+        let (Some(pause), Ok(runtime)) = (self.pause, tokio::runtime::Handle::try_current()) else {
+            return;
+        };
+        for range in self.ranges {
+            let (gateway, range) = (self.gateway.clone(), (*range).clone());
+            runtime.spawn(async move {
+                let (step, deadline) = (Step::Resume(pause.id), Instant::now() + PAUSE_FIRST);
+                // If this fails, the pause expires.
+                let _ = gateway.take_step(&range, &step, deadline).await;
+            });
+        }
+    }
+}
+
+impl Gateway {
+    /// A revision at which `ranges` show their state of one moment during this call. All have closed it.
+    ///
+    /// # Errors
+    ///
+    /// A range is unavailable or has ended, its revisions are far in the future, or the deadline passed.
+    pub(crate) async fn linearizable_revision(
+        &self,
+        ranges: &[&RangeView],
+        deadline: Instant,
+    ) -> Result<Revision, GatewayError> {
+        let mut lasts = self.node().time_for(PAUSE_FIRST);
+        loop {
+            // This also fails for a range that is unavailable, before the others are paused for it.
+            if let Some(revision) = self.try_snapshot(ranges, None, deadline).await? {
+                return Ok(revision);
+            }
+            let paused = self.snapshot_with_pauses(ranges, lasts, deadline);
+            match tokio::time::timeout_at(deadline, paused).await {
+                Ok(Err(error)) if is_transient(&error) && Instant::now() < deadline => {
+                    lasts = WRITE_PAUSE_MAX.min(lasts * 2);
+                }
+                Ok(result) => return result,
+                Err(_) => return Err(GatewayError::TimedOut),
+            }
+        }
+    }
+
+    /// Makes attempts that pause writes for at most `lasts`, or takes the result of another read's.
+    async fn snapshot_with_pauses(
+        &self,
+        ranges: &[&RangeView],
+        lasts: Duration,
+        deadline: Instant,
+    ) -> Result<Revision, GatewayError> {
+        let queue = self.snapshot_queues().of(ranges);
+        // An attempt that has already begun may miss a write that this read must see.
+        let earlier = queue.attempts.load(Ordering::SeqCst);
+        let mut turn = queue.turn.lock().await;
+        let mut began = None;
+        while turn.attempt <= earlier {
+            if let Some(rest_until) = turn.rest_until {
+                tokio::time::sleep_until(rest_until).await;
+            }
+            let now = Instant::now();
+            let pause = WritePause {
+                id: self.node().random().max(1),
+                began: *began.get_or_insert(now),
+                until: deadline.min(now + lasts),
+            };
+            let attempt = queue.attempts.fetch_add(1, Ordering::SeqCst) + 1;
+            let result = self.try_snapshot(ranges, Some(pause), pause.until).await;
+            turn.rest_until = Some(Instant::now() + now.elapsed());
+            if let Some(revision) = result? {
+                (turn.attempt, turn.revision) = (attempt, revision);
+            }
+        }
+        Ok(turn.revision)
+    }
+
+    /// One attempt. `None`: a range changed between the two rounds.
+    async fn try_snapshot(
+        &self,
+        ranges: &[&RangeView],
+        pause: Option<WritePause>,
+        deadline: Instant,
+    ) -> Result<Option<Revision>, GatewayError> {
+        let mut resume = ResumeOnDrop {
+            gateway: self,
+            ranges,
+            pause,
+        };
+        let now = Instant::now();
+        let began = pause.map_or(now, |pause| pause.began);
+        let pause_id = pause.map_or(0, |pause| pause.id);
+        let lasts = pause.map_or(Duration::ZERO, |pause| pause.until - now);
+        let mark = Step::Mark(MarkRange {
+            pause_id,
+            pause_micros: u64::try_from(lasts.as_micros()).unwrap_or(u64::MAX),
+        });
+        let steps = vec![mark; ranges.len()];
+        let mut marks = Vec::with_capacity(ranges.len());
+        for answer in self.take_steps(ranges, steps, began, deadline).await? {
+            let Answer::Marked(marked) = answer else {
+                return Err(GatewayError::internal("unexpected response to a mark"));
+            };
+            marks.push(marked);
+        }
+        // In a request, revision 0 would mean the newest state.
+        let revision = marks.iter().fold(1, |max, mark| max.max(mark.revision));
+        let steps = marks.iter().map(|mark| {
+            Step::Verify(VerifyRange {
+                pause_id,
+                index: mark.index,
+                revision,
+            })
+        });
+        let steps = steps.collect();
+        let answers = self.take_steps(ranges, steps, began, deadline).await?;
+        resume.pause = None;
+        let is_unchanged = |answer: &Answer| matches!(answer, Answer::Unchanged(true));
+        let is_valid = answers.iter().all(is_unchanged);
+        Ok(is_valid.then_some(Revision(revision)))
+    }
+
+    /// Has each range take its step, concurrently. Returns the responses in the order of the ranges.
+    async fn take_steps(
+        &self,
+        ranges: &[&RangeView],
+        steps: Vec<Step>,
+        began: Instant,
+        deadline: Instant,
+    ) -> Result<Vec<Answer>, GatewayError> {
+        let mut calls: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
+        for (range, step) in ranges.iter().zip(steps) {
+            calls.push(Box::pin(async move {
+                self.take_step_since(range, &step, began, deadline).await
+            }));
+        }
+        let answers = stream::iter(calls).buffered(RANGES_ASKED_MAX);
+        answers.try_collect().await
+    }
+
+    /// A replica's part of the second round.
+    pub(crate) async fn verify_here(
+        &self,
+        group: &Group,
+        verify: VerifyRange,
+        deadline: Instant,
+    ) -> Result<Answer, Unserved> {
+        let (at, now) = (Revision(verify.revision), self.node().now());
+        if at > group.closed() && at.0 > now.saturating_add(CLOSE_AHEAD_MAX).0 {
+            let now = Revision(now.0);
+            return Err(Unserved::Refused(GatewayError::RevisionFuture { at, now }));
+        }
+        let is_unchanged = group.is_unchanged_since(verify.index, at, deadline).await;
+        group.resume_writes(verify.pause_id);
+        Ok(Answer::Unchanged(is_unchanged?))
+    }
+}
+
+/// A replica's part of the first round, for a read that began at `began`.
+pub(crate) async fn mark_here(
+    group: &Group,
+    mark: MarkRange,
+    began: Instant,
+    deadline: Instant,
+) -> Result<Answer, Unserved> {
+    let at = if mark.pause_id == 0 {
+        group.read_barrier(deadline).await?;
+        group.applied()
+    } else {
+        let pause = WritePause {
+            id: mark.pause_id,
+            began,
+            until: Instant::now() + WRITE_PAUSE_MAX.min(Duration::from_micros(mark.pause_micros)),
+        };
+        group.pause_writes(pause, deadline).await?
+    };
+    Ok(Answer::Marked(Marked {
+        index: at.index,
+        revision: at.revision.0,
+    }))
+}
+
+/// Whether another attempt on the same ranges may succeed.
+fn is_transient(error: &GatewayError) -> bool {
+    !matches!(error, GatewayError::RangeEnded { .. })
+        && matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
+}
