@@ -19,6 +19,20 @@ impl Client {
     ///
     /// See [`ClientError`].
     pub async fn scan(&self, options: ScanOptions) -> Result<ScanPage, ClientError> {
+        self.scan_in_snapshot_with(options, Vec::new()).await
+    }
+
+    /// Reads the first page of a linearizable scan, at a revision that is also a linearizable snapshot of
+    /// `others`: read them at [`ScanPage::at`]. At other levels `others` has no effect.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]. `others` has at most 256 intervals, of readable keyspaces with history.
+    pub async fn scan_in_snapshot_with(
+        &self,
+        options: ScanOptions,
+        others: Vec<v1::KeyspaceInterval>,
+    ) -> Result<ScanPage, ClientError> {
         let request = Request::Scan(v1::ScanRequest {
             keyspace: self.keyspace.to_string(),
             prefix: options.prefix,
@@ -31,6 +45,7 @@ impl Client {
             at_revision: options.read.at.unwrap_or(Revision::ZERO).0,
             page_token: options.page_token,
             consistency: options.read.consistency()?,
+            snapshot_with: others,
         });
         match self.run(request, Call::read(options.read.timeout)).await? {
             Response::Scan(answer) => Ok(answer.into()),

@@ -2,8 +2,8 @@
 //!
 //! A query with one scan takes the revision of its first page. One with more first asks each keyspace
 //! for its revision, over all keys that it may come to read: a later scan must not miss what was
-//! acknowledged before the query began. Where all answers are linearizable, the newest is the
-//! snapshot of all keyspaces. Everything after that is read at the revision that was chosen.
+//! acknowledged before the query began. Where all answers are linearizable, the last request
+//! chooses one snapshot for all keyspaces. Everything after that is read at the revision that was chosen.
 //!
 //! Calls here block: they are made by the query's own thread.
 
@@ -66,6 +66,8 @@ pub(crate) struct Pages {
     rows: u32,
     /// Of a read by an index. Its pages follow each other by tokens, so all are asked for as the first one.
     query: Option<QueryOptions>,
+    /// Keys of other keyspaces that the snapshot of the first page must cover.
+    snapshot_with: Vec<v1::KeyspaceInterval>,
     coming: Option<JoinHandle<Result<ScanPage, ClientError>>>,
 }
 
@@ -178,18 +180,37 @@ impl Reader {
             *hull = hull.clone().hull(plan.span.clone());
         }
         hulls.retain(|keyspace, _| self.keeps_history(keyspace));
-        let mut asked = Vec::new();
+        let mut intervals = Vec::new();
+        let mut probes = Vec::new();
         for (keyspace, hull) in hulls {
+            let Some(scan) = self.scan_options(keyspace, &hull) else {
+                continue;
+            };
+            intervals.push(v1::KeyspaceInterval {
+                keyspace: keyspace.to_owned(),
+                start: scan.start,
+                end: scan.end,
+            });
             let mut pages = self.pages(keyspace, hull, false, true);
             pages.rows = 1;
-            pages.ask(self)?;
-            asked.push(pages);
+            probes.push(pages);
         }
-        for mut pages in asked {
+        let Some(mut last) = probes.pop() else {
+            return Ok(());
+        };
+        intervals.pop();
+        probes.iter_mut().try_for_each(|pages| pages.ask(self))?;
+        for mut pages in probes {
             pages.wait(self)?;
         }
-        let reads = &mut self.state.lock().receipt.reads;
         let is_linearizable = |read: &KeyspaceRead| read.level == Some(Level::Linearizable);
+        if self.state.lock().receipt.reads.iter().all(is_linearizable) {
+            last.snapshot_with = intervals;
+        }
+        last.ask(self)?;
+        last.wait(self)?;
+        let reads = &mut self.state.lock().receipt.reads;
+        // This is the last one, unless the cluster is too old to know `snapshot_with`.
         let newest = reads.iter().filter_map(|read| read.revision).max();
         let common = newest.filter(|_| reads.iter().all(is_linearizable));
         for read in reads {
@@ -220,6 +241,7 @@ impl Reader {
                 PAGE_FIRST_ROWS
             },
             query: None,
+            snapshot_with: Vec::new(),
             coming: None,
         }
     }
@@ -340,7 +362,9 @@ impl Pages {
         (scan.reverse, scan.keys_only, scan.limit) = (self.reverse, self.keys_only, self.rows);
         let client = reader.client.keyspace(&self.keyspace)?;
         let Some(query) = &mut self.query else {
-            self.coming = Some(reader.runtime.spawn(async move { client.scan(scan).await }));
+            let others = std::mem::take(&mut self.snapshot_with);
+            let page = async move { client.scan_in_snapshot_with(scan, others).await };
+            self.coming = Some(reader.runtime.spawn(page));
             return Ok(());
         };
         if query.scan.page_token.is_empty() {

@@ -45,6 +45,10 @@ impl Demands for Request {
                 of(keys(&delete.keyspace, deleted, Write))
             }
             Request::Scan(scan) => {
+                for other in &scan.snapshot_with {
+                    let read = within(&Bytes::new(), &other.start, &other.end);
+                    of(keys(&other.keyspace, read, Read))?;
+                }
                 let read = within(&scan.prefix, &scan.start, &scan.end);
                 of(keys(&scan.keyspace, read, Read))
             }
@@ -312,6 +316,15 @@ mod tests {
         check(&scan("", "a", ""), &["read k: keys from `a` on"]);
         check(&scan("a/", "a/m", ""), &["read k: keys from `a/m` to `a0`"]);
         check(&scan("a/", "", "b"), &["read k: keys from `a/` to `a0`"]);
+        let with_other = Request::Scan(v1::ScanRequest {
+            keyspace: "k".to_owned(),
+            snapshot_with: vec![v1::KeyspaceInterval {
+                keyspace: "other".to_owned(),
+                ..v1::KeyspaceInterval::default()
+            }],
+            ..v1::ScanRequest::default()
+        });
+        check(&with_other, &["read other: all keys", "read k: all keys"]);
         let delete = v1::DeleteRequest {
             keyspace: "k".to_owned(),
             key: "a".into(),

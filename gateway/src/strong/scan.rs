@@ -7,6 +7,7 @@
 //! travels in the page token, so later pages, through any gateway, belong to the same snapshot.
 //! Keyspaces without history cannot do that: they serve one page of one range, or stale pages.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Operation, Partitioning, ReadLevel, Revision, Timestamp, prefix_end};
+use quorate_types::{Mode, Operation, Partitioning, ReadLevel, Revision, Timestamp, prefix_end};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -33,6 +34,8 @@ use crate::strong::session::Session;
 
 /// Ranges asked at the same time by one scan.
 pub(crate) const RANGES_ASKED_MAX: usize = 64;
+/// Intervals of other keys that one snapshot may cover.
+const SNAPSHOT_INTERVALS_MAX: usize = 256;
 /// How long a stale scan waits for its ranges to agree on a recent revision.
 const STALE_AGREE_MAX: Duration = Duration::from_millis(200);
 
@@ -81,6 +84,11 @@ impl Gateway {
         let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
         let (session, bounds) = (&session, &bounds);
         let resumes = !request.page_token.is_empty();
+        let others = &request.snapshot_with[..];
+        if others.len() > SNAPSHOT_INTERVALS_MAX {
+            let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
+            return Err(GatewayError::field("snapshot_with", problem));
+        }
         self.climb(&plan, &context, |rung, context| {
             let keys_only = request.keys_only;
             async move {
@@ -97,6 +105,12 @@ impl Gateway {
                         .scan_forwarded(&scan, forwarded.range, bounds, at, limit)
                         .await;
                 }
+                let at = match at {
+                    None if !others.is_empty() && self.verifies_snapshot(&scan) => {
+                        Some(Box::pin(self.snapshot_with(&scan, bounds, others)).await?)
+                    }
+                    at => at,
+                };
                 let gathered = self.gather(&scan, bounds, at, resumes, limit).await?;
                 Ok(self.page_of(&scan, bounds, fingerprint, gathered))
             }
@@ -218,12 +232,8 @@ impl Gateway {
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<Revision, GatewayError> {
-        let has_dots = |range: &&RangeView| !scan.session.wanted(range.id).dots.is_empty();
         if self.verifies_snapshot(scan) {
-            if ranges.iter().any(has_dots) {
-                // Waits until the logs have committed the session's eventual writes.
-                self.ask_all(scan, ranges).await?;
-            }
+            self.await_session_writes(scan, ranges).await?;
             return Box::pin(self.linearizable_revision(ranges, scan.context.deadline)).await;
         }
         let known = self.ask_all(scan, ranges).await?;
@@ -233,7 +243,7 @@ impl Gateway {
             .map(|range| scan.session.wanted(range.id).revision)
             .max();
         // What a session has seen and the log has committed lately is not in the oldest state.
-        let oldest = if ranges.iter().any(has_dots) {
+        let oldest = if has_dots(scan, ranges) {
             newest
         } else {
             known.iter().copied().min().unwrap_or(Revision::ZERO)
@@ -262,6 +272,56 @@ impl Gateway {
                 })
             }
         }
+    }
+
+    /// The revision of a linearizable snapshot of the scan's keys and of `others`.
+    async fn snapshot_with(
+        &self,
+        scan: &Scan<'_>,
+        bounds: &Bounds,
+        others: &[v1::KeyspaceInterval],
+    ) -> Result<Revision, GatewayError> {
+        self.await_session_writes(scan, &ranges_within(scan.keyspace, bounds))
+            .await?;
+        loop {
+            let catalog = self.node().catalog();
+            let mut intervals = vec![(keyspace(&catalog, &scan.keyspace.name)?, bounds.clone())];
+            for other in others {
+                let keyspace = keyspace(&catalog, &other.keyspace)?;
+                let bounds = bounds_of([&Bytes::new(), &other.start, &other.end], keyspace)?;
+                intervals.push((keyspace, bounds));
+            }
+            let mut ranges = BTreeMap::new();
+            for (keyspace, bounds) in intervals {
+                if keyspace.options.history.is_zero() || keyspace.options.mode == Mode::Eventual {
+                    let keyspace = keyspace.name.clone();
+                    return Err(GatewayError::NoHistory { keyspace });
+                }
+                let within = ranges_within(keyspace, &bounds).into_iter();
+                ranges.extend(within.map(|range| (range.id, range)));
+            }
+            let ranges: Vec<_> = ranges.into_values().collect();
+            let deadline = scan.context.deadline;
+            match self.linearizable_revision(&ranges, deadline).await {
+                // The caller retries only for ranges of the scan's own keyspace.
+                Err(GatewayError::RangeEnded { range, .. }) if !scan.context.is_over() => {
+                    self.until_heirs_serve(range).await;
+                }
+                chosen => return chosen,
+            }
+        }
+    }
+
+    /// Waits until the logs have committed the eventual writes that the scan's session has seen.
+    async fn await_session_writes(
+        &self,
+        scan: &Scan<'_>,
+        ranges: &[&RangeView],
+    ) -> Result<(), GatewayError> {
+        if has_dots(scan, ranges) {
+            self.ask_all(scan, ranges).await?;
+        }
+        Ok(())
     }
 
     /// Whether the scan is linearizable, and all nodes know how to verify its snapshot.
@@ -428,6 +488,12 @@ impl Gateway {
             entries: gathered.entries,
         }
     }
+}
+
+/// Whether the session has seen writes in these ranges that their logs may not have committed.
+fn has_dots(scan: &Scan<'_>, ranges: &[&RangeView]) -> bool {
+    let mut wanted = ranges.iter().map(|range| scan.session.wanted(range.id));
+    wanted.any(|seen| !seen.dots.is_empty())
 }
 
 fn take_page(

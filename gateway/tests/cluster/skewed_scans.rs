@@ -104,6 +104,10 @@ async fn prepare(world: &World) {
         world.put(0, KEYSPACE, &key(number), &value(number)).await;
     }
     build(world, KEYSPACE, by_town()).await;
+    skew_clocks(world).await;
+}
+
+async fn skew_clocks(world: &World) {
     for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
         clock.set_offset(offset);
     }
@@ -223,6 +227,59 @@ fn scans_and_busy_writers_do_not_starve_each_other() {
             biased;
             _ = join_all(readers) => {}
             _ = join_all(writers) => {}
+        }
+    });
+}
+
+/// As SQL reads a join: one scan chooses the snapshot, and the other keyspaces are read at it.
+#[test]
+fn one_snapshot_covers_several_keyspaces() {
+    const KEYSPACES: u64 = 4;
+    in_world(414, |world| async move {
+        let name = |number: u64| format!("part{}", number % KEYSPACES);
+        for number in 0..KEYSPACES {
+            world.create(&name(number), strong("ordered")).await;
+            world.put(0, &name(number), "k", &value(number)).await;
+        }
+        skew_clocks(&world).await;
+        world.network.set_distance(Duration::from_millis(2));
+        let scan = |number| v1::ScanRequest {
+            keyspace: name(number),
+            ..v1::ScanRequest::default()
+        };
+        let write = async {
+            for number in KEYSPACES.. {
+                world.put(0, &name(number), "k", &value(number)).await;
+            }
+        };
+        let read = async {
+            for node in (0..world.nodes.len()).cycle().take(8) {
+                let others = (1..KEYSPACES).map(|number| v1::KeyspaceInterval {
+                    keyspace: name(number),
+                    ..v1::KeyspaceInterval::default()
+                });
+                let first = v1::ScanRequest {
+                    snapshot_with: others.collect(),
+                    ..scan(0)
+                };
+                let first = world.scan(node, first).await.unwrap();
+                let mut numbers = vec![number_in(&first.entries[0])];
+                for number in 1..KEYSPACES {
+                    let request = v1::ScanRequest {
+                        at_revision: first.at_revision,
+                        ..scan(number)
+                    };
+                    let page = world.scan(node, request).await.unwrap();
+                    numbers.push(number_in(&page.entries[0]));
+                }
+                numbers.sort_unstable();
+                assert_eq!(numbers[3] - numbers[0], KEYSPACES - 1, "{numbers:?}");
+            }
+        };
+        tokio::select! {
+            biased;
+            () = read => {}
+            () = write => {}
         }
     });
 }
