@@ -406,7 +406,7 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
         Request::Get(get) => get.key.len(),
         Request::Put(put) => put.key.len() + put.value.len(),
         Request::Delete(delete) => delete.key.len(),
-        Request::Scan(scan) => scan.prefix.len() + scan.start.len() + scan.end.len(),
+        Request::Scan(scan) => scan.encoded_len(),
         Request::Query(query) => query.encoded_len(),
         Request::Aggregate(aggregate) => aggregate.encoded_len(),
         Request::Batch(batch) => of(&batch.operations),
