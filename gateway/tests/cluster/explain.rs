@@ -15,7 +15,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 
 /// One request of each level that `explain` spoke of; how many there were, and those for which it
 /// was wrong.
-async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<String>) {
+pub async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<String>) {
     let request = v1::ExplainRequest {
         keyspace: "default".to_owned(),
         key: Some(Bytes::from_static(b"known")),

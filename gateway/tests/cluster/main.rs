@@ -7,6 +7,7 @@ mod access;
 mod access_calls;
 mod aggregates;
 mod authors;
+mod availability;
 mod busy_ranges;
 mod clocks;
 mod console;

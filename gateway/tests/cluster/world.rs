@@ -29,6 +29,7 @@ pub struct World {
     pub gateways: Vec<Gateway>,
     pub eventual_stores: Vec<EventualNode>,
     pub clocks: Vec<Arc<SimulatedClock>>,
+    pub disks: Vec<SimDisk>,
 }
 
 /// Runs a test on a cluster, in simulated time.
@@ -46,15 +47,20 @@ where
 
 impl World {
     pub async fn start(seed: u64, limits: Limits) -> World {
+        World::with_nodes(seed, limits, NODES).await
+    }
+
+    pub async fn with_nodes(seed: u64, limits: Limits, count: u64) -> World {
         seed_thread(Some(seed));
         let network = SimulatedNetwork::new(seed);
         let mut nodes = Vec::new();
         let mut gateways = Vec::new();
         let mut clocks = Vec::new();
         let mut eventual_stores = Vec::new();
-        for id in 1..=NODES {
+        let disks: Vec<SimDisk> = (0..count).map(|_| SimDisk::new()).collect();
+        for (id, disk) in (1..).zip(&disks) {
             let clock = Arc::new(SimulatedClock::new(EPOCH));
-            let node = start_node(id, seed, &network, clock.clone()).await;
+            let node = start_node(id, count, seed, &network, clock.clone(), disk.clone()).await;
             clocks.push(clock);
             let options = GatewayOptions {
                 client: ClientId(id << 32),
@@ -72,6 +78,7 @@ impl World {
             gateways,
             eventual_stores,
             clocks,
+            disks,
         };
         world.await_catalog("default").await;
         world
@@ -182,7 +189,12 @@ impl World {
     /// Cuts one node off from all others.
     pub fn isolate(&self, node: usize) {
         let alone = NodeId(node as u64 + 1);
-        let others: Vec<NodeId> = (1..=NODES).map(NodeId).filter(|id| *id != alone).collect();
+        let others: Vec<NodeId> = self
+            .nodes
+            .iter()
+            .map(RaftNode::node_id)
+            .filter(|id| *id != alone)
+            .collect();
         self.network.partition(&[alone], &others);
     }
 }
@@ -273,11 +285,13 @@ pub fn strong(partitioning: &str) -> v1::KeyspaceOptions {
 
 async fn start_node(
     id: u64,
+    count: u64,
     seed: u64,
     network: &SimulatedNetwork,
     clock: Arc<SimulatedClock>,
+    disk: SimDisk,
 ) -> RaftNode {
-    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
+    let disk: Arc<dyn Disk> = Arc::new(disk);
     let dir = PathBuf::from(format!("/node{id}"));
     disk.create_dir_all(&dir).unwrap();
     let identity = LogIdentity {
@@ -297,7 +311,7 @@ async fn start_node(
         ..Default::default()
     };
     let engine = Engine::open(disk.clone(), &dir.join("engine"), engine_options).unwrap();
-    let nodes: Vec<CatalogNode> = (1..=NODES)
+    let nodes: Vec<CatalogNode> = (1..=count)
         .map(|id| CatalogNode {
             id,
             weight: 1,

@@ -22,6 +22,7 @@ mod liveness;
 mod partition;
 mod power;
 mod quiet;
+mod restarts;
 mod sender;
 mod snapshots;
 mod stale;
