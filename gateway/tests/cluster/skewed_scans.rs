@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_cluster::version::REGIONS_VERSION;
 use quorate_proto::query::term_from_wire;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::query::Term;
@@ -17,6 +18,7 @@ use crate::keys::op_put;
 use crate::merges::merge;
 use crate::splits::{KEYSPACE, split};
 use crate::transactions::txn;
+use crate::upgrades::make_old;
 use crate::world::{World, hashed, in_world, strong};
 
 const KEYS: u64 = 8;
@@ -166,6 +168,19 @@ fn no_read_shows_a_write_without_one_acknowledged_before_it() {
     in_world(411, |world| async move {
         world.create(KEYSPACE, hashed(6)).await;
         prepare(&world).await;
+        world.network.set_distance(Duration::from_millis(2));
+        check_reads(&world, false, || true).await;
+    });
+}
+
+/// The control: before cluster version 9 nodes cannot verify a snapshot, and the check must notice.
+#[test]
+#[should_panic(expected = "missed a write")]
+fn an_unverified_snapshot_misses_a_write() {
+    in_world(411, |world| async move {
+        world.create(KEYSPACE, hashed(6)).await;
+        prepare(&world).await;
+        make_old(&world, REGIONS_VERSION).await;
         world.network.set_distance(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
     });

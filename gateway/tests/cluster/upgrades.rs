@@ -17,12 +17,12 @@ const BEFORE: ClusterVersion = ClusterVersion(2);
 const A_WHILE: Duration = Duration::from_secs(30);
 
 /// Leaves the catalog as an older program had it.
-async fn make_old(world: &World) {
+pub async fn make_old(world: &World, version: ClusterVersion) {
     let made = world.nodes[0].update_catalog(Instant::now() + PATIENCE, |base| {
         let mut next = advance(base);
         next.settings.remove("founded-at-version");
         next.settings
-            .insert(SETTING_VERSION.to_owned(), BEFORE.to_string());
+            .insert(SETTING_VERSION.to_owned(), version.to_string());
         Ok(next)
     });
     made.await.unwrap();
@@ -43,7 +43,7 @@ fn what_a_new_program_brings_is_used_once_an_operator_says_so() {
         let version = || world.nodes[0].catalog().cluster_version();
         eventually("a new cluster uses all", || version() == CLUSTER_VERSION).await;
         world.create(KEYSPACE, strong("ordered")).await;
-        make_old(&world).await;
+        make_old(&world, BEFORE).await;
         tokio::time::sleep(A_WHILE).await;
         assert_eq!(version(), BEFORE, "each node can still go back");
         let refused = split(&world).await.unwrap_err();
