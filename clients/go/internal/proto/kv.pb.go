@@ -310,7 +310,7 @@ func (x OutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutcomeResponse_State.Descriptor instead.
 func (OutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40, 0}
 }
 
 // One step of a ladder: a level and the time it may take.
@@ -1889,8 +1889,12 @@ type ScanRequest struct {
 	// One snapshot as of this revision; 0: the newest (the first page picks it for all).
 	AtRevision uint64 `protobuf:"varint,9,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
 	// From the page before; everything else must be as there.
-	PageToken     []byte       `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	Consistency   *Consistency `protobuf:"bytes,11,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	PageToken   []byte       `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Consistency *Consistency `protobuf:"bytes,11,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// For the first page of a linearizable scan: further keys that the caller will read at the response's
+	// `at_revision`. All of these reads together then show one moment. At most 256; each needs read permission
+	// and a keyspace with history.
+	SnapshotWith  []*KeyspaceInterval `protobuf:"bytes,12,rep,name=snapshot_with,json=snapshotWith,proto3" json:"snapshot_with,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2002,6 +2006,76 @@ func (x *ScanRequest) GetConsistency() *Consistency {
 	return nil
 }
 
+func (x *ScanRequest) GetSnapshotWith() []*KeyspaceInterval {
+	if x != nil {
+		return x.SnapshotWith
+	}
+	return nil
+}
+
+// Keys of one keyspace.
+type KeyspaceInterval struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// First key, inclusive.
+	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	// Last key, exclusive; empty: to the end.
+	End           []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceInterval) Reset() {
+	*x = KeyspaceInterval{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceInterval) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceInterval) ProtoMessage() {}
+
+func (x *KeyspaceInterval) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceInterval.ProtoReflect.Descriptor instead.
+func (*KeyspaceInterval) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *KeyspaceInterval) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *KeyspaceInterval) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *KeyspaceInterval) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 type ScanResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Entries []*KeyValue            `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
@@ -2016,7 +2090,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[17]
+	mi := &file_quorate_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2102,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[17]
+	mi := &file_quorate_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2115,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ScanResponse) GetEntries() []*KeyValue {
@@ -2086,7 +2160,7 @@ type Term struct {
 
 func (x *Term) Reset() {
 	*x = Term{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	mi := &file_quorate_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2098,7 +2172,7 @@ func (x *Term) String() string {
 func (*Term) ProtoMessage() {}
 
 func (x *Term) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[18]
+	mi := &file_quorate_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2111,7 +2185,7 @@ func (x *Term) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Term.ProtoReflect.Descriptor instead.
 func (*Term) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Term) GetTerm() isTerm_Term {
@@ -2168,7 +2242,7 @@ type TermSpan struct {
 
 func (x *TermSpan) Reset() {
 	*x = TermSpan{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	mi := &file_quorate_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2180,7 +2254,7 @@ func (x *TermSpan) String() string {
 func (*TermSpan) ProtoMessage() {}
 
 func (x *TermSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[19]
+	mi := &file_quorate_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,7 +2267,7 @@ func (x *TermSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TermSpan.ProtoReflect.Descriptor instead.
 func (*TermSpan) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TermSpan) GetFrom() *Term {
@@ -2237,7 +2311,7 @@ type QueryRequest struct {
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	mi := &file_quorate_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2323,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[20]
+	mi := &file_quorate_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2336,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *QueryRequest) GetKeyspace() string {
@@ -2380,7 +2454,7 @@ type QueryResponse struct {
 
 func (x *QueryResponse) Reset() {
 	*x = QueryResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	mi := &file_quorate_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2392,7 +2466,7 @@ func (x *QueryResponse) String() string {
 func (*QueryResponse) ProtoMessage() {}
 
 func (x *QueryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[21]
+	mi := &file_quorate_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2405,7 +2479,7 @@ func (x *QueryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
 func (*QueryResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *QueryResponse) GetEntries() []*KeyValue {
@@ -2463,7 +2537,7 @@ type AggregateRequest struct {
 
 func (x *AggregateRequest) Reset() {
 	*x = AggregateRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	mi := &file_quorate_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2475,7 +2549,7 @@ func (x *AggregateRequest) String() string {
 func (*AggregateRequest) ProtoMessage() {}
 
 func (x *AggregateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[22]
+	mi := &file_quorate_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2488,7 +2562,7 @@ func (x *AggregateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AggregateRequest.ProtoReflect.Descriptor instead.
 func (*AggregateRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AggregateRequest) GetKeyspace() string {
@@ -2570,7 +2644,7 @@ type Summary struct {
 
 func (x *Summary) Reset() {
 	*x = Summary{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	mi := &file_quorate_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2656,7 @@ func (x *Summary) String() string {
 func (*Summary) ProtoMessage() {}
 
 func (x *Summary) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[23]
+	mi := &file_quorate_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2669,7 @@ func (x *Summary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Summary.ProtoReflect.Descriptor instead.
 func (*Summary) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Summary) GetCount() uint64 {
@@ -2647,7 +2721,7 @@ type Group struct {
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	mi := &file_quorate_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2659,7 +2733,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[24]
+	mi := &file_quorate_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2672,7 +2746,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Group) GetTerms() []*Term {
@@ -2713,7 +2787,7 @@ type AggregateResponse struct {
 
 func (x *AggregateResponse) Reset() {
 	*x = AggregateResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	mi := &file_quorate_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2725,7 +2799,7 @@ func (x *AggregateResponse) String() string {
 func (*AggregateResponse) ProtoMessage() {}
 
 func (x *AggregateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[25]
+	mi := &file_quorate_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2738,7 +2812,7 @@ func (x *AggregateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AggregateResponse.ProtoReflect.Descriptor instead.
 func (*AggregateResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AggregateResponse) GetGroups() []*Group {
@@ -2791,7 +2865,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[26]
+	mi := &file_quorate_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2877,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[26]
+	mi := &file_quorate_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2890,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Operation) GetOperation() isOperation_Operation {
@@ -2891,7 +2965,7 @@ type OperationResult struct {
 
 func (x *OperationResult) Reset() {
 	*x = OperationResult{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[27]
+	mi := &file_quorate_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2903,7 +2977,7 @@ func (x *OperationResult) String() string {
 func (*OperationResult) ProtoMessage() {}
 
 func (x *OperationResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[27]
+	mi := &file_quorate_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2916,7 +2990,7 @@ func (x *OperationResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationResult.ProtoReflect.Descriptor instead.
 func (*OperationResult) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OperationResult) GetFound() bool {
@@ -2959,7 +3033,7 @@ type BatchRequest struct {
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[28]
+	mi := &file_quorate_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2971,7 +3045,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[28]
+	mi := &file_quorate_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2984,7 +3058,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BatchRequest) GetKeyspace() string {
@@ -3026,7 +3100,7 @@ type BatchResponse struct {
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[29]
+	mi := &file_quorate_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3038,7 +3112,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[29]
+	mi := &file_quorate_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3051,7 +3125,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BatchResponse) GetResults() []*OperationResult {
@@ -3084,7 +3158,7 @@ type Expect struct {
 
 func (x *Expect) Reset() {
 	*x = Expect{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[30]
+	mi := &file_quorate_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3096,7 +3170,7 @@ func (x *Expect) String() string {
 func (*Expect) ProtoMessage() {}
 
 func (x *Expect) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[30]
+	mi := &file_quorate_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3109,7 +3183,7 @@ func (x *Expect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Expect.ProtoReflect.Descriptor instead.
 func (*Expect) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Expect) GetState() isExpect_State {
@@ -3204,7 +3278,7 @@ type CompareAndSetRequest struct {
 
 func (x *CompareAndSetRequest) Reset() {
 	*x = CompareAndSetRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[31]
+	mi := &file_quorate_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3216,7 +3290,7 @@ func (x *CompareAndSetRequest) String() string {
 func (*CompareAndSetRequest) ProtoMessage() {}
 
 func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[31]
+	mi := &file_quorate_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3229,7 +3303,7 @@ func (x *CompareAndSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetRequest.ProtoReflect.Descriptor instead.
 func (*CompareAndSetRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CompareAndSetRequest) GetKeyspace() string {
@@ -3302,7 +3376,7 @@ type CompareAndSetResponse struct {
 
 func (x *CompareAndSetResponse) Reset() {
 	*x = CompareAndSetResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[32]
+	mi := &file_quorate_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3314,7 +3388,7 @@ func (x *CompareAndSetResponse) String() string {
 func (*CompareAndSetResponse) ProtoMessage() {}
 
 func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[32]
+	mi := &file_quorate_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3327,7 +3401,7 @@ func (x *CompareAndSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareAndSetResponse.ProtoReflect.Descriptor instead.
 func (*CompareAndSetResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CompareAndSetResponse) GetSucceeded() bool {
@@ -3368,7 +3442,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[33]
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3380,7 +3454,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[33]
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3393,7 +3467,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -3425,7 +3499,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3511,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3524,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TxnRequest) GetKeyspace() string {
@@ -3508,7 +3582,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3594,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3607,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TxnResponse) GetSucceeded() bool {
@@ -3577,7 +3651,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3589,7 +3663,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3602,7 +3676,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *HistoryRequest) GetKeyspace() string {
@@ -3646,7 +3720,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3732,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3745,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *HistoryResponse) GetEntries() []*HistoryResponse_Entry {
@@ -3705,7 +3779,7 @@ type OutcomeRequest struct {
 
 func (x *OutcomeRequest) Reset() {
 	*x = OutcomeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3717,7 +3791,7 @@ func (x *OutcomeRequest) String() string {
 func (*OutcomeRequest) ProtoMessage() {}
 
 func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3730,7 +3804,7 @@ func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeRequest.ProtoReflect.Descriptor instead.
 func (*OutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OutcomeRequest) GetHandle() string {
@@ -3753,7 +3827,7 @@ type OutcomeResponse struct {
 
 func (x *OutcomeResponse) Reset() {
 	*x = OutcomeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3839,7 @@ func (x *OutcomeResponse) String() string {
 func (*OutcomeResponse) ProtoMessage() {}
 
 func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3778,7 +3852,7 @@ func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeResponse.ProtoReflect.Descriptor instead.
 func (*OutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OutcomeResponse) GetState() OutcomeResponse_State {
@@ -3823,7 +3897,7 @@ type AwaitConvergedRequest struct {
 
 func (x *AwaitConvergedRequest) Reset() {
 	*x = AwaitConvergedRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3835,7 +3909,7 @@ func (x *AwaitConvergedRequest) String() string {
 func (*AwaitConvergedRequest) ProtoMessage() {}
 
 func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3848,7 +3922,7 @@ func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AwaitConvergedRequest) GetKeyspace() string {
@@ -3890,7 +3964,7 @@ type AwaitConvergedResponse struct {
 
 func (x *AwaitConvergedResponse) Reset() {
 	*x = AwaitConvergedResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3902,7 +3976,7 @@ func (x *AwaitConvergedResponse) String() string {
 func (*AwaitConvergedResponse) ProtoMessage() {}
 
 func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3915,7 +3989,7 @@ func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AwaitConvergedResponse) GetReceipt() *Receipt {
@@ -3940,7 +4014,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3952,7 +4026,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3965,7 +4039,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseGrantRequest) GetKeyspace() string {
@@ -4008,7 +4082,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4020,7 +4094,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4033,7 +4107,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseGrantResponse) GetId() uint64 {
@@ -4074,7 +4148,7 @@ type LeaseKeepAliveRequest struct {
 
 func (x *LeaseKeepAliveRequest) Reset() {
 	*x = LeaseKeepAliveRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4086,7 +4160,7 @@ func (x *LeaseKeepAliveRequest) String() string {
 func (*LeaseKeepAliveRequest) ProtoMessage() {}
 
 func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4099,7 +4173,7 @@ func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseKeepAliveRequest) GetKeyspace() string {
@@ -4127,7 +4201,7 @@ type LeaseKeepAliveResponse struct {
 
 func (x *LeaseKeepAliveResponse) Reset() {
 	*x = LeaseKeepAliveResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4139,7 +4213,7 @@ func (x *LeaseKeepAliveResponse) String() string {
 func (*LeaseKeepAliveResponse) ProtoMessage() {}
 
 func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4152,7 +4226,7 @@ func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseKeepAliveResponse) GetKept() []*LeaseKept {
@@ -4180,7 +4254,7 @@ type LeaseKept struct {
 
 func (x *LeaseKept) Reset() {
 	*x = LeaseKept{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4192,7 +4266,7 @@ func (x *LeaseKept) String() string {
 func (*LeaseKept) ProtoMessage() {}
 
 func (x *LeaseKept) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4205,7 +4279,7 @@ func (x *LeaseKept) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKept.ProtoReflect.Descriptor instead.
 func (*LeaseKept) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseKept) GetId() uint64 {
@@ -4233,7 +4307,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4245,7 +4319,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4258,7 +4332,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseRevokeRequest) GetKeyspace() string {
@@ -4294,7 +4368,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4306,7 +4380,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4319,7 +4393,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LeaseRevokeResponse) GetDeleted() uint64 {
@@ -4364,7 +4438,7 @@ type LeaseShowRequest struct {
 
 func (x *LeaseShowRequest) Reset() {
 	*x = LeaseShowRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4376,7 +4450,7 @@ func (x *LeaseShowRequest) String() string {
 func (*LeaseShowRequest) ProtoMessage() {}
 
 func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4389,7 +4463,7 @@ func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowRequest.ProtoReflect.Descriptor instead.
 func (*LeaseShowRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LeaseShowRequest) GetKeyspace() string {
@@ -4457,7 +4531,7 @@ type LeaseHeld struct {
 
 func (x *LeaseHeld) Reset() {
 	*x = LeaseHeld{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4469,7 +4543,7 @@ func (x *LeaseHeld) String() string {
 func (*LeaseHeld) ProtoMessage() {}
 
 func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4482,7 +4556,7 @@ func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseHeld.ProtoReflect.Descriptor instead.
 func (*LeaseHeld) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{50}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LeaseHeld) GetId() uint64 {
@@ -4524,7 +4598,7 @@ type LeaseNamed struct {
 
 func (x *LeaseNamed) Reset() {
 	*x = LeaseNamed{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4536,7 +4610,7 @@ func (x *LeaseNamed) String() string {
 func (*LeaseNamed) ProtoMessage() {}
 
 func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4549,7 +4623,7 @@ func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseNamed.ProtoReflect.Descriptor instead.
 func (*LeaseNamed) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{51}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LeaseNamed) GetId() uint64 {
@@ -4592,7 +4666,7 @@ type LeaseShowResponse struct {
 
 func (x *LeaseShowResponse) Reset() {
 	*x = LeaseShowResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4604,7 +4678,7 @@ func (x *LeaseShowResponse) String() string {
 func (*LeaseShowResponse) ProtoMessage() {}
 
 func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4617,7 +4691,7 @@ func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowResponse.ProtoReflect.Descriptor instead.
 func (*LeaseShowResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{52}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LeaseShowResponse) GetId() uint64 {
@@ -4722,7 +4796,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4734,7 +4808,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4747,7 +4821,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{53}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PipelineRequest) GetId() uint64 {
@@ -5060,7 +5134,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5072,7 +5146,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5085,7 +5159,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{54}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PipelineResponse) GetId() uint64 {
@@ -5395,7 +5469,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5407,7 +5481,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5420,7 +5494,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{55}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Error) GetCode() uint32 {
@@ -5475,7 +5549,7 @@ type TypedValue_Set struct {
 
 func (x *TypedValue_Set) Reset() {
 	*x = TypedValue_Set{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5487,7 +5561,7 @@ func (x *TypedValue_Set) String() string {
 func (*TypedValue_Set) ProtoMessage() {}
 
 func (x *TypedValue_Set) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5520,7 +5594,7 @@ type TypedValue_Map struct {
 
 func (x *TypedValue_Map) Reset() {
 	*x = TypedValue_Map{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5532,7 +5606,7 @@ func (x *TypedValue_Map) String() string {
 func (*TypedValue_Map) ProtoMessage() {}
 
 func (x *TypedValue_Map) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5570,7 +5644,7 @@ type TypedValue_Field struct {
 
 func (x *TypedValue_Field) Reset() {
 	*x = TypedValue_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[58]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5582,7 +5656,7 @@ func (x *TypedValue_Field) String() string {
 func (*TypedValue_Field) ProtoMessage() {}
 
 func (x *TypedValue_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[58]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5642,7 +5716,7 @@ type Change_Elements struct {
 
 func (x *Change_Elements) Reset() {
 	*x = Change_Elements{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[59]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5654,7 +5728,7 @@ func (x *Change_Elements) String() string {
 func (*Change_Elements) ProtoMessage() {}
 
 func (x *Change_Elements) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[59]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5687,7 +5761,7 @@ type Change_Field struct {
 
 func (x *Change_Field) Reset() {
 	*x = Change_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[60]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5699,7 +5773,7 @@ func (x *Change_Field) String() string {
 func (*Change_Field) ProtoMessage() {}
 
 func (x *Change_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[60]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5738,7 +5812,7 @@ type Change_Fields struct {
 
 func (x *Change_Fields) Reset() {
 	*x = Change_Fields{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[61]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5750,7 +5824,7 @@ func (x *Change_Fields) String() string {
 func (*Change_Fields) ProtoMessage() {}
 
 func (x *Change_Fields) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[61]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5786,7 +5860,7 @@ type Operation_Put struct {
 
 func (x *Operation_Put) Reset() {
 	*x = Operation_Put{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[62]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +5872,7 @@ func (x *Operation_Put) String() string {
 func (*Operation_Put) ProtoMessage() {}
 
 func (x *Operation_Put) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[62]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +5885,7 @@ func (x *Operation_Put) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Put.ProtoReflect.Descriptor instead.
 func (*Operation_Put) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27, 0}
 }
 
 func (x *Operation_Put) GetKey() []byte {
@@ -5851,7 +5925,7 @@ type Operation_Delete struct {
 
 func (x *Operation_Delete) Reset() {
 	*x = Operation_Delete{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[63]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5863,7 +5937,7 @@ func (x *Operation_Delete) String() string {
 func (*Operation_Delete) ProtoMessage() {}
 
 func (x *Operation_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[63]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5876,7 +5950,7 @@ func (x *Operation_Delete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Delete.ProtoReflect.Descriptor instead.
 func (*Operation_Delete) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 1}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27, 1}
 }
 
 func (x *Operation_Delete) GetKey() []byte {
@@ -5895,7 +5969,7 @@ type Operation_Get struct {
 
 func (x *Operation_Get) Reset() {
 	*x = Operation_Get{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[64]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5907,7 +5981,7 @@ func (x *Operation_Get) String() string {
 func (*Operation_Get) ProtoMessage() {}
 
 func (x *Operation_Get) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[64]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5920,7 +5994,7 @@ func (x *Operation_Get) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation_Get.ProtoReflect.Descriptor instead.
 func (*Operation_Get) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{26, 2}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{27, 2}
 }
 
 func (x *Operation_Get) GetKey() []byte {
@@ -5943,7 +6017,7 @@ type HistoryResponse_Entry struct {
 
 func (x *HistoryResponse_Entry) Reset() {
 	*x = HistoryResponse_Entry{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[65]
+	mi := &file_quorate_v1_kv_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5955,7 +6029,7 @@ func (x *HistoryResponse_Entry) String() string {
 func (*HistoryResponse_Entry) ProtoMessage() {}
 
 func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[65]
+	mi := &file_quorate_v1_kv_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5968,7 +6042,7 @@ func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse_Entry.ProtoReflect.Descriptor instead.
 func (*HistoryResponse_Entry) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38, 0}
 }
 
 func (x *HistoryResponse_Entry) GetVersion() *KeyValue {
@@ -6155,7 +6229,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x0eUpdateResponse\x12,\n" +
 	"\x05typed\x18\x01 \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12-\n" +
 	"\areceipt\x18\x02 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12\x10\n" +
-	"\x03dot\x18\x03 \x01(\tR\x03dot\"\xce\x02\n" +
+	"\x03dot\x18\x03 \x01(\tR\x03dot\"\x91\x03\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
@@ -6170,7 +6244,12 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\n" +
 	" \x01(\fR\tpageToken\x129\n" +
-	"\vconsistency\x18\v \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\"\xb6\x01\n" +
+	"\vconsistency\x18\v \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12A\n" +
+	"\rsnapshot_with\x18\f \x03(\v2\x1c.quorate.v1.KeyspaceIntervalR\fsnapshotWith\"V\n" +
+	"\x10KeyspaceInterval\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\"\xb6\x01\n" +
 	"\fScanResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12\x1f\n" +
@@ -6512,7 +6591,7 @@ func file_quorate_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_quorate_v1_kv_proto_goTypes = []any{
 	(Level)(0),                     // 0: quorate.v1.Level
 	(Copies)(0),                    // 1: quorate.v1.Copies
@@ -6536,56 +6615,57 @@ var file_quorate_v1_kv_proto_goTypes = []any{
 	(*UpdateRequest)(nil),          // 19: quorate.v1.UpdateRequest
 	(*UpdateResponse)(nil),         // 20: quorate.v1.UpdateResponse
 	(*ScanRequest)(nil),            // 21: quorate.v1.ScanRequest
-	(*ScanResponse)(nil),           // 22: quorate.v1.ScanResponse
-	(*Term)(nil),                   // 23: quorate.v1.Term
-	(*TermSpan)(nil),               // 24: quorate.v1.TermSpan
-	(*QueryRequest)(nil),           // 25: quorate.v1.QueryRequest
-	(*QueryResponse)(nil),          // 26: quorate.v1.QueryResponse
-	(*AggregateRequest)(nil),       // 27: quorate.v1.AggregateRequest
-	(*Summary)(nil),                // 28: quorate.v1.Summary
-	(*Group)(nil),                  // 29: quorate.v1.Group
-	(*AggregateResponse)(nil),      // 30: quorate.v1.AggregateResponse
-	(*Operation)(nil),              // 31: quorate.v1.Operation
-	(*OperationResult)(nil),        // 32: quorate.v1.OperationResult
-	(*BatchRequest)(nil),           // 33: quorate.v1.BatchRequest
-	(*BatchResponse)(nil),          // 34: quorate.v1.BatchResponse
-	(*Expect)(nil),                 // 35: quorate.v1.Expect
-	(*CompareAndSetRequest)(nil),   // 36: quorate.v1.CompareAndSetRequest
-	(*CompareAndSetResponse)(nil),  // 37: quorate.v1.CompareAndSetResponse
-	(*Compare)(nil),                // 38: quorate.v1.Compare
-	(*TxnRequest)(nil),             // 39: quorate.v1.TxnRequest
-	(*TxnResponse)(nil),            // 40: quorate.v1.TxnResponse
-	(*HistoryRequest)(nil),         // 41: quorate.v1.HistoryRequest
-	(*HistoryResponse)(nil),        // 42: quorate.v1.HistoryResponse
-	(*OutcomeRequest)(nil),         // 43: quorate.v1.OutcomeRequest
-	(*OutcomeResponse)(nil),        // 44: quorate.v1.OutcomeResponse
-	(*AwaitConvergedRequest)(nil),  // 45: quorate.v1.AwaitConvergedRequest
-	(*AwaitConvergedResponse)(nil), // 46: quorate.v1.AwaitConvergedResponse
-	(*LeaseGrantRequest)(nil),      // 47: quorate.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),     // 48: quorate.v1.LeaseGrantResponse
-	(*LeaseKeepAliveRequest)(nil),  // 49: quorate.v1.LeaseKeepAliveRequest
-	(*LeaseKeepAliveResponse)(nil), // 50: quorate.v1.LeaseKeepAliveResponse
-	(*LeaseKept)(nil),              // 51: quorate.v1.LeaseKept
-	(*LeaseRevokeRequest)(nil),     // 52: quorate.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),    // 53: quorate.v1.LeaseRevokeResponse
-	(*LeaseShowRequest)(nil),       // 54: quorate.v1.LeaseShowRequest
-	(*LeaseHeld)(nil),              // 55: quorate.v1.LeaseHeld
-	(*LeaseNamed)(nil),             // 56: quorate.v1.LeaseNamed
-	(*LeaseShowResponse)(nil),      // 57: quorate.v1.LeaseShowResponse
-	(*PipelineRequest)(nil),        // 58: quorate.v1.PipelineRequest
-	(*PipelineResponse)(nil),       // 59: quorate.v1.PipelineResponse
-	(*Error)(nil),                  // 60: quorate.v1.Error
-	(*TypedValue_Set)(nil),         // 61: quorate.v1.TypedValue.Set
-	(*TypedValue_Map)(nil),         // 62: quorate.v1.TypedValue.Map
-	(*TypedValue_Field)(nil),       // 63: quorate.v1.TypedValue.Field
-	(*Change_Elements)(nil),        // 64: quorate.v1.Change.Elements
-	(*Change_Field)(nil),           // 65: quorate.v1.Change.Field
-	(*Change_Fields)(nil),          // 66: quorate.v1.Change.Fields
-	(*Operation_Put)(nil),          // 67: quorate.v1.Operation.Put
-	(*Operation_Delete)(nil),       // 68: quorate.v1.Operation.Delete
-	(*Operation_Get)(nil),          // 69: quorate.v1.Operation.Get
-	(*HistoryResponse_Entry)(nil),  // 70: quorate.v1.HistoryResponse.Entry
-	nil,                            // 71: quorate.v1.Error.MetadataEntry
+	(*KeyspaceInterval)(nil),       // 22: quorate.v1.KeyspaceInterval
+	(*ScanResponse)(nil),           // 23: quorate.v1.ScanResponse
+	(*Term)(nil),                   // 24: quorate.v1.Term
+	(*TermSpan)(nil),               // 25: quorate.v1.TermSpan
+	(*QueryRequest)(nil),           // 26: quorate.v1.QueryRequest
+	(*QueryResponse)(nil),          // 27: quorate.v1.QueryResponse
+	(*AggregateRequest)(nil),       // 28: quorate.v1.AggregateRequest
+	(*Summary)(nil),                // 29: quorate.v1.Summary
+	(*Group)(nil),                  // 30: quorate.v1.Group
+	(*AggregateResponse)(nil),      // 31: quorate.v1.AggregateResponse
+	(*Operation)(nil),              // 32: quorate.v1.Operation
+	(*OperationResult)(nil),        // 33: quorate.v1.OperationResult
+	(*BatchRequest)(nil),           // 34: quorate.v1.BatchRequest
+	(*BatchResponse)(nil),          // 35: quorate.v1.BatchResponse
+	(*Expect)(nil),                 // 36: quorate.v1.Expect
+	(*CompareAndSetRequest)(nil),   // 37: quorate.v1.CompareAndSetRequest
+	(*CompareAndSetResponse)(nil),  // 38: quorate.v1.CompareAndSetResponse
+	(*Compare)(nil),                // 39: quorate.v1.Compare
+	(*TxnRequest)(nil),             // 40: quorate.v1.TxnRequest
+	(*TxnResponse)(nil),            // 41: quorate.v1.TxnResponse
+	(*HistoryRequest)(nil),         // 42: quorate.v1.HistoryRequest
+	(*HistoryResponse)(nil),        // 43: quorate.v1.HistoryResponse
+	(*OutcomeRequest)(nil),         // 44: quorate.v1.OutcomeRequest
+	(*OutcomeResponse)(nil),        // 45: quorate.v1.OutcomeResponse
+	(*AwaitConvergedRequest)(nil),  // 46: quorate.v1.AwaitConvergedRequest
+	(*AwaitConvergedResponse)(nil), // 47: quorate.v1.AwaitConvergedResponse
+	(*LeaseGrantRequest)(nil),      // 48: quorate.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),     // 49: quorate.v1.LeaseGrantResponse
+	(*LeaseKeepAliveRequest)(nil),  // 50: quorate.v1.LeaseKeepAliveRequest
+	(*LeaseKeepAliveResponse)(nil), // 51: quorate.v1.LeaseKeepAliveResponse
+	(*LeaseKept)(nil),              // 52: quorate.v1.LeaseKept
+	(*LeaseRevokeRequest)(nil),     // 53: quorate.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),    // 54: quorate.v1.LeaseRevokeResponse
+	(*LeaseShowRequest)(nil),       // 55: quorate.v1.LeaseShowRequest
+	(*LeaseHeld)(nil),              // 56: quorate.v1.LeaseHeld
+	(*LeaseNamed)(nil),             // 57: quorate.v1.LeaseNamed
+	(*LeaseShowResponse)(nil),      // 58: quorate.v1.LeaseShowResponse
+	(*PipelineRequest)(nil),        // 59: quorate.v1.PipelineRequest
+	(*PipelineResponse)(nil),       // 60: quorate.v1.PipelineResponse
+	(*Error)(nil),                  // 61: quorate.v1.Error
+	(*TypedValue_Set)(nil),         // 62: quorate.v1.TypedValue.Set
+	(*TypedValue_Map)(nil),         // 63: quorate.v1.TypedValue.Map
+	(*TypedValue_Field)(nil),       // 64: quorate.v1.TypedValue.Field
+	(*Change_Elements)(nil),        // 65: quorate.v1.Change.Elements
+	(*Change_Field)(nil),           // 66: quorate.v1.Change.Field
+	(*Change_Fields)(nil),          // 67: quorate.v1.Change.Fields
+	(*Operation_Put)(nil),          // 68: quorate.v1.Operation.Put
+	(*Operation_Delete)(nil),       // 69: quorate.v1.Operation.Delete
+	(*Operation_Get)(nil),          // 70: quorate.v1.Operation.Get
+	(*HistoryResponse_Entry)(nil),  // 71: quorate.v1.HistoryResponse.Entry
+	nil,                            // 72: quorate.v1.Error.MetadataEntry
 }
 var file_quorate_v1_kv_proto_depIdxs = []int32{
 	0,   // 0: quorate.v1.Rung.level:type_name -> quorate.v1.Level
@@ -6600,153 +6680,154 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	10,  // 9: quorate.v1.GetResponse.siblings:type_name -> quorate.v1.KeyValue
 	9,   // 10: quorate.v1.GetResponse.receipt:type_name -> quorate.v1.Receipt
 	13,  // 11: quorate.v1.GetResponse.typed:type_name -> quorate.v1.TypedValue
-	61,  // 12: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
-	62,  // 13: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
+	62,  // 12: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
+	63,  // 13: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
 	6,   // 14: quorate.v1.PutRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 15: quorate.v1.PutRequest.request_id:type_name -> quorate.v1.RequestId
 	9,   // 16: quorate.v1.PutResponse.receipt:type_name -> quorate.v1.Receipt
 	6,   // 17: quorate.v1.DeleteRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 18: quorate.v1.DeleteRequest.request_id:type_name -> quorate.v1.RequestId
 	9,   // 19: quorate.v1.DeleteResponse.receipt:type_name -> quorate.v1.Receipt
-	64,  // 20: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
-	64,  // 21: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
-	66,  // 22: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
+	65,  // 20: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
+	65,  // 21: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
+	67,  // 22: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
 	18,  // 23: quorate.v1.UpdateRequest.change:type_name -> quorate.v1.Change
 	6,   // 24: quorate.v1.UpdateRequest.consistency:type_name -> quorate.v1.Consistency
 	7,   // 25: quorate.v1.UpdateRequest.request_id:type_name -> quorate.v1.RequestId
 	13,  // 26: quorate.v1.UpdateResponse.typed:type_name -> quorate.v1.TypedValue
 	9,   // 27: quorate.v1.UpdateResponse.receipt:type_name -> quorate.v1.Receipt
 	6,   // 28: quorate.v1.ScanRequest.consistency:type_name -> quorate.v1.Consistency
-	10,  // 29: quorate.v1.ScanResponse.entries:type_name -> quorate.v1.KeyValue
-	9,   // 30: quorate.v1.ScanResponse.receipt:type_name -> quorate.v1.Receipt
-	23,  // 31: quorate.v1.TermSpan.from:type_name -> quorate.v1.Term
-	23,  // 32: quorate.v1.TermSpan.to:type_name -> quorate.v1.Term
-	24,  // 33: quorate.v1.QueryRequest.terms:type_name -> quorate.v1.TermSpan
-	6,   // 34: quorate.v1.QueryRequest.consistency:type_name -> quorate.v1.Consistency
-	10,  // 35: quorate.v1.QueryResponse.entries:type_name -> quorate.v1.KeyValue
-	23,  // 36: quorate.v1.QueryResponse.terms:type_name -> quorate.v1.Term
-	9,   // 37: quorate.v1.QueryResponse.receipt:type_name -> quorate.v1.Receipt
-	6,   // 38: quorate.v1.AggregateRequest.consistency:type_name -> quorate.v1.Consistency
-	23,  // 39: quorate.v1.Summary.sum:type_name -> quorate.v1.Term
-	23,  // 40: quorate.v1.Summary.min:type_name -> quorate.v1.Term
-	23,  // 41: quorate.v1.Summary.max:type_name -> quorate.v1.Term
-	23,  // 42: quorate.v1.Group.terms:type_name -> quorate.v1.Term
-	28,  // 43: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
-	29,  // 44: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
-	9,   // 45: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
-	67,  // 46: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
-	68,  // 47: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
-	69,  // 48: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
-	10,  // 49: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
-	60,  // 50: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
-	31,  // 51: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
-	6,   // 52: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 53: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
-	32,  // 54: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
-	9,   // 55: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
-	35,  // 56: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
-	6,   // 57: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 58: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 59: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
-	9,   // 60: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
-	35,  // 61: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
-	38,  // 62: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
-	31,  // 63: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
-	31,  // 64: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
-	6,   // 65: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
-	7,   // 66: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
-	32,  // 67: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
-	9,   // 68: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
-	6,   // 69: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
-	70,  // 70: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
-	9,   // 71: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
-	4,   // 72: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
-	9,   // 73: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
-	9,   // 74: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 75: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
-	9,   // 76: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
-	51,  // 77: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
-	9,   // 78: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 79: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
-	9,   // 80: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
-	56,  // 81: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
-	9,   // 82: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
-	56,  // 83: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
-	55,  // 84: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
-	11,  // 85: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
-	14,  // 86: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
-	16,  // 87: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
-	21,  // 88: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
-	33,  // 89: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
-	36,  // 90: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
-	39,  // 91: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
-	41,  // 92: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
-	43,  // 93: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
-	19,  // 94: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
-	45,  // 95: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
-	47,  // 96: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
-	49,  // 97: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
-	52,  // 98: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
-	54,  // 99: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
-	25,  // 100: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
-	27,  // 101: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
-	12,  // 102: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
-	15,  // 103: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
-	17,  // 104: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
-	22,  // 105: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
-	34,  // 106: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
-	37,  // 107: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
-	40,  // 108: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
-	42,  // 109: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
-	44,  // 110: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
-	60,  // 111: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
-	20,  // 112: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
-	46,  // 113: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
-	48,  // 114: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
-	50,  // 115: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
-	53,  // 116: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
-	57,  // 117: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
-	26,  // 118: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
-	30,  // 119: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
-	71,  // 120: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
-	63,  // 121: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
-	63,  // 122: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
-	18,  // 123: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
-	65,  // 124: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
-	10,  // 125: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
-	11,  // 126: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
-	14,  // 127: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
-	16,  // 128: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
-	21,  // 129: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
-	25,  // 130: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
-	27,  // 131: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
-	33,  // 132: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
-	36,  // 133: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
-	19,  // 134: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
-	39,  // 135: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
-	41,  // 136: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
-	43,  // 137: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
-	45,  // 138: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
-	58,  // 139: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
-	12,  // 140: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
-	15,  // 141: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
-	17,  // 142: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
-	22,  // 143: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
-	26,  // 144: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
-	30,  // 145: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
-	34,  // 146: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
-	37,  // 147: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
-	20,  // 148: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
-	40,  // 149: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
-	42,  // 150: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
-	44,  // 151: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
-	46,  // 152: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
-	59,  // 153: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
-	140, // [140:154] is the sub-list for method output_type
-	126, // [126:140] is the sub-list for method input_type
-	126, // [126:126] is the sub-list for extension type_name
-	126, // [126:126] is the sub-list for extension extendee
-	0,   // [0:126] is the sub-list for field type_name
+	22,  // 29: quorate.v1.ScanRequest.snapshot_with:type_name -> quorate.v1.KeyspaceInterval
+	10,  // 30: quorate.v1.ScanResponse.entries:type_name -> quorate.v1.KeyValue
+	9,   // 31: quorate.v1.ScanResponse.receipt:type_name -> quorate.v1.Receipt
+	24,  // 32: quorate.v1.TermSpan.from:type_name -> quorate.v1.Term
+	24,  // 33: quorate.v1.TermSpan.to:type_name -> quorate.v1.Term
+	25,  // 34: quorate.v1.QueryRequest.terms:type_name -> quorate.v1.TermSpan
+	6,   // 35: quorate.v1.QueryRequest.consistency:type_name -> quorate.v1.Consistency
+	10,  // 36: quorate.v1.QueryResponse.entries:type_name -> quorate.v1.KeyValue
+	24,  // 37: quorate.v1.QueryResponse.terms:type_name -> quorate.v1.Term
+	9,   // 38: quorate.v1.QueryResponse.receipt:type_name -> quorate.v1.Receipt
+	6,   // 39: quorate.v1.AggregateRequest.consistency:type_name -> quorate.v1.Consistency
+	24,  // 40: quorate.v1.Summary.sum:type_name -> quorate.v1.Term
+	24,  // 41: quorate.v1.Summary.min:type_name -> quorate.v1.Term
+	24,  // 42: quorate.v1.Summary.max:type_name -> quorate.v1.Term
+	24,  // 43: quorate.v1.Group.terms:type_name -> quorate.v1.Term
+	29,  // 44: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
+	30,  // 45: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
+	9,   // 46: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
+	68,  // 47: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
+	69,  // 48: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
+	70,  // 49: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
+	10,  // 50: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
+	61,  // 51: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
+	32,  // 52: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
+	6,   // 53: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 54: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
+	33,  // 55: quorate.v1.BatchResponse.results:type_name -> quorate.v1.OperationResult
+	9,   // 56: quorate.v1.BatchResponse.receipt:type_name -> quorate.v1.Receipt
+	36,  // 57: quorate.v1.CompareAndSetRequest.expect:type_name -> quorate.v1.Expect
+	6,   // 58: quorate.v1.CompareAndSetRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 59: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 60: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
+	9,   // 61: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
+	36,  // 62: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
+	39,  // 63: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
+	32,  // 64: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
+	32,  // 65: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
+	6,   // 66: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
+	7,   // 67: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
+	33,  // 68: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
+	9,   // 69: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
+	6,   // 70: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
+	71,  // 71: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
+	9,   // 72: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
+	4,   // 73: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
+	9,   // 74: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
+	9,   // 75: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 76: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
+	9,   // 77: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
+	52,  // 78: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
+	9,   // 79: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 80: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
+	9,   // 81: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
+	57,  // 82: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
+	9,   // 83: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
+	57,  // 84: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
+	56,  // 85: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
+	11,  // 86: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
+	14,  // 87: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
+	16,  // 88: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
+	21,  // 89: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
+	34,  // 90: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
+	37,  // 91: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
+	40,  // 92: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
+	42,  // 93: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
+	44,  // 94: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
+	19,  // 95: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
+	46,  // 96: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
+	48,  // 97: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
+	50,  // 98: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
+	53,  // 99: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
+	55,  // 100: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
+	26,  // 101: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
+	28,  // 102: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
+	12,  // 103: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
+	15,  // 104: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
+	17,  // 105: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
+	23,  // 106: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
+	35,  // 107: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
+	38,  // 108: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
+	41,  // 109: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
+	43,  // 110: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
+	45,  // 111: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
+	61,  // 112: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
+	20,  // 113: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
+	47,  // 114: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
+	49,  // 115: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
+	51,  // 116: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
+	54,  // 117: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
+	58,  // 118: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
+	27,  // 119: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
+	31,  // 120: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
+	72,  // 121: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
+	64,  // 122: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
+	64,  // 123: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
+	18,  // 124: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
+	66,  // 125: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
+	10,  // 126: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
+	11,  // 127: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
+	14,  // 128: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
+	16,  // 129: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
+	21,  // 130: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
+	26,  // 131: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
+	28,  // 132: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
+	34,  // 133: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
+	37,  // 134: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
+	19,  // 135: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
+	40,  // 136: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
+	42,  // 137: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
+	44,  // 138: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
+	46,  // 139: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
+	59,  // 140: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
+	12,  // 141: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
+	15,  // 142: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
+	17,  // 143: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
+	23,  // 144: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
+	27,  // 145: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
+	31,  // 146: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
+	35,  // 147: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
+	38,  // 148: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
+	20,  // 149: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
+	41,  // 150: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
+	43,  // 151: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
+	45,  // 152: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
+	47,  // 153: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
+	60,  // 154: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
+	141, // [141:155] is the sub-list for method output_type
+	127, // [127:141] is the sub-list for method input_type
+	127, // [127:127] is the sub-list for extension type_name
+	127, // [127:127] is the sub-list for extension extendee
+	0,   // [0:127] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_kv_proto_init() }
@@ -6772,22 +6853,22 @@ func file_quorate_v1_kv_proto_init() {
 		(*Change_Fields_)(nil),
 	}
 	file_quorate_v1_kv_proto_msgTypes[14].OneofWrappers = []any{}
-	file_quorate_v1_kv_proto_msgTypes[18].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*Term_Text)(nil),
 		(*Term_Number)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[26].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[27].OneofWrappers = []any{
 		(*Operation_Put_)(nil),
 		(*Operation_Delete_)(nil),
 		(*Operation_Get_)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*Expect_Revision)(nil),
 		(*Expect_Value)(nil),
 		(*Expect_Absent)(nil),
 		(*Expect_Present)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[53].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[54].OneofWrappers = []any{
 		(*PipelineRequest_Get)(nil),
 		(*PipelineRequest_Put)(nil),
 		(*PipelineRequest_Delete)(nil),
@@ -6806,7 +6887,7 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineRequest_Query)(nil),
 		(*PipelineRequest_Aggregate)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[54].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[55].OneofWrappers = []any{
 		(*PipelineResponse_Get)(nil),
 		(*PipelineResponse_Put)(nil),
 		(*PipelineResponse_Delete)(nil),
@@ -6826,14 +6907,14 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineResponse_Query)(nil),
 		(*PipelineResponse_Aggregate)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[58].OneofWrappers = []any{}
+	file_quorate_v1_kv_proto_msgTypes[59].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_kv_proto_rawDesc), len(file_quorate_v1_kv_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -361,7 +361,7 @@ class UpdateResponse(_message.Message):
     def __init__(self, typed: _Optional[_Union[TypedValue, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., dot: _Optional[str] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("keyspace", "prefix", "start", "end", "reverse", "keys_only", "limit", "bytes_max", "at_revision", "page_token", "consistency")
+    __slots__ = ("keyspace", "prefix", "start", "end", "reverse", "keys_only", "limit", "bytes_max", "at_revision", "page_token", "consistency", "snapshot_with")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -373,6 +373,7 @@ class ScanRequest(_message.Message):
     AT_REVISION_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_WITH_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     prefix: bytes
     start: bytes
@@ -384,7 +385,18 @@ class ScanRequest(_message.Message):
     at_revision: int
     page_token: bytes
     consistency: Consistency
-    def __init__(self, keyspace: _Optional[str] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., bytes_max: _Optional[int] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ...) -> None: ...
+    snapshot_with: _containers.RepeatedCompositeFieldContainer[KeyspaceInterval]
+    def __init__(self, keyspace: _Optional[str] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., bytes_max: _Optional[int] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., snapshot_with: _Optional[_Iterable[_Union[KeyspaceInterval, _Mapping]]] = ...) -> None: ...
+
+class KeyspaceInterval(_message.Message):
+    __slots__ = ("keyspace", "start", "end")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    start: bytes
+    end: bytes
+    def __init__(self, keyspace: _Optional[str] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("entries", "next_page_token", "at_revision", "receipt")
