@@ -154,6 +154,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
             | Reason::QuotaExceeded
             | Reason::SchemaViolated
             | Reason::BelowWindow
+            | Reason::RequestIdReused
             | Reason::DataLoss
             | Reason::TokenInvalid
             | Reason::ContextInvalid

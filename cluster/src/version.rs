@@ -53,6 +53,8 @@ pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes reject a request ID that is reused for a different write.
+pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.

@@ -73,6 +73,8 @@ pub struct WriteRequest {
     pub author: Author,
     /// The client's name for it, and when it was first tried.
     pub name: Option<(RequestId, Timestamp)>,
+    /// Digest of the client's request, which tells a retry from a reused request ID; 0: none.
+    pub digest: u32,
     /// Until when the log of the range is tried first, in a ladder that begins with it.
     pub strong: Vec<Instant>,
     /// The preferred rung first; at least one.
@@ -243,13 +245,14 @@ impl EventualNode {
         let (range, begun) = {
             let mut names = inner.names.lock();
             let range = names.range_of(request.range, &place.before, id);
-            (range, names.begin(range, id))
+            (range, names.begin(range, id, request.digest))
         };
         match begun {
             Begun::Known(earlier) if !is_planted(Bug::RenameRetries) => {
                 return take_in_again(request, replica, primary, wanted, earlier);
             }
             Begun::Busy => return Err(EventualError::RetryUnknown),
+            Begun::Reused => return Err(EventualError::RequestIdReused),
             Begun::New | Begun::Known(_) => {}
         }
         let remembers = first_tried >= inner.started && inner.names.lock().would_know(first_tried);

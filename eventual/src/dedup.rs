@@ -29,16 +29,26 @@ pub(crate) enum Begun {
     Known(Remembered),
     /// Another attempt is about to take it in.
     Busy,
+    /// A different write.
+    Reused,
 }
 
 /// A name that a client gave a write.
 type Name = (RangeId, RequestId);
 
+/// The write that a request ID belongs to.
+#[derive(Debug)]
+struct Known {
+    /// Digest of its request; 0: unknown.
+    digest: u32,
+    /// `None`: its first attempt is in flight.
+    written: Option<Remembered>,
+}
+
 /// The writes that this start has named, for retries: the oldest are forgotten first.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
-    /// `None`: its first attempt is under way.
-    known: HashMap<Name, Option<Remembered>>,
+    known: HashMap<Name, Known>,
     /// With the time of the first attempt.
     order: VecDeque<(Name, Timestamp)>,
     /// Attempts that began up to here may have been forgotten.
@@ -54,14 +64,19 @@ impl Names {
     }
 
     /// An attempt of a write begins. After [`Begun::New`] it must end.
-    pub(crate) fn begin(&mut self, range: RangeId, id: RequestId) -> Begun {
+    pub(crate) fn begin(&mut self, range: RangeId, id: RequestId, digest: u32) -> Begun {
+        let differs = |known: &Known| known.digest != digest && known.digest != 0 && digest != 0;
         match self.known.entry((range, id)) {
-            Entry::Occupied(known) => match known.get() {
+            Entry::Occupied(known) if differs(known.get()) => Begun::Reused,
+            Entry::Occupied(known) => match &known.get().written {
                 Some(remembered) => Begun::Known(remembered.clone()),
                 None => Begun::Busy,
             },
             Entry::Vacant(vacant) => {
-                vacant.insert(None);
+                vacant.insert(Known {
+                    digest,
+                    written: None,
+                });
                 Begun::New
             }
         }
@@ -84,7 +99,9 @@ impl Names {
             self.known.remove(&oldest);
             self.floor = self.floor.max(Some(tried));
         }
-        self.known.insert(name, written);
+        if let Some(known) = self.known.get_mut(&name) {
+            known.written = written;
+        }
         self.order.push_back((name, first_tried));
     }
 }
@@ -111,7 +128,7 @@ mod tests {
                 sequence,
             };
             let name = (RangeId(1), id);
-            assert!(matches!(names.begin(name.0, name.1), Begun::New));
+            assert!(matches!(names.begin(name.0, name.1, 0), Begun::New));
             names.end(name, Timestamp(sequence), Some(remembered.clone()));
         }
         assert!(!names.would_know(Timestamp(0)));

@@ -12,6 +12,11 @@ use crate::quorum::TooMany;
 use crate::rows::range_of_plane;
 use crate::seam::PeerFailure;
 
+/// The message of every error with the reason `REQUEST_ID_REUSED`.
+pub const REQUEST_ID_REUSED: &str = "the request ID was already used for a different write, so this write was not \
+    applied; processes that share a client ID (after a fork, or in a cloned VM) must each create a new client, \
+    and a retry must repeat the original request and its first_tried unchanged";
+
 /// Why a request of the eventual path failed.
 #[derive(Clone, Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
@@ -80,6 +85,9 @@ pub enum EventualError {
     /// been applied.
     #[error("the write was tried before this node started: whether it was applied is unknown")]
     RetryUnknown,
+    /// The request ID belongs to a different write. No effect.
+    #[error("{REQUEST_ID_REUSED}")]
+    RequestIdReused,
     /// The context cannot be used. No effect.
     #[error("context: {0}")]
     Context(#[from] ContextError),
@@ -162,6 +170,7 @@ impl EventualError {
             | Self::PeerFailed(_)
             | Self::DamagedRow(_)
             | Self::OldCopy
+            | Self::RequestIdReused
             | Self::NotTakenIn
             | Self::Engine(_)
             | Self::Damaged(_) => Effect::None,

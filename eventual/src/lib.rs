@@ -43,7 +43,7 @@ pub mod tree;
 mod witness;
 
 pub use coordinator::{SeenBefore, WriteDone, WriteRequest, WriteRung};
-pub use error::EventualError;
+pub use error::{EventualError, REQUEST_ID_REUSED};
 pub use node::{Answer, EventualNode, EventualOptions, WeakEventualNode};
 pub use read::{ReadDone, ReadRequest, Wanted};
 pub use repair::Repaired;

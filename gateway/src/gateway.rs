@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::RwLock;
 use prost::Message;
+use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_eventual::EventualNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::RaftNode;
@@ -24,6 +25,7 @@ use crate::background::transactions::OwnAttempts;
 use crate::metrics::{Meters, OperationLabel};
 use crate::request::admission::{Admission, Admitted, Limits};
 use crate::request::context::Context;
+use crate::request::digest::digest_of;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::opaque::ClusterTag;
@@ -209,6 +211,7 @@ impl Gateway {
                     // Past it the request is refused by what is known here.
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
+                let context = self.with_digest(&request, context);
                 match self.may_change(&request, &context) {
                     Ok(()) => self.execute_through_splits(request, context).await,
                     Err(refused) => Err(refused),
@@ -232,6 +235,17 @@ impl Gateway {
             Err(error) => self.meters().failed(operation, error.code()),
         }
         result
+    }
+
+    /// Adds the digest of a client's request to its context. A forwarded request brings its own.
+    fn with_digest(&self, request: &Request, mut context: Context) -> Context {
+        if context.forwarded.is_none() {
+            let digest = digest_of(request);
+            if digest != 0 && self.node().catalog().cluster_version() >= REQUEST_DIGESTS_VERSION {
+                context.digest = digest;
+            }
+        }
+        context
     }
 
     /// Has a receipt say where the node is that served, and how far that is from here.

@@ -284,6 +284,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::PageTokenMismatch
         | Reason::Overloaded
         | Reason::BelowWindow
+        | Reason::RequestIdReused
         | Reason::ClockOffset
         | Reason::RangeMoved
         | Reason::CounterOverflow

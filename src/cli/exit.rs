@@ -102,6 +102,7 @@ impl Exit {
             | Reason::RevisionFuture
             | Reason::QuotaExceeded
             | Reason::BelowWindow
+            | Reason::RequestIdReused
             | Reason::CounterOverflow
             | Reason::LeaseLimit
             | Reason::Unauthenticated
@@ -223,6 +224,7 @@ mod tests {
                     Reason::RevisionFuture,
                     Reason::QuotaExceeded,
                     Reason::BelowWindow,
+                    Reason::RequestIdReused,
                     Reason::CounterOverflow,
                     Reason::LeaseLimit,
                     Reason::Unauthenticated,

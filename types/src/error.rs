@@ -120,6 +120,8 @@ reasons! {
     SchemaViolated = "SCHEMA_VIOLATED",
     /// The sequence number lies below the floor of the exactly-once window.
     BelowWindow = "BELOW_WINDOW",
+    /// The request ID was already used for a different write.
+    RequestIdReused = "REQUEST_ID_REUSED",
     /// The node's clock, or a time that was sent, is too far from the others'.
     ClockOffset = "CLOCK_OFFSET",
     /// A checksum failed and no good copy was found.

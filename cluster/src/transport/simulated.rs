@@ -99,12 +99,18 @@ struct State {
     age: u64,
 }
 
-/// Whether a message may come a second time. A request of a client that was sent on may not: a write
-/// of the eventual store has a name with its coordinator alone, and the next process would make it
-/// again; and that a request was refused is only true if it does not come again. It is the connection
-/// that keeps both from happening.
+/// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
+/// is final only if the request does not arrive again, which the real transport's connection ensures.
 fn may_come_twice(envelope: &Envelope) -> bool {
     !matches!(envelope.body, Some(Body::Forward(_) | Body::Etcd(_)))
+}
+
+/// Whether a message may be redelivered to the node's next process.
+fn may_outlive_process(envelope: &Envelope) -> bool {
+    match &envelope.body {
+        Some(Body::Forward(forward)) => forward.incarnation != 0,
+        _ => may_come_twice(envelope),
+    }
 }
 
 /// What one process was sent in its beginning.
@@ -126,7 +132,7 @@ impl Heard {
 
     fn take(&mut self, (from, _, class): Lane, envelope: &Envelope) {
         let after = self.since.elapsed();
-        if after < HEARD_TIME && may_come_twice(envelope) {
+        if after < HEARD_TIME && may_outlive_process(envelope) {
             self.messages.push((after, from, class, envelope.clone()));
         }
     }

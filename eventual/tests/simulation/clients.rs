@@ -39,6 +39,7 @@ pub fn write_of(range: RangeId, key: Bytes, update: Update, rung: WriteRung) -> 
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),
         name: None,
+        digest: 0,
         rungs: vec![rung],
         author: Author::NONE,
     }

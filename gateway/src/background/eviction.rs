@@ -202,6 +202,7 @@ impl Gateway {
             timestamp: self.node().clock(),
             author: Author::NONE,
             name: None,
+            digest: 0,
             strong: Vec::new(),
             // No faster than the other replicas take them, where they are there.
             rungs: vec![rung(Copies::Quorum), rung(Copies::One)],

@@ -12,7 +12,7 @@ use quorate_cluster::transport::CallError;
 use quorate_eventual::EventualError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::causal::{Context as Sealed, Dots};
-use quorate_types::{Author, Mode, NodeId, RangeId, Revision};
+use quorate_types::{Mode, NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -220,7 +220,8 @@ impl Gateway {
     ) -> Result<Revision, String> {
         let request = Request::AwaitConverged(request.clone());
         let left = until.saturating_duration_since(Instant::now());
-        let answer = self.forward(node, range, request, Author::NONE, left).await;
+        let context = Context::new(Instant::now(), until);
+        let answer = self.forward(node, range, request, &context, left).await;
         let answer = answer.map_err(|error| match error {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),

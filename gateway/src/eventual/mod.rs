@@ -241,6 +241,7 @@ impl Gateway {
             timestamp: now,
             author: context.author,
             name: Some((write.name.id, write.name.first_tried)),
+            digest: context.digest,
             strong,
             rungs: rungs.collect(),
         };

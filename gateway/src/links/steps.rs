@@ -311,6 +311,7 @@ impl Gateway {
                 timestamp: value.map_or_else(|| self.node().clock(), |it| Timestamp(it.timestamp)),
                 author: Author::NONE,
                 name: None,
+                digest: 0,
                 strong: Vec::new(),
                 rungs: vec![WriteRung {
                     copies: Copies::Quorum,

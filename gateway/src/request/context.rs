@@ -17,6 +17,8 @@ pub struct Context {
     pub is_named_here: bool,
     /// Whose it is, as the node with its client has found.
     pub author: Author,
+    /// Digest of the client's request (see `digest`); 0: none.
+    pub digest: u32,
 }
 
 /// Who sent a request on, and to which range.
@@ -39,6 +41,7 @@ impl Context {
             forwarded: None,
             is_named_here: false,
             author: Author::NONE,
+            digest: 0,
         }
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod consistency;
 pub(crate) mod context;
 pub(crate) mod deadline;
+pub(crate) mod digest;
 pub(crate) mod errors;
 pub(crate) mod key;
 pub(crate) mod lease;

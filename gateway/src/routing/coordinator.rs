@@ -69,7 +69,7 @@ impl Gateway {
         let mut others = self.coordinators(range, context).into_iter();
         let ask = |node| {
             let left = context.deadline.saturating_duration_since(Instant::now());
-            self.forward(node, range.id, request(), context.author, left)
+            self.forward(node, range.id, request(), context, left)
         };
         let mut asked = FuturesUnordered::new();
         loop {

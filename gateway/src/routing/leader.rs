@@ -126,6 +126,7 @@ pub(crate) fn decides(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::BelowWindow
+            | Reason::RequestIdReused
             | Reason::CompareFailed
             | Reason::QuotaExceeded
             | Reason::LeaseNotFound
@@ -258,7 +259,7 @@ impl Gateway {
         let (range, deadline) = (errand.range.id, errand.context.deadline);
         let left = deadline.saturating_duration_since(Instant::now());
         let wait = patience.map_or(left, |patience| left.min(patience));
-        let asking = self.forward_again(node, range, request, errand.context.author, [left, wait]);
+        let asking = self.forward_again(node, range, request, errand.context, [left, wait]);
         match asking.await {
             Ok(response) => self.judge(errand, node, response),
             Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),

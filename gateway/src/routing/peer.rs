@@ -5,9 +5,10 @@ use std::time::Duration;
 use quorate_cluster::transport::{CallError, PeerRequest, SendError};
 use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, pipeline_request::Request};
-use quorate_types::{Author, NodeId, RangeId};
+use quorate_types::{NodeId, RangeId};
 
 use crate::gateway::Gateway;
+use crate::request::context::Context;
 
 /// How often a peer that a request waits for is looked at: is it still there?
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,10 +51,10 @@ impl Gateway {
         node: NodeId,
         range: RangeId,
         request: Request,
-        author: Author,
+        context: &Context,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
-        self.forward_again(node, range, request, author, [timeout; 2])
+        self.forward_again(node, range, request, context, [timeout; 2])
             .await
     }
 
@@ -64,7 +65,7 @@ impl Gateway {
         node: NodeId,
         range: RangeId,
         request: Request,
-        author: Author,
+        context: &Context,
         [timeout, wait]: [Duration; 2],
     ) -> Result<ForwardResponse, CallError> {
         let forward = Forward {
@@ -76,8 +77,15 @@ impl Gateway {
                 timeout_ms: 0,
             }),
             sent_at: self.node().clock().0,
-            author: author.0,
+            author: context.author.0,
+            digest: context.digest,
+            incarnation: self.node().peer_incarnation(node).unwrap_or(0),
         };
-        self.ask_peer(node, range, forward, wait).await
+        let response = self.ask_peer(node, range, forward, wait).await?;
+        if response.has_restarted {
+            // The request may have been a second copy of one that the earlier process executed.
+            return Err(CallError::Lost);
+        }
+        Ok(response)
     }
 }

@@ -37,6 +37,14 @@ impl ForwardHandler for Handler {
         let Some(gateway) = self.gateway.upgrade() else {
             return refused(GatewayError::Stopping);
         };
+        // An earlier process may have executed the request, and this one has no record of an eventual
+        // write: it would issue a second dot, and the value would reappear next to what replaced it.
+        if forward.incarnation != 0 && forward.incarnation != gateway.node().incarnation() {
+            return ForwardResponse {
+                has_restarted: true,
+                ..ForwardResponse::default()
+            };
+        }
         let Some(v1::PipelineRequest {
             id,
             request: Some(request),
@@ -58,6 +66,7 @@ impl ForwardHandler for Handler {
             }),
             is_named_here: false,
             author: Author(forward.author),
+            digest: forward.digest,
         };
         match gateway.serve(request, context).await {
             Ok(response) => answered(id, response),
@@ -118,6 +127,6 @@ fn refused(error: GatewayError) -> ForwardResponse {
     ForwardResponse {
         response: Some(response),
         leader_hint,
-        has_ended: false,
+        ..ForwardResponse::default()
     }
 }

@@ -124,6 +124,7 @@ impl Gateway {
                 | ApplyRefusal::Reserved
                 | ApplyRefusal::Late
                 | ApplyRefusal::Unchecked
+                | ApplyRefusal::RequestIdReused
                 | ApplyRefusal::Duplicate(_)
                 | ApplyRefusal::LeaseFull
                 | ApplyRefusal::LeasesMany

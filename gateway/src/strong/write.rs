@@ -75,6 +75,7 @@ impl Write<'_> {
     pub(crate) fn command(&self, operation: command::Operation) -> Command {
         Command {
             author: self.context.author.0,
+            digest: self.context.digest,
             ..command_of(&self.name, operation)
         }
     }
@@ -241,6 +242,7 @@ impl Gateway {
                     "range {range} keeps {LEASES_MAX} leases, and no more; attach many keys to one lease"
                 ),
             },
+            ApplyRefusal::RequestIdReused => GatewayError::RequestIdReused,
             ApplyRefusal::Duplicate(what) => GatewayError::Taken(what.clone()),
             ApplyRefusal::BelowWindow
             | ApplyRefusal::Unchecked

@@ -30,6 +30,7 @@ mod pipelines;
 mod planes;
 mod receipts;
 mod replays;
+mod reused_request_ids;
 mod scans;
 mod session_histories;
 mod session_splits;

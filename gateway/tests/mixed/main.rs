@@ -19,6 +19,7 @@ mod ladders;
 mod leases;
 mod ledger;
 mod mistakes;
+mod redelivery;
 mod regressions;
 mod run;
 mod scans;

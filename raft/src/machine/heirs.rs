@@ -166,6 +166,7 @@ mod tests {
         };
         Command {
             checked: None,
+            digest: 0,
             client: 7,
             sequence,
             first_tried: 1,

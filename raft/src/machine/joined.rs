@@ -116,6 +116,7 @@ mod tests {
     fn named(sequence: u64, proposed: u64, operation: Operation) -> Command {
         Command {
             checked: None,
+            digest: 0,
             client: 7,
             sequence,
             first_tried: 1,

@@ -40,7 +40,7 @@ use self::leases::Leases;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
 pub use self::store::Store;
 use self::transactions::{Transactions, least_revision};
-use self::window::{Remembered, Verdict, WINDOW_RESULTS_DEFAULT, Windows};
+use self::window::{Lookup, Remembered, Verdict, WINDOW_RESULTS_DEFAULT, Windows};
 
 /// Name of the machine's own record in the range's metadata.
 const META_RECORD: &[u8] = b"m";
@@ -259,6 +259,7 @@ impl Machine {
             operation,
             author,
             checked,
+            digest,
         } = command;
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
@@ -266,14 +267,20 @@ impl Machine {
         let revision = self.next_revision(Revision(proposed).max(least));
         self.leases.past.now = revision;
         if let Some(command::Operation::CloseRequest(request)) = &operation {
-            return Ok(self.close_request(revision, request, first_tried));
+            return Ok(self.close_request(revision, request, first_tried, digest));
         }
         let named = client != 0 && !is_planted(Bug::ForgetNames);
         if named {
             let keys = || operation.as_ref().and_then(operations::keys_of_part);
-            let client = ClientId(client);
-            match self.windows.verdict(client, sequence, first_tried, keys) {
+            let write = Lookup {
+                client: ClientId(client),
+                sequence,
+                first_tried,
+                digest,
+            };
+            match self.windows.verdict(write, keys) {
                 Verdict::New => {}
+                Verdict::Reused => return Ok(self.reject_reused(revision, write)),
                 Verdict::Committed(result) => return Ok(Applied::replayed(result)),
                 Verdict::BelowWindow => {
                     return Ok(Applied::refused(revision, ApplyRefusal::BelowWindow));
@@ -288,7 +295,7 @@ impl Machine {
             None => Applied::nothing(revision),
         };
         if named && applied.is_decision() {
-            let remembered = applied.remembered();
+            let remembered = applied.remembered(digest);
             let client = ClientId(client);
             let window = self.options.window;
             self.windows
@@ -313,10 +320,18 @@ impl Machine {
         revision: Revision,
         request: &CloseRequest,
         first_tried: u64,
+        digest: u32,
     ) -> Applied {
         let (client, sequence) = (ClientId(request.client), request.sequence);
         let keys = || request.keys.clone().map(KeyInterval::from);
-        match self.windows.verdict(client, sequence, first_tried, keys) {
+        let write = Lookup {
+            client,
+            sequence,
+            first_tried,
+            digest,
+        };
+        match self.windows.verdict(write, keys) {
+            Verdict::Reused => self.reject_reused(revision, write),
             Verdict::Committed(result) => Applied::replayed(result),
             Verdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
             Verdict::New => {
@@ -325,6 +340,7 @@ impl Machine {
                     succeeded: false,
                     closed: true,
                     count: 0,
+                    digest,
                 };
                 let window = self.options.window;
                 self.windows
@@ -332,6 +348,11 @@ impl Machine {
                 Applied::replayed(closed)
             }
         }
+    }
+
+    fn reject_reused(&mut self, revision: Revision, write: Lookup) -> Applied {
+        self.windows.reject(write);
+        Applied::refused(revision, ApplyRefusal::RequestIdReused)
     }
 
     /// Checks what must always hold.

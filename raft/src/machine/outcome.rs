@@ -67,6 +67,8 @@ pub enum ApplyOutcome {
 pub enum ApplyRefusal {
     /// Its id is below the window: it may have been applied before.
     BelowWindow,
+    /// Its request ID belongs to a different write. It never will be applied.
+    RequestIdReused,
     /// The range's quota would be exceeded. Its id is closed: it never will be done.
     QuotaExceeded,
     /// A prefix's quota would be exceeded. Its id is closed, as above.
@@ -160,7 +162,7 @@ impl Applied {
         )
     }
 
-    pub(super) fn remembered(&self) -> Remembered {
+    pub(super) fn remembered(&self, digest: u32) -> Remembered {
         let (succeeded, count) = match &self.outcome {
             ApplyOutcome::Written { deleted, unseen } => (true, *deleted.max(unseen)),
             ApplyOutcome::Compared { succeeded, .. } => (*succeeded, 0),
@@ -179,6 +181,7 @@ impl Applied {
             succeeded,
             closed: matches!(self.outcome, ApplyOutcome::Refused(_)),
             count,
+            digest,
         }
     }
 }

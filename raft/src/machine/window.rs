@@ -28,6 +28,28 @@ pub struct Remembered {
     pub closed: bool,
     /// Keys removed.
     pub count: u32,
+    /// Digest of the request; 0: not recorded, which matches every request.
+    pub digest: u32,
+}
+
+impl Remembered {
+    /// Whether this can be the result of a request with this digest (0: unknown).
+    fn matches(&self, digest: u32) -> bool {
+        self.digest == digest || self.digest == 0 || digest == 0
+    }
+}
+
+/// Identifies a write in the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lookup {
+    /// The client ID of its request ID.
+    pub client: ClientId,
+    /// The sequence number of its request ID.
+    pub sequence: u64,
+    /// Time of its first attempt, in microseconds since the epoch.
+    pub first_tried: u64,
+    /// Digest of the request; 0: unknown.
+    pub digest: u32,
 }
 
 /// What the window says of a write before it is applied.
@@ -39,6 +61,8 @@ pub enum Verdict {
     Committed(Remembered),
     /// Below what is remembered: it may have been applied, so it must not be again.
     BelowWindow,
+    /// The request ID belongs to a different write. This one was not applied and must not be.
+    Reused,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -123,16 +147,19 @@ impl Windows {
     }
 
     /// Looks a write up. `keys`: those that it is of; `None`: it was applied as a whole, or not at all.
-    pub fn verdict(
-        &self,
-        client: ClientId,
-        sequence: u64,
-        first_tried: u64,
-        keys: impl FnOnce() -> Option<KeyInterval>,
-    ) -> Verdict {
+    pub fn verdict(&self, write: Lookup, keys: impl FnOnce() -> Option<KeyInterval>) -> Verdict {
+        let Lookup {
+            client,
+            sequence,
+            first_tried,
+            digest,
+        } = write;
         let known = self.clients.get(&client);
-        let mut results = known.into_iter().flat_map(|k| k.results_of(sequence));
-        if let Some((part, result)) = results.next() {
+        let all = || known.into_iter().flat_map(|k| k.results_of(sequence));
+        // After a merge, one request ID can have results of different writes, one from each range.
+        let mut results = all().filter(|(_, result)| result.matches(digest));
+        let first = results.next();
+        if let Some((part, result)) = first {
             // Parts that were joined are told apart; nearly always there are none.
             let joined = (part > 0).then(keys).flatten();
             let Some(keys) = joined else {
@@ -154,8 +181,19 @@ impl Windows {
         let evicted = self.floor > Revision::ZERO && first_tried <= self.floor.0;
         if evicted || known.is_some_and(|k| sequence <= k.floor) {
             Verdict::BelowWindow
+        } else if first.is_none() && all().next().is_some() {
+            Verdict::Reused
         } else {
             Verdict::New
+        }
+    }
+
+    /// Records that a write was rejected as [`Verdict::Reused`]. If its client is evicted later, the floor
+    /// then covers the write, so a delayed copy of it is still not applied.
+    pub fn reject(&mut self, write: Lookup) {
+        if let Some(known) = self.clients.get_mut(&write.client) {
+            known.last_used = known.last_used.max(Revision(write.first_tried));
+            self.dirty.insert(write.client);
         }
     }
 
@@ -239,6 +277,7 @@ impl Client {
             succeeded: r.succeeded,
             closed: r.closed,
             count: r.count,
+            digest: r.digest,
         });
         ClientWindow {
             client: id.0,
@@ -257,6 +296,7 @@ impl From<ClientWindow> for Client {
                 succeeded: r.succeeded,
                 closed: r.closed,
                 count: r.count,
+                digest: r.digest,
             };
             ((r.sequence, r.part), remembered)
         });
@@ -348,20 +388,94 @@ mod tests {
             succeeded: true,
             closed: false,
             count: 0,
+            digest: 0,
         }
+    }
+
+    fn lookup(client: u64, sequence: u64, first_tried: u64) -> Lookup {
+        Lookup {
+            client: ClientId(client),
+            sequence,
+            first_tried,
+            digest: 0,
+        }
+    }
+
+    /// The verdict on write 5 of client 1 with this digest.
+    fn verdict_on(windows: &Windows, digest: u32) -> Verdict {
+        let write = lookup(1, 5, 1);
+        windows.verdict(Lookup { digest, ..write }, || None)
+    }
+
+    fn digested(revision: u64, digest: u32) -> Remembered {
+        Remembered {
+            digest,
+            ..result(revision)
+        }
+    }
+
+    #[test]
+    fn a_reused_request_id_is_detected_after_a_restart() {
+        let mut windows = Windows::default();
+        windows.remember(ClientId(1), 5, 1, digested(50, 7), 100);
+        let stored = windows.take_dirty().remove(0).1;
+        let windows = Windows::restore(Revision::ZERO, Vec::new(), stored);
+        let committed = Verdict::Committed(digested(50, 7));
+        let verdicts = [7, 0, 8].map(|digest| verdict_on(&windows, digest));
+        assert_eq!(verdicts, [committed, committed, Verdict::Reused]);
+    }
+
+    #[test]
+    fn a_result_stored_without_a_digest_matches_every_retry() {
+        let mut windows = Windows::default();
+        windows.remember(ClientId(1), 5, 1, result(50), 100);
+        assert_eq!(verdict_on(&windows, 8), Verdict::Committed(result(50)));
+    }
+
+    #[test]
+    fn after_a_merge_two_writes_with_one_request_id_each_find_their_result() {
+        let stored = [digested(50, 7), digested(60, 8)].map(|result| {
+            let mut side = Windows::default();
+            side.remember(ClientId(1), 5, 1, result, 100);
+            side.take_dirty().remove(0).1
+        });
+        let ranges = [("a", "m"), ("m", "z")].map(|(start, end)| (keys(start, end), Vec::new()));
+        let (parts, numbers) = joined_parts(ranges);
+        let mut windows = Windows::restore(Revision::ZERO, parts, [joined(stored, &numbers)]);
+        assert_eq!(verdict_on(&windows, 7), Verdict::Committed(digested(50, 7)));
+        assert_eq!(verdict_on(&windows, 8), Verdict::Committed(digested(60, 8)));
+        assert_eq!(verdict_on(&windows, 9), Verdict::Reused);
+        // The first result leaves the window: its retry must not be told that it had no effect.
+        windows.remember(ClientId(1), 6, 1, result(70), 2);
+        assert_eq!(verdict_on(&windows, 7), Verdict::BelowWindow);
+    }
+
+    #[test]
+    fn a_rejected_write_is_not_applied_after_its_client_is_evicted() {
+        let mut windows = Windows::default();
+        windows.remember(ClientId(1), 5, 1, digested(50, 7), 100);
+        let rejected = Lookup {
+            digest: 8,
+            ..lookup(1, 5, 1_000_000)
+        };
+        windows.reject(rejected);
+        for client in 2..=WINDOW_CLIENTS_MAX as u64 + 1 {
+            windows.remember(ClientId(client), 1, 1, result(2_000_000), 100);
+        }
+        assert_eq!(windows.verdict(rejected, || None), Verdict::BelowWindow);
     }
 
     #[test]
     fn a_repeated_write_is_committed_once() {
         let mut windows = Windows::default();
-        assert_eq!(windows.verdict(ClientId(1), 7, 10, || None), Verdict::New);
+        assert_eq!(windows.verdict(lookup(1, 7, 10), || None), Verdict::New);
         windows.remember(ClientId(1), 7, 10, result(20), 100);
         assert_eq!(
-            windows.verdict(ClientId(1), 7, 10, || None),
+            windows.verdict(lookup(1, 7, 10), || None),
             Verdict::Committed(result(20))
         );
         assert_eq!(
-            windows.verdict(ClientId(1), 6, 10, || None),
+            windows.verdict(lookup(1, 6, 10), || None),
             Verdict::New,
             "pipelined, out of order"
         );
@@ -373,7 +487,7 @@ mod tests {
         for sequence in [5, 2, 9, 7, 3, 7] {
             windows.remember(ClientId(1), sequence, 1, result(sequence), 3);
         }
-        let verdicts = [3, 4, 5, 7, 8, 9].map(|it| windows.verdict(ClientId(1), it, 1, || None));
+        let verdicts = [3, 4, 5, 7, 8, 9].map(|it| windows.verdict(lookup(1, it, 1), || None));
         let [five, seven, nine] = [5, 7, 9].map(|it| Verdict::Committed(result(it)));
         let (below, new) = (Verdict::BelowWindow, Verdict::New);
         assert_eq!(verdicts, [below, new, five, seven, new, nine]);
@@ -386,11 +500,11 @@ mod tests {
             windows.remember(ClientId(1), sequence, 1, result(sequence), 100);
         }
         assert_eq!(
-            windows.verdict(ClientId(1), 50, 1, || None),
+            windows.verdict(lookup(1, 50, 1), || None),
             Verdict::BelowWindow
         );
         assert_eq!(
-            windows.verdict(ClientId(1), 51, 1, || None),
+            windows.verdict(lookup(1, 51, 1), || None),
             Verdict::Committed(result(51))
         );
         windows.validate().unwrap();
@@ -403,11 +517,11 @@ mod tests {
             windows.remember(ClientId(client), 1, 900, result(1000 + client), 100);
         }
         assert_eq!(
-            windows.verdict(ClientId(0), 1, 900, || None),
+            windows.verdict(lookup(0, 1, 900), || None),
             Verdict::BelowWindow
         );
         let late = windows.floor().0 + 1;
-        assert_eq!(windows.verdict(ClientId(0), 2, late, || None), Verdict::New);
+        assert_eq!(windows.verdict(lookup(0, 2, late), || None), Verdict::New);
         windows.validate().unwrap();
     }
 
@@ -420,7 +534,7 @@ mod tests {
         let late = windows.floor().0 + 1;
         windows.remember(ClientId(0), 2, late, result(late + 1), 100);
         assert_eq!(
-            windows.verdict(ClientId(0), 1, 900, || None),
+            windows.verdict(lookup(0, 1, 900), || None),
             Verdict::BelowWindow
         );
     }
@@ -433,7 +547,7 @@ mod tests {
             windows.remember(ClientId(client), 1, ahead, result(1000 + client), 100);
         }
         assert_eq!(
-            windows.verdict(ClientId(0), 1, 400_000, || None),
+            windows.verdict(lookup(0, 1, 400_000), || None),
             Verdict::BelowWindow
         );
     }
@@ -490,14 +604,14 @@ mod tests {
         let mut windows = Windows::restore(Revision::ZERO, parts, [window]);
         let verdict = |windows: &Windows, sequence, start, end| {
             let keys = keys(start, end).into();
-            windows.verdict(ClientId(1), sequence, 1, || Some(keys))
+            windows.verdict(lookup(1, sequence, 1), || Some(keys))
         };
         let committed = |revision| Verdict::Committed(result(revision));
         assert_eq!(verdict(&windows, 5, "b", "c"), committed(50));
         assert_eq!(verdict(&windows, 5, "n", "o"), Verdict::New);
         assert_eq!(verdict(&windows, 5, "b", "o"), Verdict::BelowWindow);
         assert_eq!(verdict(&windows, 6, "n", "o"), committed(61));
-        let whole = windows.verdict(ClientId(1), 5, 1, || None);
+        let whole = windows.verdict(lookup(1, 5, 1), || None);
         assert_eq!(
             whole,
             committed(50),

@@ -528,6 +528,17 @@ impl RaftNode {
         node == self.inner.node || self.inner.inbound.is_steady(node)
     }
 
+    /// Identifies this process among all processes that the node has run.
+    pub fn incarnation(&self) -> u64 {
+        self.inner.started
+    }
+
+    /// The [`incarnation`](Self::incarnation) in a peer's last heartbeat; `None`: none has arrived.
+    pub fn peer_incarnation(&self, node: NodeId) -> Option<u64> {
+        let peers = self.inner.inbound.peers.lock();
+        peers.get(&node).map(|peer| peer.started)
+    }
+
     /// What is known of a peer's life.
     pub fn peer_liveness(&self, node: NodeId) -> PeerLiveness {
         self.inner.inbound.look_at(node)

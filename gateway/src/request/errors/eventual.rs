@@ -25,6 +25,7 @@ pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
             (Code::DeadlineExceeded, Reason::HoldersMissing)
         }
         EventualError::RetryUnknown => (Code::FailedPrecondition, Reason::BelowWindow),
+        EventualError::RequestIdReused => (Code::FailedPrecondition, Reason::RequestIdReused),
         EventualError::Context(_) => (Code::InvalidArgument, Reason::ContextInvalid),
         EventualError::Write(error) => write_meaning(error),
         EventualError::Evaluate(_) => (Code::OutOfRange, Reason::CounterOverflow),

@@ -267,6 +267,9 @@ pub enum GatewayError {
         /// The write.
         handle: RequestHandle,
     },
+    /// The request ID belongs to a different write. No effect, ever.
+    #[error("{}", quorate_eventual::REQUEST_ID_REUSED)]
+    RequestIdReused,
     /// The id was closed by an `outcome` request. No effect, ever.
     #[error("request {handle} was closed as not applied by a question for its outcome")]
     Closed {
@@ -431,6 +434,7 @@ impl GatewayError {
             | Self::RangesSpanned { .. }
             | Self::NoHistory { .. }
             | Self::BelowWindow { .. }
+            | Self::RequestIdReused
             | Self::Closed { .. } => Code::FailedPrecondition,
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::RevisionCollected { .. }
@@ -491,6 +495,7 @@ impl GatewayError {
             | Self::ChangeUnknown { .. }
             | Self::Interrupted { .. } => Reason::TimedOut,
             Self::BelowWindow { .. } | Self::Closed { .. } => Reason::BelowWindow,
+            Self::RequestIdReused => Reason::RequestIdReused,
             Self::Overloaded { .. } => Reason::Overloaded,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
@@ -551,6 +556,7 @@ impl GatewayError {
             | Self::StalenessExceeded { .. }
             | Self::TimedOut
             | Self::Closed { .. }
+            | Self::RequestIdReused
             | Self::QuotaExceeded { .. }
             | Self::LeaseNotFound { .. }
             | Self::LeaseExists { .. }
@@ -674,6 +680,7 @@ impl GatewayError {
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
             | Self::Stopping
+            | Self::RequestIdReused
             | Self::Interrupted { .. }
             | Self::Internal { .. }
             | Self::Remote(_) => {}

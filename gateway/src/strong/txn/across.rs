@@ -34,7 +34,6 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
 use crate::request::receipt::Spent;
-use crate::request::request_ids::command_of;
 use crate::request::session_token::Seen;
 use crate::routing::leader::{Unserved, decides};
 use crate::strong::operations::Prepared as Asked;
@@ -385,7 +384,7 @@ impl Gateway {
             keys: None,
         });
         let deadline = across.write.context.deadline;
-        let proposed = group.propose(command_of(name, close), deadline).await?;
+        let proposed = group.propose(across.write.command(close), deadline).await?;
         match proposed.applied.outcome {
             ApplyOutcome::Remembered { closed: false, .. } => Ok(Some(Decision {
                 proposed,
