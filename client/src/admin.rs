@@ -22,6 +22,7 @@ use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
+use crate::liveness::Liveness;
 use crate::retry::{Course, Next};
 use crate::telling::Telling;
 
@@ -622,10 +623,21 @@ impl Admin {
             let left = shared.timeout.saturating_sub(started.elapsed());
             let index = shared.endpoints.pick(None, visited);
             visited.add(index);
+            let liveness = Liveness::new(shared, index, visited, left);
+            let checked = match repeat {
+                Repeat::Freely => Ok(()),
+                Repeat::IfUndone => liveness.check(left).await,
+            };
+            let left = shared.timeout.saturating_sub(started.elapsed());
             let mut call = Request::new(request.clone());
             call.set_timeout(left);
-            let sent = send(service(shared.endpoints.get(index)), call);
-            let failure = match within(left, sent).await {
+            let sent = within(left, send(service(shared.endpoints.get(index)), call));
+            let result = match (checked, repeat) {
+                (Err(failure), _) => Err(failure),
+                (Ok(()), Repeat::Freely) => liveness.monitor(sent).await,
+                (Ok(()), Repeat::IfUndone) => sent.await,
+            };
+            let failure = match result {
                 Ok(answer) => {
                     shared.endpoints.is_well(index);
                     return Ok(answer);

@@ -13,10 +13,11 @@ use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
+use crate::liveness::Liveness;
 use crate::options::{WriteOptions, check_timeout};
 use crate::request::{self, Request, Response};
 use crate::request_ids::{Name, request_id};
-use crate::retry::{Course, Next};
+use crate::retry::{Course, Next, is_reused_id};
 use crate::telling::Telling;
 use crate::{batch_retry, unary};
 
@@ -170,10 +171,13 @@ impl Errand<'_> {
             let index = self.endpoint();
             self.visited.add(index);
             self.attempts += 1;
-            let failure = match self.attempt(index, attempt_timeout).await {
+            let failure = match self.monitored_attempt(index, attempt_timeout).await {
                 Ok(response) => {
                     self.client
                         .learn_from(&self.request, &response, self.range, index);
+                    if batch_retry::has_reused_id(&response) {
+                        self.retire_client_id();
+                    }
                     let Some(failure) = batch_retry::unfinished(&response) else {
                         return Ok(response);
                     };
@@ -224,6 +228,21 @@ impl Errand<'_> {
         }
     }
 
+    /// One attempt, which ends early or is not sent if its endpoint is frozen.
+    async fn monitored_attempt(
+        &self,
+        index: usize,
+        timeout: Duration,
+    ) -> Result<Response, Failure> {
+        let left = || self.timeout.saturating_sub(self.started.elapsed());
+        let liveness = Liveness::new(&self.client.shared, index, self.visited, left());
+        if request::is_repeatable(&self.request) {
+            return liveness.monitor(self.attempt(index, timeout)).await;
+        }
+        liveness.check(timeout).await?;
+        self.attempt(index, timeout.min(left())).await
+    }
+
     /// One attempt, as a call of its own or on a lane.
     async fn attempt(&self, index: usize, timeout: Duration) -> Result<Response, Failure> {
         let endpoint = self.client.shared.endpoints.get(index);
@@ -254,7 +273,18 @@ impl Errand<'_> {
     fn take(&mut self, failure: Failure, index: usize) -> Next {
         let shared = &self.client.shared;
         let untried = self.visited.leaves_any_of(shared.endpoints.len());
-        let may_rename = self.own_name.is_some() && request::is_repeatable(&self.request);
+        let is_reused = is_reused_id(&failure);
+        if is_reused {
+            self.retire_client_id();
+        }
+        // With a new request ID, the applied parts of a batch would be applied again.
+        let may_rename = self.own_name.is_some()
+            && self.partial.is_none()
+            && if is_reused {
+                !self.client.identity.is_fixed()
+            } else {
+                request::is_repeatable(&self.request)
+            };
         let next = self.course.after(&failure, untried, may_rename);
         if let Next::Retry { rest_endpoint, .. } = next {
             if rest_endpoint {
@@ -300,10 +330,19 @@ impl Errand<'_> {
 
     /// Makes it a new write: its old name was never applied, and never will be.
     fn rename(&mut self) {
+        self.retire_client_id();
+        self.telling = Telling::default();
         if let Some(name) = request::name_of(&mut self.request) {
             *name = None;
         }
         self.name(Naming::New);
+    }
+
+    /// Another process may share this write's client ID: later writes get a new one.
+    fn retire_client_id(&self) {
+        if let Some(name) = &self.own_name {
+            name.retire_client_id();
+        }
     }
 
     /// What the caller is told, with what all attempts together may have done.
@@ -355,6 +394,8 @@ impl Errand<'_> {
             handle: range
                 .zip(request)
                 .filter(|_| !self.client.planes_of(&self.request).eventual)
+                // The range would report the outcome of the other write.
+                .filter(|_| !self.last.as_ref().is_some_and(is_reused_id))
                 .map(|(range, request)| RequestHandle { range, request }),
             attempts: self.attempts,
         }

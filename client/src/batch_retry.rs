@@ -4,7 +4,7 @@
 
 use quorate_proto::v1;
 use quorate_proto::v1::operation::Operation;
-use quorate_types::Effect;
+use quorate_types::{Effect, Reason};
 
 use crate::failure::{Failure, error_from_wire};
 use crate::request::{Request, Response};
@@ -25,6 +25,15 @@ pub(crate) fn unfinished(response: &Response) -> Option<Failure> {
         .filter(is_passing)
         .max_by_key(|error| error.fate.effect != Effect::None)
         .map(|error| Failure::Refused(Box::new(error)))
+}
+
+/// Whether a range rejected its part of a batch because the request ID belongs to a different write.
+pub(crate) fn has_reused_id(response: &Response) -> bool {
+    let Response::Batch(batch) = response else {
+        return false;
+    };
+    let mut errors = batch.results.iter().flat_map(|result| &result.error);
+    errors.any(|error| error.reason == Reason::RequestIdReused.as_str())
 }
 
 /// Says of refused writes that an earlier attempt may have applied them.

@@ -95,9 +95,10 @@ impl Client {
     }
 
     fn over(options: ClientOptions, endpoints: Endpoints) -> Self {
-        let client_id = options
-            .client_id
-            .unwrap_or_else(environment::draw_client_id);
+        let identity = match options.client_id {
+            Some(client_id) => Identity::fixed(client_id, options.first_sequence),
+            None => Identity::new(environment::draw_client_id(), options.first_sequence),
+        };
         Self {
             shared: Arc::new(Shared {
                 endpoints,
@@ -106,7 +107,7 @@ impl Client {
                 attempt_timeout: options.attempt_timeout,
                 retries: options.retries,
             }),
-            identity: Arc::new(Identity::new(client_id, options.first_sequence)),
+            identity: Arc::new(identity),
             keyspace: options.keyspace.into(),
             lanes: None,
         }
@@ -153,7 +154,7 @@ impl Client {
     }
 
     /// The id that this client's writes carry now. With more than [`SEQUENCE_SPREAD_MAX`]
-    /// writes under way it goes on under a fresh one.
+    /// writes under way, or when another process turns out to share it, the client takes a new one.
     ///
     /// [`SEQUENCE_SPREAD_MAX`]: crate::limits::SEQUENCE_SPREAD_MAX
     pub fn client_id(&self) -> ClientId {

@@ -44,6 +44,8 @@ pub(crate) struct Endpoint {
     turn: AtomicUsize,
     /// Passed over until then, while others are well; 0: it is well.
     rests_until_millis: AtomicU64,
+    /// When it last responded; 0: never.
+    responded_at_millis: AtomicU64,
     /// The node that answers there; 0: not learned.
     node: AtomicU64,
 }
@@ -57,7 +59,7 @@ impl Visited {
         self.0 |= 1 << index;
     }
 
-    fn has(self, index: usize) -> bool {
+    pub(crate) fn has(self, index: usize) -> bool {
         self.0 & (1 << index) != 0
     }
 
@@ -158,15 +160,29 @@ impl Endpoints {
         let endpoint = &self.all[index];
         let until = self.now_millis().saturating_add(rest_millis);
         endpoint.rests_until_millis.store(until, Ordering::Relaxed);
+        endpoint.responded_at_millis.store(0, Ordering::Relaxed);
         endpoint.node.store(0, Ordering::Relaxed);
     }
 
     /// Takes note that the endpoint answered.
     pub(crate) fn is_well(&self, index: usize) {
+        self.note_response(index);
         let endpoint = &self.all[index];
         if endpoint.rests_until_millis.load(Ordering::Relaxed) != 0 {
             endpoint.rests_until_millis.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Records that the endpoint's process is running.
+    pub(crate) fn note_response(&self, index: usize) {
+        let responded_at = &self.all[index].responded_at_millis;
+        responded_at.store(self.now_millis(), Ordering::Relaxed);
+    }
+
+    /// Whether the endpoint has responded to any request within `period` before now.
+    pub(crate) fn responded_within(&self, index: usize, period: Duration) -> bool {
+        let responded_at = self.all[index].responded_at_millis.load(Ordering::Relaxed);
+        responded_at != 0 && self.now_millis().saturating_sub(responded_at) < millis(period)
     }
 
     /// Endpoints that are well, of which it is not known who answers there.
@@ -241,6 +257,7 @@ impl Endpoint {
             bearer,
             turn: AtomicUsize::new(0),
             rests_until_millis: AtomicU64::new(0),
+            responded_at_millis: AtomicU64::new(0),
             node: AtomicU64::new(0),
         }
     }
@@ -291,7 +308,8 @@ impl Endpoint {
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    fn channel(&self) -> Carrier {
+    /// The next of this endpoint's connections.
+    pub(crate) fn channel(&self) -> Carrier {
         let turn = match self.channels.len() {
             1 => 0,
             count => self.turn.fetch_add(1, Ordering::Relaxed) % count,

@@ -85,6 +85,9 @@
 //! same value again, or a delete of nothing. An increment is not sent again once it may have
 //! arrived: it ends with an unknown effect, and no handle to ask with.
 //!
+//! If an attempt gets no response for an eighth of the remaining timeout (250 ms at most), the client
+//! sends the endpoint a health check. If another endpoint answers one first, the request moves on.
+//!
 //! # Siblings, counters, sets, maps
 //!
 //! ```no_run
@@ -259,6 +262,7 @@ mod leases;
 mod level;
 pub mod limits;
 mod links;
+mod liveness;
 mod locks;
 mod operation;
 mod options;

@@ -20,6 +20,20 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// the next, so that what is merely slow gets done.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how
+/// long the endpoint has to answer that. It is the remaining timeout divided by this, at most.
+pub const PROBE_DELAYS_PER_TIMEOUT: u32 = 8;
+
+/// The probe delay is the attempt timeout divided by this, at most.
+pub const PROBE_DELAYS_PER_ATTEMPT: u32 = 4;
+
+/// Shortest probe delay.
+pub const PROBE_DELAY_MIN: Duration = Duration::from_millis(10);
+
+/// A request that is not safe to resend is preceded by a health check unless its endpoint has
+/// responded within this time.
+pub const RESPONSE_FRESHNESS: Duration = Duration::from_secs(1);
+
 /// Shortest time that a further attempt is worth. A shorter one would only be cut off, and
 /// put an unknown outcome in the place of a clear refusal.
 pub const RETRY_TIME_MIN: Duration = Duration::from_millis(50);
@@ -44,7 +58,7 @@ pub const ENDPOINT_REST: Duration = Duration::from_secs(1);
 /// results that a range remembers of one client (1024).
 pub const SEQUENCE_SPREAD_MAX: usize = 1024;
 
-/// How often a write that came too late for the exactly-once window is named anew.
+/// How often a write gets a new request ID because its ID was too old or belonged to another write.
 pub const RENAMES_MAX: u32 = 2;
 
 /// Most endpoints of one client.

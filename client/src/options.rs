@@ -160,7 +160,8 @@ pub struct WriteOptions {
     /// Take up a write of this id, which was tried before: it is applied once over all
     /// attempts. None: a new id.
     pub request_id: Option<RequestId>,
-    /// When the first attempt under `request_id` was made; none: now.
+    /// When the first attempt under `request_id` was made; none: now. Every attempt of an increment
+    /// must pass the same time, or it is rejected with `REQUEST_ID_REUSED`.
     pub first_tried: Option<Timestamp>,
     /// Give up the name: a retry after a lost answer may apply the write a second time. At
     /// eventual levels that is so in any case, but for increments, which are never repeated.

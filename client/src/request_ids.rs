@@ -25,6 +25,8 @@ pub(crate) struct Identity {
     /// The newest revision in any answer. A window's floor is a revision: a stamp that is no
     /// older than what was read is not below it for a slow local clock alone.
     newest_seen: AtomicU64,
+    /// The caller chose the client ID, so a conflict is reported and the ID is kept.
+    is_fixed: bool,
 }
 
 /// The numbers given out under one id.
@@ -81,6 +83,16 @@ impl Name {
     pub(crate) fn wire(&self) -> v1::RequestId {
         self.wire
     }
+
+    /// Replaces the client ID of this write with a new one for later writes, unless that has already
+    /// happened or the caller chose the ID.
+    pub(crate) fn retire_client_id(&self) {
+        let mut sequence = self.identity.sequence.lock();
+        if !self.identity.is_fixed && sequence.client.0 == self.wire.client {
+            let next = sequence.oldest + sequence.on_their_way.len() as u64;
+            *sequence = Sequence::new(environment::draw_client_id(), next);
+        }
+    }
 }
 
 impl Drop for Name {
@@ -98,7 +110,21 @@ impl Identity {
         Self {
             sequence: Mutex::new(Sequence::new(client, first_sequence)),
             newest_seen: AtomicU64::new(0),
+            is_fixed: false,
         }
+    }
+
+    /// The same for a client ID that the caller chose.
+    pub(crate) fn fixed(client: ClientId, first_sequence: u64) -> Self {
+        Self {
+            is_fixed: true,
+            ..Self::new(client, first_sequence)
+        }
+    }
+
+    /// Whether the caller chose the client ID.
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.is_fixed
     }
 
     /// One more, under an id of its own, that knows what this one has seen.

@@ -24,7 +24,7 @@ pub(crate) enum Next {
         /// The endpoint or its connection is to blame, so rest it.
         rest_endpoint: bool,
     },
-    /// The write is surely not done, and its name is too old: send it as a new write.
+    /// The write is surely not done, and its name is too old or taken: send it as a new write.
     Rename,
     /// Tell the caller.
     GiveUp,
@@ -70,6 +70,10 @@ impl Course {
                 rest_endpoint: true,
             },
             Failure::Refused(error) if self.is_too_old_a_name(error, own_name) => Next::Rename,
+            // No attempt was applied: this one was rejected, and so was any earlier one.
+            Failure::Refused(_) if is_reused_id(failure) && self.may_rename(own_name) => {
+                Next::Rename
+            }
             Failure::Refused(error) if is_passing(error) => Next::Retry {
                 pause: self.pause_after(error, untried),
                 rest_endpoint: is_the_nodes_trouble(error),
@@ -91,9 +95,11 @@ impl Course {
     fn is_too_old_a_name(&self, error: &ServerError, own_name: bool) -> bool {
         error.reason == Some(Reason::BelowWindow)
             && error.fate.effect != Effect::None
-            && own_name
-            && !self.maybe_applied
-            && self.renames < RENAMES_MAX
+            && self.may_rename(own_name)
+    }
+
+    fn may_rename(&self, own_name: bool) -> bool {
+        own_name && !self.maybe_applied && self.renames < RENAMES_MAX
     }
 
     fn pause_after(&self, error: &ServerError, untried: bool) -> Duration {
@@ -117,6 +123,12 @@ impl Course {
             .saturating_mul(1 << doublings)
             .min(BACKOFF_MAX)
     }
+}
+
+/// Whether the server rejected the attempt because its request ID belongs to a different write.
+pub(crate) fn is_reused_id(failure: &Failure) -> bool {
+    matches!(failure, Failure::Refused(error)
+        if error.reason == Some(Reason::RequestIdReused) && error.fate.effect == Effect::None)
 }
 
 /// Whether what a server refused may pass by itself.

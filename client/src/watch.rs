@@ -22,6 +22,7 @@ use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RETRY_AFTER_MAX};
+use crate::liveness::Liveness;
 use crate::retry::is_passing;
 use crate::telling::{Telling, is_one_nodes_view};
 use crate::typed::{TypedValue, typed_value};
@@ -354,12 +355,16 @@ impl Watch {
             problem: format!("nothing came within {time:?}"),
             timed_out: true,
         };
+        let shared = self.client.shared.clone();
+        let is_opening = self.stream.is_none();
+        if is_opening {
+            self.index = shared.endpoints.pick(None, self.trying.visited);
+        }
+        let liveness = Liveness::new(&shared, self.index, self.trying.visited, time);
         let next = async {
             let stream = match &mut self.stream {
                 Some(stream) => stream,
                 None => {
-                    let visited = self.trying.visited;
-                    self.index = self.client.shared.endpoints.pick(None, visited);
                     let request = self.request();
                     let endpoint = self.client.shared.endpoints.get(self.index);
                     let opened = endpoint.watch().watch(request).await;
@@ -376,7 +381,13 @@ impl Watch {
                 Err(status) => Err(Failure::from_status(&status)),
             }
         };
-        tokio::time::timeout(time, next).await.map_err(silent)?
+        let next = async { tokio::time::timeout(time, next).await.map_err(silent)? };
+        // On an open stream silence is normal; HTTP/2 keep-alives detect a frozen endpoint there.
+        if is_opening {
+            liveness.monitor(next).await
+        } else {
+            next.await
+        }
     }
 
     fn request(&self) -> v1::WatchRequest {

@@ -177,6 +177,44 @@ async fn a_name_below_the_window_is_replaced_if_it_was_sent_once() {
 }
 
 #[tokio::test]
+async fn a_write_with_a_reused_request_id_is_resent_under_a_new_client_id() {
+    let cluster = Cluster::start(2);
+    let client = cluster.client();
+    let shared_id = client.client_id();
+    cluster.faults([Fault::Refuse("REQUEST_ID_REUSED", "none")]);
+    client.put("k", "v").await.unwrap();
+    assert_ne!(client.client_id(), shared_id);
+    let clients: Vec<_> = cluster.seen().iter().map(|it| it.name().client).collect();
+    assert_eq!(clients, [shared_id.0, client.client_id().0]);
+    assert_eq!(cluster.applied("k"), 1);
+}
+
+#[tokio::test]
+async fn a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied() {
+    let cluster = Cluster::start(2);
+    let client = cluster.client();
+    let shared_id = client.client_id();
+    let reused = Fault::Refuse("REQUEST_ID_REUSED", "none");
+    cluster.faults([Fault::LoseAnswer, reused]);
+    let error = client.put("k", "v").await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::RequestIdReused));
+    assert_eq!((error.effect(), error.handle()), (Effect::Unknown, None));
+    assert_eq!(cluster.applied("k"), 1);
+    assert_ne!(client.client_id(), shared_id);
+}
+
+#[tokio::test]
+async fn a_client_id_that_the_caller_chose_is_not_replaced() {
+    let cluster = Cluster::start(2);
+    let client = cluster.client_with(|options| options.client_id = Some(ClientId(7)));
+    cluster.faults([Fault::Refuse("REQUEST_ID_REUSED", "none")]);
+    let error = client.put("k", "v").await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::RequestIdReused));
+    assert_eq!(error.effect(), Effect::None);
+    assert_eq!(client.client_id(), ClientId(7));
+}
+
+#[tokio::test]
 async fn a_name_below_the_window_is_kept_if_it_may_have_been_applied() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::LoseAnswer, Fault::Refuse("BELOW_WINDOW", "unknown")]);

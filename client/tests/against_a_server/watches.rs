@@ -17,6 +17,8 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::frozen::Relay;
+
 const RANGE: u64 = 7;
 const PROGRESS: Duration = Duration::from_millis(100);
 /// No test waits longer.
@@ -205,6 +207,22 @@ async fn each_event_comes_once_however_often_streams_break() {
             .iter()
             .all(|it| it.from_revision == 1 && it.prefix == "k")
     );
+}
+
+#[tokio::test]
+async fn a_watch_begins_although_the_first_endpoint_is_frozen() {
+    let (client, _) = start(1, &[]).await;
+    let mut endpoints = client.endpoints();
+    let relay = Relay::to(endpoints[0].parse().unwrap()).await;
+    relay.freeze();
+    endpoints[0] = relay.address.to_string();
+    let client = Client::connect(ClientOptions {
+        endpoints,
+        timeout: Duration::from_secs(1),
+        ..ClientOptions::default()
+    });
+    let mut watch = client.unwrap().watch(options()).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().entry.revision, Revision(1));
 }
 
 #[tokio::test]

@@ -1,0 +1,151 @@
+//! Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a
+//! request's timeout.
+//!
+//! An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing.
+//! The client sends the endpoint a health check, which a running node answers at once, and gives up on the
+//! endpoint only if that stays unanswered while another endpoint answers one.
+
+use std::future::{pending, poll_fn};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::Request;
+
+use crate::client::Shared;
+use crate::endpoints::Visited;
+use crate::failure::Failure;
+use crate::limits::{
+    PROBE_DELAY_MIN, PROBE_DELAYS_PER_ATTEMPT, PROBE_DELAYS_PER_TIMEOUT, RESPONSE_FRESHNESS,
+};
+
+const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
+/// The gRPC frame of an empty message.
+const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
+const UNRESPONSIVE: &str = "the endpoint did not respond to a health check";
+
+/// Monitors the endpoint of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Liveness<'a> {
+    shared: &'a Shared,
+    index: usize,
+    /// Endpoints that are no alternative, this one included.
+    visited: Visited,
+    /// Time before a health check is sent, and time that the endpoint has to answer it.
+    delay: Duration,
+}
+
+impl<'a> Liveness<'a> {
+    /// For an attempt at endpoint `index` of a request that has `left` of its timeout.
+    pub(crate) fn new(
+        shared: &'a Shared,
+        index: usize,
+        mut visited: Visited,
+        left: Duration,
+    ) -> Self {
+        visited.add(index);
+        let delay = (left / PROBE_DELAYS_PER_TIMEOUT)
+            .min(shared.attempt_timeout / PROBE_DELAYS_PER_ATTEMPT)
+            .max(PROBE_DELAY_MIN);
+        Self {
+            shared,
+            index,
+            visited,
+            delay,
+        }
+    }
+
+    /// Runs an attempt that is safe to resend, and cancels it if the endpoint is frozen.
+    pub(crate) async fn monitor<T>(
+        self,
+        attempt: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        tokio::select! {
+            biased;
+            result = attempt => result,
+            () = self.until_frozen(), if self.has_alternative() => Err(Failure::Lost {
+                problem: UNRESPONSIVE.to_owned(),
+                timed_out: true,
+            }),
+        }
+    }
+
+    /// Checks the endpoint, unless it has responded recently, before a request that is not safe to resend.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::NotSent`]: the endpoint is frozen, or `timeout` passed without any response.
+    pub(crate) async fn check(self, timeout: Duration) -> Result<(), Failure> {
+        let endpoints = &self.shared.endpoints;
+        if !self.has_alternative() || endpoints.responded_within(self.index, RESPONSE_FRESHNESS) {
+            return Ok(());
+        }
+        match tokio::time::timeout(timeout, Box::pin(self.is_frozen())).await {
+            Ok(false) => Ok(()),
+            Ok(true) | Err(_) => Err(Failure::NotSent {
+                problem: UNRESPONSIVE.to_owned(),
+            }),
+        }
+    }
+
+    fn has_alternative(self) -> bool {
+        self.shared.retries && self.visited.leaves_any_of(self.shared.endpoints.len())
+    }
+
+    async fn until_frozen(self) {
+        let endpoints = &self.shared.endpoints;
+        loop {
+            tokio::time::sleep(self.delay).await;
+            // Boxed: few attempts get this far, and the future of every request would grow.
+            if !endpoints.responded_within(self.index, self.delay)
+                && Box::pin(self.is_frozen()).await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Whether another endpoint answers a health check first, although it is asked later. An endpoint
+    /// whose connection fails is not frozen: an attempt there fails by itself.
+    async fn is_frozen(self) -> bool {
+        let another_responds = async {
+            tokio::time::sleep(self.delay).await;
+            let mut probes = FuturesUnordered::new();
+            for other in 0..self.shared.endpoints.len() {
+                if !self.visited.has(other) {
+                    probes.push(self.probe(other));
+                }
+            }
+            while let Some(has_responded) = probes.next().await {
+                if has_responded {
+                    return;
+                }
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            _ = self.probe(self.index) => false,
+            () = another_responds => true,
+        }
+    }
+
+    /// Sends a health check. Any response counts, whatever its status; false: the connection failed.
+    async fn probe(self, index: usize) -> bool {
+        let endpoints = &self.shared.endpoints;
+        let mut channel = endpoints.get(index).channel();
+        let request = Request::post(HEALTH_CHECK_PATH)
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(Body::new(EMPTY_MESSAGE.to_owned()))
+            .expect("the path and the headers are valid constants");
+        let has_responded = poll_fn(|task| channel.poll_ready(task)).await.is_ok()
+            && channel.call(request).await.is_ok();
+        if has_responded {
+            endpoints.note_response(index);
+        }
+        has_responded
+    }
+}
