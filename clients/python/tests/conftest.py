@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import json
 import os
@@ -80,6 +81,16 @@ class Cluster:
     def kill_node(self, node: int) -> None:
         """Ends a node without a word."""
         os.kill(next(it["pid"] for it in self.ready["nodes"] if it["id"] == node), signal.SIGKILL)
+
+    @contextlib.contextmanager
+    def frozen(self, endpoint: str) -> Iterator[None]:
+        """Stops a node's process for a while: its port accepts connections, and nothing responds."""
+        pid = next(it["pid"] for it in self.ready["nodes"] if it["endpoint"] == endpoint)
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
 
     def run(self, *arguments: str) -> str:
         """Runs a command of `quorate` against the cluster."""
@@ -160,7 +171,9 @@ class Node:
             return answer(request, context)
 
         class Handler(grpc.GenericRpcHandler):
-            def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
+            def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
+                if call.method not in by_path:
+                    return None
                 request, response = by_path[call.method]
                 return grpc.unary_unary_rpc_method_handler(
                     take, request.FromString, response.SerializeToString

@@ -101,13 +101,21 @@ class Errand:
 
         Raises what went wrong if time is up.
         """
-        left = self._timeout - (self._clock() - self._started)
+        left = self.left()
         if self._attempts and left < RETRY_SECONDS_MIN:
             self._give_up()
         self._index = self._pick()
         self._visited.add(self._index)
         self._attempts += 1
         return self._index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
+
+    def alternatives(self) -> list[int]:
+        """The endpoints that the request has not been sent to yet."""
+        return self._known.endpoints.others(self._visited)
+
+    def left(self) -> float:
+        """What remains of the timeout, in seconds."""
+        return self._timeout - (self._clock() - self._started)
 
     def failed(self, failure: Failure) -> float:
         """Takes note of a failed attempt. Returns the pause before the next one, seconds.
@@ -119,6 +127,8 @@ class Errand:
         pause = self._pause_after(failure, has_untried)
         is_renamed = pause is None and self._may_rename(failure)
         refusal = failure.refusal
+        if self._own_name is not None and (is_renamed or _is_reused_id(failure)):
+            self._known.identity.retire(self._own_name)
         if pause is None and refusal and refusal.reason in _DECIDED and refusal.fate.effect == Effect.NONE:
             self._maybe_applied = False
         elif not is_renamed:
@@ -134,14 +144,14 @@ class Errand:
                 self._give_up(failure)  # One node has said so, and no other knows better.
         if is_renamed:
             self._renames += 1
+            self._told = None
             self._finish_name()
             self._name = None
             self._give_name()
             return 0.0
         if pause is None or (self._maybe_applied and has_increments(self.request)):
             self._give_up(failure)
-        left = self._timeout - (self._clock() - self._started)
-        if pause and pause + RETRY_SECONDS_MIN >= left:
+        if pause and pause + RETRY_SECONDS_MIN >= self.left():
             self._give_up(failure)
         return jittered(pause)
 
@@ -185,17 +195,20 @@ class Errand:
         return 0.0 if has_untried and failure.is_one_nodes_view else None
 
     def _may_rename(self, failure: Failure) -> bool:
-        """Whether the write is surely not done, and its name is too old: only this client can know, for it
-        has made the name up. An effect of `none` is another matter: the name was closed by a question for
-        its outcome."""
+        """Whether the write is surely not done, and its request ID is taken or too old: only this
+        client can know, because it chose the ID. `BELOW_WINDOW` with the effect `none` is different: a query
+        for the outcome closed the ID."""
         refusal = failure.refusal
-        return (
+        is_too_old = (
             refusal is not None
             and refusal.reason == "BELOW_WINDOW"
             and refusal.fate.effect != Effect.NONE
+            and not has_increments(self.request)
+        )
+        return (
+            (is_too_old or _is_reused_id(failure))
             and self._own_name is not None
             and not self._maybe_applied
-            and not has_increments(self.request)
             and self._renames < RENAMES_MAX
         )
 
@@ -232,6 +245,12 @@ class Errand:
             endpoints=self._known.endpoints.addresses,
             fate=fate,
         )
+
+
+def _is_reused_id(failure: Failure) -> bool:
+    """Whether the server rejected the attempt because its request ID belongs to a different write."""
+    refusal = failure.refusal
+    return refusal is not None and refusal.reason == "REQUEST_ID_REUSED" and failure.effect == Effect.NONE
 
 
 def has_increments(request: Any) -> bool:

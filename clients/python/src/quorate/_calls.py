@@ -7,6 +7,8 @@ from typing import Any
 from ._proto import kv_pb2 as kv
 from ._proto import watch_pb2 as watch
 
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+
 CALLS: dict[type[Any], tuple[str, type[Any]]] = {
     kv.GetRequest: ("/quorate.v1.Kv/Get", kv.GetResponse),
     kv.PutRequest: ("/quorate.v1.Kv/Put", kv.PutResponse),

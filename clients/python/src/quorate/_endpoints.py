@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Sequence
 from typing import Callable
@@ -19,6 +20,7 @@ class Endpoints:
         self.addresses = tuple(addresses)
         self._clock = clock
         self._rest_until = [0.0] * len(addresses)
+        self._responded_at = [-math.inf] * len(addresses)
         self._turn = itertools.count()
         self._at_hand = 0
 
@@ -50,10 +52,24 @@ class Endpoints:
     def rest(self, index: int) -> None:
         """Passes the endpoint over for a while."""
         self._rest_until[index] = self._clock() + REST_SECONDS
+        self._responded_at[index] = -math.inf
 
     def is_fine(self, index: int) -> None:
         """Takes note that the endpoint answered."""
         self._rest_until[index] = 0.0
+        self.note_response(index)
+
+    def note_response(self, index: int) -> None:
+        """Records that the endpoint's process is running."""
+        self._responded_at[index] = self._clock()
+
+    def responded_within(self, index: int, seconds: float) -> bool:
+        """Whether the endpoint has responded to any request in the last `seconds`."""
+        return self._clock() - self._responded_at[index] < seconds
+
+    def others(self, visited: set[int]) -> list[int]:
+        """The endpoints that are not among `visited`."""
+        return [index for index in range(len(self)) if index not in visited]
 
     def _is_well(self, index: int) -> bool:
         return self._rest_until[index] <= self._clock()

@@ -49,6 +49,7 @@ LASTING = frozenset(
         "QUOTA_EXCEEDED",
         "SCHEMA_VIOLATED",
         "BELOW_WINDOW",
+        "REQUEST_ID_REUSED",
         "DATA_LOSS",
         "TOKEN_INVALID",
         "CONTEXT_INVALID",
@@ -127,6 +128,11 @@ class Failure:
 def silence(seconds: float) -> Failure:
     """A stream on which nothing came."""
     return Failure(f"nothing came within {seconds:.1f} s", is_timeout=True)
+
+
+def frozen(*, is_sent: bool) -> Failure:
+    """An endpoint that accepts connections but does not respond."""
+    return Failure("the endpoint did not respond to a health check", is_sent=is_sent, is_timeout=is_sent)
 
 
 def read_failure(error: grpc.RpcError) -> Failure:

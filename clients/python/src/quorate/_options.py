@@ -29,6 +29,8 @@ Path_ = Union[str, "os.PathLike[str]"]
 CHANNEL_OPTIONS = (
     # Nodes are connected to directly, whatever `http_proxy` says.
     ("grpc.enable_http_proxy", 0),
+    # The global pool would give a forked process the connections of its parent.
+    ("grpc.use_local_subchannel_pool", 1),
     # This client decides what is safe to send again.
     ("grpc.enable_retries", 0),
     ("grpc.max_send_message_length", MESSAGE_MAX_BYTES),

@@ -22,22 +22,23 @@ class Identity:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        self._next = 1
         self._begin()
         # The newest revision in any answer: a stamp that is no older than what was read is not too
         # old for a slow local clock alone.
         self._newest_seen = 0
 
     def _begin(self) -> None:
-        # 0 means "none".
-        self._client = secrets.randbits(64) or 1
-        self._next = 1
+        # Clones of a VM may share their random state, but hardly the time. 0 means "none".
+        self._client = (secrets.randbits(64) ^ time.time_ns()) or 1
         self._on_their_way: set[int] = set()
-        self._oldest = 1
+        self._oldest = self._next
 
     def name_write(self) -> RequestId:
         """Names a write that was never tried before. `finish` ends it."""
         with self._lock:
             if self._next - self._oldest >= SEQUENCE_SPREAD_MAX:
+                self._next = 1
                 self._begin()
             sequence = self._next
             self._next += 1
@@ -53,6 +54,12 @@ class Identity:
             self._on_their_way.discard(name.sequence)
             while self._oldest < self._next and self._oldest not in self._on_their_way:
                 self._oldest += 1
+
+    def retire(self, name: RequestId) -> None:
+        """Another process may share the client ID of this write: later writes get a new one."""
+        with self._lock:
+            if name.client == self._client:
+                self._begin()
 
     def observe(self, revision: int) -> None:
         """Takes note of a revision in an answer."""

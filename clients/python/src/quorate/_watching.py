@@ -48,6 +48,14 @@ class Course:
         )
         return self._index, request
 
+    def alternatives(self) -> list[int]:
+        """The endpoints that have not been tried since the last message."""
+        return self._known.endpoints.others(self._visited)
+
+    def rebind(self, known: Known) -> None:
+        """Continues with the state of a forked process."""
+        self._known = known
+
     def take(self, message: wire.WatchResponse) -> list[WatchEvent]:
         """Takes note of what was told."""
         self._known.endpoints.is_fine(self._index)

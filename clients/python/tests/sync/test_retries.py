@@ -112,3 +112,40 @@ def test_a_closed_client_says_so(node):
     client.close()
     with pytest.raises(quorate.ClientError, match="closed"):
         client.get("k")
+
+
+def test_a_write_with_a_reused_request_id_is_resent_under_a_new_client_id(node, refuse):
+    def reject_first(request, context):
+        if len(only.requests) == 1:
+            refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+        return kv.UpdateResponse()
+
+    only = node(reject_first)
+    with quorate.connect(only.endpoint) as client:
+        client.increment("k")
+        client.increment("k")
+    shared, resent, later = (it.request_id.client for it in only.requests)
+    assert shared != resent == later
+
+
+def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied(node, refuse):
+    def reject(request, context):
+        refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+
+    first, second = node(lose), node(reject)
+    with quorate.connect([first.endpoint, second.endpoint]) as client:
+        with pytest.raises(quorate.ServerError) as failure:
+            client.put("k", "v")
+    assert (failure.value.reason, failure.value.effect) == ("REQUEST_ID_REUSED", "unknown")
+    assert len(first.requests) == len(second.requests) == 1
+
+
+def test_a_slow_request_at_a_running_endpoint_is_not_abandoned(node):
+    def slowly(request, context):
+        time.sleep(0.7)
+        return kv.PutResponse(revision=7)
+
+    first, second = node(slowly), node(lose)
+    with quorate.connect([first.endpoint, second.endpoint]) as client:
+        assert (client.put("k", "v", timeout=2)).revision == 7
+    assert not second.requests

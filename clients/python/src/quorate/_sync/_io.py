@@ -5,11 +5,13 @@ from __future__ import annotations
 import queue
 import threading
 import time
+from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Any, Callable, TypeVar
 
 import grpc
 
-from .._calls import CALLS
+from .._calls import CALLS, HEALTH_CHECK
 from .._errors import ClientError
 from .._options import CHANNEL_OPTIONS, Options
 
@@ -35,6 +37,18 @@ class Wires:
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
         )
         return method(request, timeout=timeout, metadata=self._options.metadata)
+
+    def start(self, index: int, request: Any, timeout: float) -> Any:
+        """The same without waiting: returns a future for `wait_any`."""
+        path, answer = CALLS[type(request)]
+        method = self._channel(index).unary_unary(
+            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
+        )
+        return method.future(request, timeout=timeout, metadata=self._options.metadata)
+
+    def probe(self, index: int, timeout: float) -> Any:
+        """Sends a health check, and returns its future."""
+        return self._channel(index).unary_unary(HEALTH_CHECK).future(b"", timeout=timeout)
 
     def stream(self, index: int, request: Any) -> Stream:
         """Begins a stream of answers."""
@@ -74,6 +88,7 @@ class Stream:
         self._answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._room = threading.Semaphore(STREAM_WAITING_MAX)
         self._is_cancelled = False
+        self._first: Future[None] = Future()
         threading.Thread(target=self._receive, name="quorate-watch", daemon=True).start()
 
     def _receive(self) -> None:
@@ -83,10 +98,19 @@ class Stream:
                 self._room.acquire()
                 if self._is_cancelled:
                     return
-                self._answers.put(answer)
+                self._put(answer)
         except grpc.RpcError as error:
             last = error
-        self._answers.put(last)
+        self._put(last)
+
+    def _put(self, answer: Any) -> None:
+        self._answers.put(answer)
+        if not self._first.done():
+            self._first.set_result(None)
+
+    def first(self) -> Any:
+        """A future that is done once the first `read` would not wait."""
+        return self._first
 
     def read(self, timeout: float | None) -> Any:
         """The next answer; none: the stream has ended. Raises grpc.RpcError, or TimeoutError, after which
@@ -123,6 +147,19 @@ class Background:
         """Ends it, once what it has sent is answered."""
         self._stopped.set()
         self._thread.join()
+
+
+def wait_any(futures: Sequence[Any], timeout: float) -> bool:
+    """Waits until one of the futures is done. False: none is after `timeout` seconds."""
+    is_done = threading.Event()
+    for future in futures:
+        future.add_done_callback(lambda _: is_done.set())
+    return is_done.wait(max(0.0, timeout))
+
+
+def result(future: Any) -> Any:
+    """Waits for a future of `Wires`. Raises grpc.RpcError."""
+    return future.result()
 
 
 def opening(begun: T) -> T:

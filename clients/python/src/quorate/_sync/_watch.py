@@ -5,13 +5,19 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from typing import TYPE_CHECKING
 
 import grpc
 
 from .._answers import WatchEvent, WatchPosition
-from .._failures import Failure, read_failure, silence
+from .._failures import Failure, frozen, read_failure, silence
+from .._fork import leak, this_process
 from .._watching import SILENCE_SECONDS_MAX, Course
 from . import _io
+from ._liveness import Liveness
+
+if TYPE_CHECKING:
+    from ._client import Link
 
 
 class Watch:
@@ -22,8 +28,9 @@ class Watch:
     than the keyspace keeps its history. One reader at a time.
     """
 
-    def __init__(self, wires: _io.Wires, course: Course) -> None:
-        self._wires = wires
+    def __init__(self, link: Link, course: Course) -> None:
+        self._link = link
+        self._process = this_process()
         self._course = course
         self._stream: _io.Stream | None = None
         self._events: deque[WatchEvent] = deque()
@@ -71,6 +78,10 @@ class Watch:
 
     def _receive(self, until: float | None, patience: float | None = None) -> bool:
         """Takes the next message, from whichever endpoint. False: it has not come until then."""
+        if self._process != this_process():
+            self._drop_stream()
+            self._process = this_process()
+            self._course.rebind(self._link.known)
         self._course.seek()
         silence_max = min(SILENCE_SECONDS_MAX, patience or SILENCE_SECONDS_MAX)
         while not self._is_closed:
@@ -78,16 +89,19 @@ class Watch:
             try:
                 if self._stream is None:
                     self._waited = 0.0
-                    self._stream = self._wires.stream(*self._course.begin())
-                left = silence_max - self._waited
+                end = began + silence_max - self._waited
                 if until is not None:
-                    left = min(left, until - began)
-                message = self._stream.read(max(0.0, left))
-                self._waited = 0.0
-                if message is not None:
-                    self._events.extend(self._course.take(message))
-                    return True
-                failure = Failure("the stream has ended")
+                    end = min(end, until)
+                stream = self._stream or self._open(silence_max, end)
+                if stream is None:
+                    failure = frozen(is_sent=True)
+                else:
+                    message = stream.read(max(0.0, end - time.monotonic()))
+                    self._waited = 0.0
+                    if message is not None:
+                        self._events.extend(self._course.take(message))
+                        return True
+                    failure = Failure("the stream has ended")
             except TimeoutError:
                 self._waited += time.monotonic() - began
                 if until is not None and time.monotonic() >= until:
@@ -105,7 +119,24 @@ class Watch:
                 return False
         return False
 
+    def _open(self, timeout: float, end: float) -> _io.Stream | None:
+        """Opens a stream, and waits until `end` at most for its first message. None: its endpoint is frozen.
+        From the first message on, HTTP/2 keep-alives detect that."""
+        wires = self._link.wires
+        index, request = self._course.begin()
+        stream = self._stream = wires.stream(index, request)
+        alternatives = self._course.alternatives()
+        if not alternatives:
+            return stream
+        liveness = Liveness(wires, self._link.known.endpoints, index, alternatives, timeout)
+        is_frozen = liveness.freezes_before(stream.first(), end - time.monotonic())
+        return None if is_frozen or self._is_closed else stream
+
     def _drop_stream(self) -> None:
         stream, self._stream = self._stream, None
-        if stream is not None:
+        if stream is None:
+            return
+        if self._process == this_process():
             stream.cancel()
+        else:
+            leak(stream)

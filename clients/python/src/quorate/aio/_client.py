@@ -22,10 +22,11 @@ from .._answers import (
     WatchPosition,
     Written,
 )
-from .._attempts import Errand, Known
+from .._attempts import Errand, Known, has_increments
 from .._endpoints import Endpoints
 from .._errors import ClientError, InvalidError, RequestId
-from .._failures import read_failure
+from .._failures import Failure, frozen, read_failure
+from .._fork import Process, leak, this_process
 from .._levels import parse_ladder
 from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
 from .._options import Options, Path_, check_keyspace, read_options
@@ -34,10 +35,14 @@ from .._proto import watch_pb2 as wire_watch
 from .._watching import Course
 from . import _io
 from ._leases import Lease, Lock
+from ._liveness import Liveness
 from ._watch import Watch
 
 # The token with which a session begins: nothing seen yet.
 SESSION_BEGIN = b"\0"
+# If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
+# Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
+UNMONITORED_ATTEMPTS_MIN = 4
 
 
 def connect(
@@ -83,28 +88,84 @@ def connect(
 
 
 class Link:
-    """The connections of a client, and what it has learned. All that is made from a client shares them."""
+    """The connections of a client, and what it has learned. All that is made from a client shares them.
+
+    A forked process gets its own on first use: with the parent's client ID its writes would be taken for
+    retries, and the parent's connections and locks are unusable in it.
+    """
 
     def __init__(self, options: Options) -> None:
         self.options = options
-        self.wires = _io.Wires(options)
-        self.known = Known(Endpoints(options.endpoints))
+        self._is_closed = False
+        self._by_process: dict[Process, tuple[_io.Wires, Known]] = {}
+
+    def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
+        # As a default argument the function outlives its module at interpreter exit.
+        for process, state in self._by_process.items():
+            if process != this_process():
+                leak(state)
+
+    @property
+    def wires(self) -> _io.Wires:
+        return self._state()[0]
+
+    @property
+    def known(self) -> Known:
+        return self._state()[1]
+
+    def _state(self) -> tuple[_io.Wires, Known]:
+        process = this_process()
+        state = self._by_process.get(process)
+        if state is None:
+            if self._is_closed:
+                raise ClientError("the client is closed")
+            # No lock: a fork could copy it while it is held. `setdefault` is atomic.
+            state = _io.Wires(self.options), Known(Endpoints(self.options.endpoints))
+            state = self._by_process.setdefault(process, state)
+        return state
+
+    async def close(self) -> None:
+        """Closes the connections of this process."""
+        self._is_closed = True
+        if this_process() in self._by_process:
+            await self.wires.close()
 
     async def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
         """Sends a request until it is answered, cannot succeed, or time is up."""
         errand = Errand(self.known, request, self.options.timeout if timeout is None else timeout, request_id)
         try:
             while True:
-                index, seconds = errand.begin()
                 try:
-                    answer = await self.wires.call(index, request, seconds)
+                    answer = await self._attempt(errand)
                 except grpc.RpcError as error:
-                    await _io.pause(errand.failed(read_failure(error)))
-                else:
+                    answer = read_failure(error)
+                if not isinstance(answer, Failure):
                     errand.answered(answer)
                     return answer
+                await _io.pause(errand.failed(answer))
         finally:
             errand.close()
+
+    async def _attempt(self, errand: Errand) -> Any:
+        """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
+        wires, known = self._state()
+        index, seconds = errand.begin()
+        alternatives = errand.alternatives()
+        is_safe_to_resend = not has_increments(errand.request)
+        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= errand.left()):
+            return await wires.call(index, errand.request, seconds)
+        liveness = Liveness(wires, known.endpoints, index, alternatives, errand.left())
+        if not is_safe_to_resend:
+            if not await liveness.check(seconds):
+                return frozen(is_sent=False)
+            return await wires.call(index, errand.request, max(0.001, min(seconds, errand.left())))
+        response = wires.start(index, errand.request, seconds)
+        try:
+            if await liveness.freezes_before(response, seconds):
+                return frozen(is_sent=True)
+            return await _io.result(response)
+        finally:
+            response.cancel()
 
 
 class Operations:
@@ -429,7 +490,8 @@ class Operations:
 
 class Client(Operations):
     """A connection to a cluster, and a keyspace in it. Made by `quorate.aio.connect`; closed by `close`, or
-    at the end of its `async with`. It can be shared: requests do not wait for each other.
+    at the end of its `async with`. It can be shared: requests do not wait for each other. After a fork,
+    the child can use it too, with its own connections and client ID.
 
     Keys and values are `str`, which goes as UTF-8, or `bytes`. Answers have bytes, and `text`. Requests take
 
@@ -452,7 +514,7 @@ class Client(Operations):
     async def close(self) -> None:
         """Closes the connections, also those of the sessions and keyspaces that it has made."""
         if self._owns_link:
-            await self._link.wires.close()
+            await self._link.close()
 
     def keyspace(self, name: str) -> Client:
         """The same client in another keyspace. It needs no closing."""
@@ -507,7 +569,7 @@ class Client(Operations):
         return _io.watching(self._watch(request, positions))
 
     async def _watch(self, request: wire_watch.WatchRequest, positions: Iterable[WatchPosition]) -> Watch:
-        watch = Watch(self._link.wires, Course(self._link.known, request, positions))
+        watch = Watch(self._link, Course(self._link.known, request, positions))
         try:
             await watch._begin(self._link.options.timeout)
         except BaseException:

@@ -3,38 +3,66 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Sequence
+from concurrent.futures import Future
 from typing import Any, Callable, Generic, TypeVar
 
 import grpc
 import grpc.aio
 
 from .._answers import WatchEvent
-from .._calls import CALLS
+from .._calls import CALLS, HEALTH_CHECK
 from .._errors import ClientError
+from .._fork import Process, this_process
 from .._options import CHANNEL_OPTIONS, Options
+from .._sync import _io as blocking
 
 T = TypeVar("T")
 
 
 class Wires:
-    """The connections of a client, each made when it is first needed."""
+    """The connections of a client, each made when it is first needed.
+
+    grpc.aio has one polling thread per process. A fork does not copy it and grpc.aio does not restart it, so
+    every call would hang in the child. There, gRPC's blocking API is used from threads instead.
+    """
+
+    # The process in which this library first used grpc.aio.
+    _poller_process: Process | None = None
 
     def __init__(self, options: Options) -> None:
         self._options = options
         self._channels: dict[int, grpc.aio.Channel] = {}
         self._is_closed = False
+        has_poller = Wires._poller_process in (None, this_process())
+        self._blocking = None if has_poller else blocking.Wires(options)
 
     async def call(self, index: int, request: Any, timeout: float) -> Any:
         """Sends a request to an endpoint. Raises grpc.RpcError."""
+        return await self.start(index, request, timeout)
+
+    def start(self, index: int, request: Any, timeout: float) -> Any:
+        """The same without waiting: returns a future for `wait_any`."""
+        if self._blocking is not None:
+            return _from_thread(self._blocking.start(index, request, timeout))
         path, answer = CALLS[type(request)]
         method = self._channel(index).unary_unary(
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
         )
-        return await method(request, timeout=timeout, metadata=self._options.metadata)
+        return _as_future(method(request, timeout=timeout, metadata=self._options.metadata))
+
+    def probe(self, index: int, timeout: float) -> Any:
+        """Sends a health check, and returns its future."""
+        if self._blocking is not None:
+            return _from_thread(self._blocking.probe(index, timeout))
+        return _as_future(self._channel(index).unary_unary(HEALTH_CHECK)(b"", timeout=timeout))
 
     def stream(self, index: int, request: Any) -> Stream:
         """Begins a stream of answers."""
+        if self._blocking is not None:
+            return Stream(_ThreadedCall(self._blocking.stream(index, request)))
         path, answer = CALLS[type(request)]
         method = self._channel(index).unary_stream(
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
@@ -44,6 +72,8 @@ class Wires:
     async def close(self) -> None:
         """Ends all that is under way."""
         self._is_closed = True
+        if self._blocking is not None:
+            self._blocking.close()
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             await channel.close()
@@ -52,6 +82,7 @@ class Wires:
         if self._is_closed:
             raise ClientError("the client is closed")
         if index not in self._channels:
+            Wires._poller_process = this_process()
             target, credentials = self._options.target(index)
             self._channels[index] = (
                 grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
@@ -61,6 +92,59 @@ class Wires:
         return self._channels[index]
 
 
+def _as_future(call: Any) -> asyncio.Future[Any]:
+    """A call of grpc.aio as a future. Cancelling it cancels the call."""
+    future: asyncio.Future[Any] = asyncio.ensure_future(call)
+    future.add_done_callback(lambda _: call.cancel())
+    return future
+
+
+def _from_thread(source: Any) -> asyncio.Future[Any]:
+    """The same for a future that another thread completes."""
+    loop = asyncio.get_running_loop()
+    future = loop.create_future()
+
+    def complete() -> None:
+        if future.done():
+            return
+        if source.exception() is None:
+            future.set_result(source.result())
+        else:
+            future.set_exception(source.exception())
+
+    def notify(_: object) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(complete)
+
+    source.add_done_callback(notify)
+    future.add_done_callback(lambda _: source.cancel())
+    return future
+
+
+class _ThreadedCall:
+    """A blocking stream with the interface of a streaming call of grpc.aio."""
+
+    def __init__(self, stream: blocking.Stream) -> None:
+        self._stream = stream
+
+    async def read(self) -> Any:
+        message: Future[Any] = Future()
+        message.set_running_or_notify_cancel()
+
+        def receive() -> None:
+            try:
+                message.set_result(self._stream.read(None))
+            except grpc.RpcError as error:
+                message.set_exception(error)
+
+        # Not in the loop's executor: idle watches would occupy all its threads.
+        threading.Thread(target=receive, name="quorate-watch", daemon=True).start()
+        return await _from_thread(message)
+
+    def cancel(self) -> None:
+        self._stream.cancel()
+
+
 class Stream:
     """Answers that keep coming."""
 
@@ -68,12 +152,19 @@ class Stream:
         self._call = call
         self._reading: asyncio.Future[Any] | None = None
 
+    def first(self) -> Any:
+        """A future that is done once the first `read` would not wait."""
+        return self._next_answer()
+
+    def _next_answer(self) -> asyncio.Future[Any]:
+        if self._reading is None:
+            self._reading = asyncio.ensure_future(self._call.read())
+        return self._reading
+
     async def read(self, timeout: float | None) -> Any:
         """The next answer; none: the stream has ended. Raises grpc.RpcError, or TimeoutError, after which
         the stream goes on."""
-        if self._reading is None:
-            self._reading = asyncio.ensure_future(self._call.read())
-        reading = self._reading
+        reading = self._next_answer()
         # Whoever is cancelled here does not take the stream along.
         done, _ = await asyncio.wait({reading}, timeout=timeout)
         if not done:
@@ -132,6 +223,17 @@ class Watching(Opening[T]):
         async with self as watch:
             async for event in watch:  # type: ignore[attr-defined]
                 yield event
+
+
+async def wait_any(futures: Sequence[Any], timeout: float) -> bool:
+    """Waits until one of the futures is done. False: none is after `timeout` seconds."""
+    done, _ = await asyncio.wait(futures, timeout=max(0.0, timeout), return_when=asyncio.FIRST_COMPLETED)
+    return bool(done)
+
+
+async def result(future: Any) -> Any:
+    """Waits for a future of `Wires`. Raises grpc.RpcError."""
+    return await future
 
 
 opening = Opening

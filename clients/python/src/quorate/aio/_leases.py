@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from .._attempts import jittered
 from .._clock import seconds
 from .._errors import ClientError, LeaseLostError, LockLostError, LockTakenError
+from .._fork import this_process
 from .._operations import Compare, Data, Delete, Put
 from .._proto import kv_pb2 as kv
 from . import _io
@@ -33,7 +34,11 @@ ASK_AGAIN_SECONDS = 2.0
 
 
 class Lease:
-    """A lease that an asyncio task keeps alive. Made by `Client.lease`."""
+    """A lease that an asyncio task keeps alive. Made by `Client.lease`.
+
+    It stays with the process that was granted it. In a forked child it counts as lost, and the end of its
+    `async with` does not revoke it.
+    """
 
     id: int
     """What other programs name it by."""
@@ -47,6 +52,7 @@ class Lease:
         # Counted from before it was asked for: until then it lives for certain.
         self._lives_until = asked + self.ttl
         self._lost: str | None = None
+        self._process = this_process()
         self._keeper = _io.Background(self._keep)
 
     @classmethod
@@ -59,24 +65,33 @@ class Lease:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
+        if self._is_inherited:
+            return
         if exception[0] is None:
             await self.revoke()
         else:
             await self._abandon()
 
     @property
+    def _is_inherited(self) -> bool:
+        return self._process != this_process()
+
+    @property
     def is_lost(self) -> bool:
         """Whether it cannot be relied on any more."""
-        return self._lost is not None or seconds() >= self._lives_until
+        return self._is_inherited or self._lost is not None or seconds() >= self._lives_until
 
     def check(self) -> None:
         """Raises LeaseLostError if the lease cannot be relied on any more."""
+        if self._is_inherited:
+            raise LeaseLostError("the lease belongs to the process that this one was forked from")
         if self.is_lost:
             raise LeaseLostError(self._lost or "no keep-alive was answered in time")
 
     async def revoke(self) -> None:
         """Ends the lease; its keys are deleted. One that is over already is no error."""
-        await self._keeper.stop()
+        if not self._is_inherited:
+            await self._keeper.stop()
         self._lost = self._lost or "the lease was revoked"
         try:
             await self._client._run(
@@ -94,7 +109,7 @@ class Lease:
     async def _keep(self, keeper: _io.Background) -> None:
         """Renews until that is of no use."""
         renew_at = self._lives_until - self.ttl + self.ttl / RENEW_PARTS
-        while not self._lost:
+        while not self._lost and not self._is_inherited:
             while seconds() < renew_at:
                 if not await keeper.pause(min(LOOK_SECONDS, renew_at - seconds())):
                     return

@@ -1,0 +1,96 @@
+# Made from aio/_liveness.py by `generate`: change that file.
+"""Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a
+request's timeout.
+
+An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The
+client sends the endpoint a health check, which a running node answers at once, and gives up on the endpoint
+only if that stays unanswered while another endpoint answers one.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from .._endpoints import Endpoints
+from . import _io
+
+# The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
+# endpoint has to answer that. It is the remaining timeout divided by this, within the bounds below.
+PROBE_DELAYS_PER_TIMEOUT = 8
+PROBE_DELAY_SECONDS_MIN = 0.01
+PROBE_DELAY_SECONDS_MAX = 0.25
+# A request that is not safe to resend is preceded by a health check unless its endpoint has responded
+# within this time.
+RESPONSE_FRESHNESS_SECONDS = 1.0
+
+_NO_RESPONSE_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
+
+
+class Liveness:
+    """Monitors the endpoint of one attempt of a request that has `left` seconds of its timeout."""
+
+    def __init__(
+        self, wires: _io.Wires, endpoints: Endpoints, index: int, alternatives: list[int], left: float
+    ) -> None:
+        self._wires = wires
+        self._endpoints = endpoints
+        self._index = index
+        self._alternatives = alternatives
+        delay = left / PROBE_DELAYS_PER_TIMEOUT
+        self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
+
+    def freezes_before(self, response: Any, timeout: float) -> bool:
+        """Waits for the future `response`, for `timeout` seconds at most. True: the endpoint is frozen."""
+        until = time.monotonic() + timeout
+        while not _io.wait_any([response], min(self._delay, until - time.monotonic())):
+            if time.monotonic() >= until:
+                break
+            if self._endpoints.responded_within(self._index, self._delay):
+                continue
+            if self._is_frozen([response], until):
+                return True
+        return False
+
+    def check(self, timeout: float) -> bool:
+        """Whether a request that is not safe to resend may be sent to the endpoint."""
+        if self._endpoints.responded_within(self._index, RESPONSE_FRESHNESS_SECONDS):
+            return True
+        until = time.monotonic() + timeout
+        return not self._is_frozen([], until) and time.monotonic() < until
+
+    def _is_frozen(self, responses: list[Any], until: float) -> bool:
+        """Whether another endpoint answers a health check first, although it is asked later. An endpoint
+        whose connection fails is not frozen: an attempt there fails by itself."""
+
+        def left() -> float:
+            return max(0.001, until - time.monotonic())
+
+        probe = self._wires.probe(self._index, left())
+        own, others = [probe, *responses], []
+        try:
+            if not _io.wait_any(own, min(self._delay, left())):
+                others = [self._wires.probe(index, left()) for index in self._alternatives]
+            while others and _io.wait_any(own + others, left()):
+                done = [it for it in others if it.done()]
+                if any(it.done() for it in own):
+                    break
+                if any(map(_has_response, done)):
+                    return True
+                others = [it for it in others if it not in done]
+            # No alternative is left, so only the endpoint itself can end the wait.
+            _io.wait_any(own, left())
+            if probe.done() and _has_response(probe):
+                self._endpoints.note_response(self._index)
+            return False
+        finally:
+            for it in (probe, *others):
+                it.cancel()
+
+
+def _has_response(probe: Any) -> bool:
+    """Any status from the server counts."""
+    if probe.cancelled():
+        return False
+    error = probe.exception()
+    return error is None or error.code().name not in _NO_RESPONSE_CODES

@@ -1,0 +1,110 @@
+"""A client in a forked process: it has its own client ID and connections, and leaves the parent's alone."""
+
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork on this system")
+
+PROGRAM_SECONDS_MAX = 60
+PRELUDE = """
+import asyncio, os, signal, sys, quorate, quorate.aio
+
+ENDPOINTS, PREFIX = sys.argv[1:]
+
+def in_children(work, count=3):
+    # The children exit as programs do, with finalizers. Returns their exit codes.
+    children = []
+    for number in range(count):
+        children.append(os.fork())
+        if children[-1] == 0:
+            signal.alarm(20)
+            sys.exit(work(number))
+    return sorted(os.waitstatus_to_exitcode(os.waitpid(it, 0)[1]) for it in children)
+"""
+
+
+@pytest.fixture
+def run(cluster, request):
+    """Runs a program in a new interpreter, whose gRPC state no other test has touched."""
+
+    def run(program):
+        arguments = [PRELUDE + textwrap.dedent(program), ",".join(cluster.endpoints), f"{request.node.name}/"]
+        command = [sys.executable, "-c", *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_SECONDS_MAX)
+        assert done.returncode == 0, done.stderr
+
+    return run
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_every_write_of_forked_workers_is_stored(run, is_used):
+    run(f"""
+        client = quorate.connect(ENDPOINTS)
+        if {is_used}:
+            client.put("before", "v")
+
+        def work(number):
+            for order in range(10):
+                assert not client.put(f"{{PREFIX}}{{number}}/{{order}}", "paid").receipt.replayed
+            client.close()
+
+        assert in_children(work) == [0, 0, 0]
+        assert len(list(client.scan(PREFIX))) == 30
+    """)
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_the_same_with_asyncio(run, is_used):
+    run(f"""
+        client, loop = quorate.aio.connect(ENDPOINTS), asyncio.new_event_loop()
+        if {is_used}:
+            loop.run_until_complete(client.put("before", "v"))
+
+        async def work(number):
+            async with client, client.watch(f"{{PREFIX}}{{number}}/") as watch:
+                for order in range(10):
+                    await client.put(f"{{PREFIX}}{{number}}/{{order}}", str(order))
+                    assert (await watch.next(timeout=10)).text == str(order)
+
+        async def count():
+            async with client:
+                return len([entry async for entry in client.scan(PREFIX)])
+
+        assert in_children(lambda number: asyncio.run(work(number))) == [0, 0, 0]
+        assert loop.run_until_complete(count()) == 30
+    """)
+
+
+def test_one_of_three_forked_workers_gets_a_lock(run):
+    run("""
+        client = quorate.connect(ENDPOINTS)
+
+        def work(number):
+            try:
+                client.lock(PREFIX, ttl=60, wait=0)
+            except quorate.LockTakenError:
+                return 7
+
+        assert in_children(work) == [0, 7, 7]
+    """)
+
+
+def test_a_child_leaves_the_lock_of_its_parent_alone_and_continues_a_watch(run):
+    run("""
+        client = quorate.connect(ENDPOINTS)
+
+        def work(number):
+            assert lock.lease.is_lost
+            client.put(PREFIX + "key", "from the child")
+            assert watch.next(timeout=10).text == "from the child"
+
+        with client.lock(PREFIX + "lock") as lock, client.watch(key=PREFIX + "key") as watch:
+            assert in_children(work, 1) == [0]
+            lock.lease.check()
+            assert client.get(PREFIX + "lock")
+            assert watch.next(timeout=10).text == "from the child"
+    """)
