@@ -97,6 +97,9 @@ func (it *errand) failed(last *failure) (time.Duration, error) {
 	hasUntried := len(it.visited) < len(endpoints.addresses)
 	pause, isAgain := it.pauseAfter(last, hasUntried)
 	isRenamed := !isAgain && it.mayRename(last)
+	if it.ownsName && (isRenamed || isReusedID(last.refusal)) {
+		it.known.identity.retire(it.name)
+	}
 	if !isAgain && isDecided(last.refusal) {
 		it.maybeApplied = false
 	} else if !isRenamed {
@@ -119,6 +122,7 @@ func (it *errand) failed(last *failure) (time.Duration, error) {
 	}
 	if isRenamed {
 		it.renames++
+		it.told = nil
 		it.close()
 		it.name = RequestID{}
 		it.giveName()
@@ -207,11 +211,16 @@ func (it *errand) pauseAfter(last *failure, hasUntried bool) (time.Duration, boo
 	return 0, hasUntried && last.isOneNodesView()
 }
 
-// mayRename says whether the write is surely not done, and its name is too old: only this client can know, for it
-// has made the name up. An effect of none is another matter: the name was closed by a question for its outcome.
+// mayRename says whether the write is surely not done, and its request ID is taken or too old: only this client can
+// know, because it chose the ID. BELOW_WINDOW with no effect is different: a query for the outcome closed the ID.
 func (it *errand) mayRename(last *failure) bool {
-	return last.refusal != nil && last.refusal.Reason == "BELOW_WINDOW" && last.refusal.Effect != EffectNone &&
-		it.ownsName && !it.maybeApplied && it.renames < renamesMax
+	isTooOld := last.refusal != nil && last.refusal.Reason == "BELOW_WINDOW" && last.refusal.Effect != EffectNone
+	return (isTooOld || isReusedID(last.refusal)) && it.ownsName && !it.maybeApplied && it.renames < renamesMax
+}
+
+// isReusedID says whether the server rejected the attempt because its request ID belongs to a different write.
+func isReusedID(refusal *Error) bool {
+	return refusal != nil && refusal.Reason == "REQUEST_ID_REUSED" && refusal.Effect == EffectNone
 }
 
 func (it *errand) giveName() {

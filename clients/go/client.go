@@ -277,7 +277,9 @@ func run[Request proto.Message, Answer interface{ GetReceipt() *pb.Receipt }](
 		if err != nil {
 			return none, err
 		}
-		answer, failure := attempt(ctx, c.link, index, timeout, request, call)
+		alternatives := c.link.known.endpoints.others(errand.visited)
+		endpoint := liveness{c.link, index, alternatives, probeDelay(time.Until(errand.deadline))}
+		answer, failure := attempt(ctx, endpoint, timeout, request, call)
 		if failure == nil {
 			errand.answered(answer.GetReceipt())
 			c.remember(answer.GetReceipt().GetSessionToken())
@@ -295,15 +297,19 @@ func run[Request proto.Message, Answer interface{ GetReceipt() *pb.Receipt }](
 }
 
 func attempt[Request, Answer any](
-	ctx context.Context, link *link, index int, timeout time.Duration, request Request, call call[Request, Answer],
+	ctx context.Context, endpoint liveness, timeout time.Duration, request Request, call call[Request, Answer],
 ) (Answer, *failure) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	ctx, isSent := link.prepare(ctx)
-	connection := link.connections[index]
+	ctx, abandon := context.WithCancelCause(ctx)
+	defer abandon(nil)
+	stop := endpoint.monitor(ctx, abandon)
+	defer stop()
+	ctx, isSent := endpoint.link.prepare(ctx)
+	connection := endpoint.link.connections[endpoint.index]
 	answer, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
 	if err != nil {
-		return answer, readFailure(err, isSent.Load())
+		return answer, readAttemptFailure(ctx, err, isSent.Load())
 	}
 	return answer, nil
 }

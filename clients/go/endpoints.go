@@ -13,14 +13,19 @@ const restTime = time.Second
 type endpoints struct {
 	addresses []string
 
-	lock      sync.Mutex
-	restUntil []time.Time
-	turn      int
-	atHand    int
+	lock        sync.Mutex
+	restUntil   []time.Time
+	respondedAt []time.Time
+	turn        int
+	atHand      int
 }
 
 func newEndpoints(addresses []string) *endpoints {
-	return &endpoints{addresses: addresses, restUntil: make([]time.Time, len(addresses))}
+	return &endpoints{
+		addresses:   addresses,
+		restUntil:   make([]time.Time, len(addresses)),
+		respondedAt: make([]time.Time, len(addresses)),
+	}
 }
 
 func (e *endpoints) String() string { return strings.Join(e.addresses, ", ") }
@@ -57,7 +62,32 @@ func (e *endpoints) rest(i int) {
 func (e *endpoints) isFine(i int) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	e.restUntil[i] = time.Time{}
+	e.restUntil[i], e.respondedAt[i] = time.Time{}, time.Now()
+}
+
+// noteResponse records that the endpoint's process is running.
+func (e *endpoints) noteResponse(i int) {
+	e.lock.Lock()
+	defer e.lock.Unlock()
+	e.respondedAt[i] = time.Now()
+}
+
+// respondedWithin says whether the endpoint has responded to any request within the period before now.
+func (e *endpoints) respondedWithin(i int, period time.Duration) bool {
+	e.lock.Lock()
+	defer e.lock.Unlock()
+	return time.Since(e.respondedAt[i]) < period
+}
+
+// others returns the endpoints that were not visited.
+func (e *endpoints) others(visited map[int]bool) []int {
+	var others []int
+	for i := range e.addresses {
+		if !visited[i] {
+			others = append(others, i)
+		}
+	}
+	return others
 }
 
 func (e *endpoints) pickNext(visited map[int]bool) int {

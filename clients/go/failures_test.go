@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -146,4 +147,40 @@ func TestTheAccessTokenGoesWithEachCallAndNoCallThroughAProxy(t *testing.T) {
 	_, err := client.Put(t.Context(), "k", nil)
 	must(t, err)
 	equal(t, fmt.Sprint(shown), "[Bearer qt_1_secret]")
+}
+
+func TestAWriteWithAReusedRequestIDIsResentUnderANewClientID(t *testing.T) {
+	var isRejected atomic.Bool
+	only := startNode(t, func(context.Context) error {
+		if isRejected.CompareAndSwap(false, true) {
+			return refuse("REQUEST_ID_REUSED", EffectNone)
+		}
+		return nil
+	})
+	client := connectTo(t, Options{Endpoints: []string{only.endpoint}})
+	for range 2 {
+		_, err := client.Put(t.Context(), "k", []byte("v"))
+		must(t, err)
+	}
+	puts := only.asked()
+	equal(t, len(puts), 3)
+	equal(t, puts[1].RequestId.Client != puts[0].RequestId.Client, true)
+	equal(t, puts[2].RequestId.Client, puts[1].RequestId.Client)
+}
+
+func TestAWriteWithAReusedRequestIDIsNotResentIfItMayHaveBeenApplied(t *testing.T) {
+	first := startNode(t, lose)
+	second := startNode(t, func(context.Context) error { return refuse("REQUEST_ID_REUSED", EffectNone) })
+	client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
+	_, err := client.Put(t.Context(), "k", []byte("v"))
+	equal(t, words(failed(t, err).Reason, failed(t, err).Effect, len(second.asked())), "REQUEST_ID_REUSED unknown 1")
+}
+
+func TestASlowRequestAtARunningEndpointIsNotAbandoned(t *testing.T) {
+	first := startNode(t, func(context.Context) error { time.Sleep(700 * time.Millisecond); return nil })
+	second := startNode(t, well)
+	client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
+	_, err := client.Put(t.Context(), "k", []byte("v"))
+	must(t, err)
+	equal(t, len(second.asked()), 0)
 }

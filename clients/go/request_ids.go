@@ -28,7 +28,7 @@ func (it *identity) nameWrite() RequestID {
 	it.lock.Lock()
 	defer it.lock.Unlock()
 	if it.client == 0 || it.next-it.oldest >= sequenceSpreadMax {
-		it.client = max(1, rand.Uint64())
+		it.client = drawClientID()
 		it.next, it.oldest, it.onTheWay = 1, 1, map[uint64]bool{}
 	}
 	name := RequestID{it.client, it.next, max(uint64(time.Now().UnixMicro()), it.newestSeen)}
@@ -49,6 +49,18 @@ func (it *identity) finish(name RequestID) {
 		it.oldest++
 	}
 }
+
+// retire gives later writes a new client ID: another process may share that of this write.
+func (it *identity) retire(name RequestID) {
+	it.lock.Lock()
+	defer it.lock.Unlock()
+	if name.Client == it.client {
+		it.client, it.oldest, it.onTheWay = drawClientID(), it.next, map[uint64]bool{}
+	}
+}
+
+// drawClientID never returns 0. Clones of a VM may share their random state, but hardly the time.
+func drawClientID() uint64 { return max(1, rand.Uint64()^uint64(time.Now().UnixNano())) }
 
 // observe takes note of a revision in an answer.
 func (it *identity) observe(revision uint64) {

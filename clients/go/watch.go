@@ -199,10 +199,20 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 	}
 	// The first message is there at once if the node is well.
 	silence := min(attemptTime<<min(it.failures, 16), silenceMax)
-	streamContext, cancel := context.WithCancel(ctx)
-	defer cancel()
+	streamContext, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	endpoints := it.link.known.endpoints
+	opening := liveness{it.link, index, endpoints.others(it.visited), probeDelayMax}
+	if it.patience > 0 {
+		opening.delay = probeDelay(it.patience - time.Since(it.since))
+	}
+	stopOpening := opening.monitor(streamContext, cancel)
+	defer stopOpening()
+	open := liveness{it.link, index, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
+	stopOpen := open.monitor(streamContext, cancel)
+	defer stopOpen()
 	var isSilent atomic.Bool
-	timer := time.AfterFunc(silence, func() { isSilent.Store(true); cancel() })
+	timer := time.AfterFunc(silence, func() { isSilent.Store(true); cancel(nil) })
 	defer timer.Stop()
 	callContext, isSent := it.link.prepare(streamContext)
 	stream, err := pb.NewWatchClient(it.link.connections[index]).Watch(callContext, request)
@@ -213,6 +223,7 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 			break
 		}
 		timer.Stop() // A reader may take its time.
+		stopOpening()
 		it.take(index, message)
 		silence = silenceMax
 		select {
@@ -227,7 +238,7 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 	case errors.Is(err, io.EOF):
 		return &failure{problem: "the stream has ended", isSent: true}
 	}
-	return readFailure(err, isSent.Load())
+	return readAttemptFailure(streamContext, err, isSent.Load())
 }
 
 // take takes note of what was told.

@@ -1,0 +1,104 @@
+package quorate
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+)
+
+// A frozen endpoint accepts connections but never responds. An attempt that is merely slow must keep its whole
+// timeout, so a slow response alone proves nothing. The client sends the endpoint a health check, which a running node
+// answers at once, and gives up on the endpoint only if that stays unanswered while another endpoint answers one.
+
+const (
+	// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
+	// endpoint has to answer that. It is the remaining timeout divided by this, within the bounds below.
+	probeDelaysPerTimeout = 8
+	probeDelayMin         = 10 * time.Millisecond
+	probeDelayMax         = 250 * time.Millisecond
+	// The probe delay of an open watch. The gRPC library allows keep-alive pings only every 10 s.
+	probeDelayOfStreams = time.Second
+
+	healthCheckMethod = "/grpc.health.v1.Health/Check"
+)
+
+var errFrozen = errors.New("the endpoint did not respond to a health check")
+
+// liveness monitors the endpoint of one attempt.
+type liveness struct {
+	link  *link
+	index int
+	// The endpoints that the request could go to instead.
+	alternatives []int
+	delay        time.Duration
+}
+
+// probeDelay is that of a request with so much of its timeout left.
+func probeDelay(left time.Duration) time.Duration {
+	return max(probeDelayMin, min(left/probeDelaysPerTimeout, probeDelayMax))
+}
+
+// monitor calls abandon with errFrozen once the endpoint is frozen, unless stop is called first.
+func (it liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) (stop func()) {
+	if len(it.alternatives) == 0 {
+		return func() {}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	timer := time.AfterFunc(it.delay, func() {
+		for ctx.Err() == nil {
+			if !it.link.known.endpoints.respondedWithin(it.index, it.delay) && it.isFrozen(ctx) {
+				abandon(errFrozen)
+				return
+			}
+			wait(ctx, it.delay)
+		}
+	})
+	return func() {
+		timer.Stop()
+		cancel()
+	}
+}
+
+// isFrozen says whether another endpoint answers a health check first, although it is asked later. An endpoint whose
+// connection fails is not frozen: an attempt there fails by itself.
+func (it liveness) isFrozen(ctx context.Context) bool {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	verdicts := make(chan bool, len(it.alternatives))
+	timer := time.AfterFunc(it.delay, func() {
+		for _, other := range it.alternatives {
+			go func() {
+				if it.probe(ctx, other) {
+					verdicts <- true
+					cancel()
+				}
+			}()
+		}
+	})
+	defer timer.Stop()
+	return !it.probe(ctx, it.index) && len(verdicts) > 0
+}
+
+// probe sends a health check. Any status from the server counts as a response.
+func (it liveness) probe(ctx context.Context, index int) bool {
+	ctx, _ = it.link.prepare(ctx) // Whether the attempt was sent must not depend on this call.
+	err := it.link.connections[index].Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})
+	switch status.Code(err) {
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
+		return false
+	}
+	it.link.known.endpoints.noteResponse(index)
+	return true
+}
+
+// readAttemptFailure reads the error of a call that was monitored under this context.
+func readAttemptFailure(ctx context.Context, err error, isSent bool) *failure {
+	if status.Code(err) == codes.Canceled && errors.Is(context.Cause(ctx), errFrozen) {
+		return &failure{problem: errFrozen.Error(), isSent: isSent, isTimeout: true}
+	}
+	return readFailure(err, isSent)
+}
