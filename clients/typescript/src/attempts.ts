@@ -7,6 +7,7 @@ import { create, type DescMethodUnary, type Message, toBinary } from "@bufbuild/
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, ended, invalid, QuorateError, type RequestId } from "./errors.js";
 import { effectOf, type Failure, isOneNodesView, tellingMore } from "./failures.js";
+import type { Target } from "./liveness.js";
 import { type Consistency, Level, type Receipt, RequestIdSchema } from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
 
@@ -98,6 +99,11 @@ export class Errand {
     return { index: this.#index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
   }
 
+  /** Where the current attempt goes. */
+  target(): Target {
+    return { index: this.#index, alternatives: this.known.endpoints.others(this.#visited), left: this.#left() };
+  }
+
   /**
    * Takes note of a failed attempt. Returns the pause before the next one, milliseconds. Throws what went wrong if
    * there is to be none.
@@ -108,6 +114,7 @@ export class Errand {
     const hasUntried = this.#visited.size < endpoints.count;
     const pause = this.#pauseAfter(failure, hasUntried);
     const isRenamed = pause === undefined && this.#mayRename(failure);
+    if (this.#ownName !== undefined && (isRenamed || isReusedId(failure))) this.known.identity.retire(this.#ownName);
     if (pause === undefined && refusal?.effect === "none" && DECIDED.has(refusal.reason)) {
       this.#maybeApplied = false;
     } else if (!isRenamed) {
@@ -125,6 +132,7 @@ export class Errand {
     }
     if (isRenamed) {
       this.#renames++;
+      this.#told = undefined;
       this.close();
       this.#request.requestId = undefined;
       this.#seal();
@@ -197,13 +205,13 @@ export class Errand {
   }
 
   /**
-   * Whether the write is surely not done, and its name is too old: only this client can know, for it has made the name
-   * up. An effect of `none` is another matter: the name was closed by a question for its outcome.
+   * Whether the write is surely not done, and its request ID is taken or too old: only this client can know, because it
+   * chose the ID. `BELOW_WINDOW` with the effect `none` is different: a query for the outcome closed the ID.
    */
-  #mayRename({ refusal }: Failure): boolean {
+  #mayRename(failure: Failure): boolean {
+    const isTooOld = failure.refusal?.reason === "BELOW_WINDOW" && failure.refusal.effect !== "none";
     return (
-      refusal?.reason === "BELOW_WINDOW" &&
-      refusal.effect !== "none" &&
+      (isTooOld || isReusedId(failure)) &&
       this.#ownName !== undefined &&
       !this.#maybeApplied &&
       this.#renames < RENAMES_MAX
@@ -225,6 +233,11 @@ export class Errand {
     const waited = this.clock() - this.#started;
     return noAnswer(this.#told?.problem ?? "time was up", waited, this.known.endpoints, this.#fate(last));
   }
+}
+
+/** Whether the server rejected the attempt because its request ID belongs to a different write. */
+function isReusedId({ refusal }: Failure): boolean {
+  return refusal?.reason === "REQUEST_ID_REUSED" && refusal.effect === "none";
 }
 
 /** What is thrown where no server has given an answer. `waited` is in milliseconds. */

@@ -6,6 +6,7 @@ const REST_MS = 1000;
 /** What is known of a client's endpoints, by their index. */
 export class Endpoints {
   readonly #restUntil: number[];
+  readonly #respondedAt: number[];
   #turn = 0;
   #atHand = 0;
 
@@ -14,6 +15,7 @@ export class Endpoints {
     private readonly clock: () => number = () => performance.now(),
   ) {
     this.#restUntil = addresses.map(() => 0);
+    this.#respondedAt = addresses.map(() => -Infinity);
   }
 
   get count(): number {
@@ -50,6 +52,22 @@ export class Endpoints {
   /** Takes note that the endpoint answered. */
   isFine(index: number): void {
     this.#restUntil[index] = 0;
+    this.noteResponse(index);
+  }
+
+  /** Records that the endpoint's process is running. */
+  noteResponse(index: number): void {
+    this.#respondedAt[index] = this.clock();
+  }
+
+  /** Whether the endpoint has responded to any request in the last `period` milliseconds. */
+  respondedWithin(index: number, period: number): boolean {
+    return this.clock() - this.#respondedAt[index] < period;
+  }
+
+  /** The endpoints that are not among `visited`. */
+  others(visited: ReadonlySet<number>): number[] {
+    return this.#from(0).filter((index) => !visited.has(index));
   }
 
   #isWell(index: number): boolean {

@@ -11,6 +11,7 @@ import type { ServiceError } from "@grpc/grpc-js";
 import { Errand, Known } from "./attempts.js";
 import { Endpoints } from "./endpoints.js";
 import { readFailure } from "./failures.js";
+import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 import { Wires } from "./wires.js";
@@ -35,14 +36,16 @@ export class Link {
     const errand = new Errand(this.known, method, create(method.input, request), timeout);
     try {
       while (!this.wires.isEnded(signal)) {
-        const attempt = errand.begin();
+        const { index, timeout } = errand.begin();
+        let liveness: Liveness | undefined;
         try {
-          const { index, timeout } = attempt;
-          const answer = (await this.wires.call(index, method, errand.bytes, timeout, signal)) as Answer<O>;
+          const call = this.wires.call(index, method, errand.bytes, timeout, signal);
+          liveness = new Liveness(this.wires, this.known.endpoints, errand.target(), call.cancel);
+          const answer = (await call.answer.finally(() => liveness?.stop())) as Answer<O>;
           errand.answered(answer.receipt);
           return answer;
         } catch (error) {
-          const failure = readFailure(error as ServiceError);
+          const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
           if (this.wires.isEnded(signal)) throw errand.ended(signal, failure);
           // Once the signal ends the pause, the loop ends, too.
           await pause(errand.failed(failure), undefined, { signal }).catch(() => {});

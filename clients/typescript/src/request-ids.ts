@@ -38,13 +38,19 @@ export class Identity {
     while (this.#oldest < this.#next && !this.#onTheirWay.has(this.#oldest)) this.#oldest++;
   }
 
+  /** Another process may share the client ID of this write: later writes get a new one. */
+  retire(name: RequestId): void {
+    if (name.client === this.#client) this.#begin();
+  }
+
   /** Takes note of a revision in an answer. */
   observe(revision: bigint): void {
     if (revision > this.#newestSeen) this.#newestSeen = revision;
   }
 
   #begin(): void {
-    this.#client = randomBytes(8).readBigUInt64LE() || 1n; // 0 means "none"
+    // Clones of a VM may share their random state, but hardly the time. 0 means "none".
+    this.#client = (randomBytes(8).readBigUInt64LE() ^ process.hrtime.bigint()) || 1n;
     this.#next = this.#oldest = 1n;
     this.#onTheirWay.clear();
   }

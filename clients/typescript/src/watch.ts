@@ -6,6 +6,7 @@ import { Entry } from "./answers.js";
 import { backoff, jittered, type Known, noAnswer, RETRY_AFTER_MS_MAX } from "./attempts.js";
 import { ended, QuorateError } from "./errors.js";
 import { type Failure, isOneNodesView, readFailure, tellingMore } from "./failures.js";
+import { FROZEN, Liveness } from "./liveness.js";
 import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
 import type { Wires } from "./wires.js";
@@ -195,10 +196,14 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
 
   /** The events of the next message of the stream, or why there is none. */
   async #read(silenceMax: number): Promise<WatchEvent[] | Failure> {
+    // From the first message on, HTTP/2 keep-alives detect a frozen endpoint.
+    let liveness: Liveness | undefined;
     if (this.#messages === undefined) {
       const { index, request } = this.#course.begin();
       this.#stream = this.wires.stream(index, wire.Watch.method.watch, request);
       this.#messages = this.#stream[Symbol.asyncIterator]();
+      const target = { index, alternatives: this.#course.alternatives(), left: silenceMax };
+      liveness = new Liveness(this.wires, this.#course.known.endpoints, target, this.#cancel);
     }
     let isSilent = false;
     const timer = setTimeout(() => {
@@ -210,10 +215,12 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       if (!done) return this.#course.take(value);
       return { problem: "the stream has ended", isSent: true, isTimeout: false };
     } catch (error) {
+      if (liveness?.isFrozen) return FROZEN;
       const problem = `nothing came within ${silenceMax / 1000} s`;
       return isSilent ? { problem, isSent: true, isTimeout: true } : readFailure(error as ServiceError);
     } finally {
       clearTimeout(timer);
+      liveness?.stop();
     }
   }
 }
@@ -231,7 +238,7 @@ class Course {
   #told: Failure | undefined;
 
   constructor(
-    private readonly known: Known,
+    readonly known: Known,
     private readonly request: MessageInitShape<typeof wire.WatchRequestSchema>,
     positions: readonly WatchPosition[],
   ) {
@@ -255,6 +262,11 @@ class Course {
       positions: this.positions(),
     } as typeof this.request);
     return { index: this.#index, request: toBinary(wire.WatchRequestSchema, request) };
+  }
+
+  /** The endpoints that have not been tried since the last message. */
+  alternatives(): number[] {
+    return this.known.endpoints.others(this.#visited);
   }
 
   /** Takes note of what was told. */

@@ -1,6 +1,6 @@
 // The connections of a client: what is sent, and what comes back. Whether it is sent again is decided in attempts.ts.
 import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
-import { ChannelCredentials, Client, type ClientReadableStream } from "@grpc/grpc-js";
+import { ChannelCredentials, Client, type ClientReadableStream, status } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
 import { ended } from "./errors.js";
 import type { Settings } from "./options.js";
@@ -19,6 +19,9 @@ const CHANNEL_OPTIONS = {
   "grpc.keepalive_timeout_ms": 1000,
 };
 
+const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
+const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
+
 /** The connections of a client, each made when it is first needed. */
 export class Wires {
   readonly #clients = new Map<number, Client>();
@@ -32,16 +35,17 @@ export class Wires {
     return this.#isClosed || (signal?.aborted ?? false);
   }
 
-  /** Sends a request to an endpoint. Rejects with gRPC's ServiceError, also once the signal has ended the call. */
+  /** Sends a request to an endpoint. Rejects with gRPC's ServiceError, also once the call has been cancelled. */
   call<O extends DescMessage>(
     index: number,
     method: DescMethod & { output: O },
     request: Uint8Array,
     timeout: number,
     signal?: AbortSignal,
-  ): Promise<MessageShape<O>> {
+  ): { answer: Promise<MessageShape<O>>; cancel(): void } {
     const client = this.#client(index);
-    return new Promise((resolve, reject) => {
+    let cancel!: () => void;
+    const answer = new Promise<MessageShape<O>>((resolve, reject) => {
       const call = client.makeUnaryRequest(
         pathOf(method),
         asBuffer,
@@ -56,10 +60,18 @@ export class Wires {
           else reject(error);
         },
       );
-      const cancel = () => call.cancel();
+      cancel = () => call.cancel();
       this.#calls.add(call);
       signal?.addEventListener("abort", cancel);
     });
+    return { answer, cancel };
+  }
+
+  /** Sends a health check. Any status from the server counts as a response. */
+  probe(index: number, done: (hasResponded: boolean) => void): { cancel(): void } {
+    return this.#client(index).makeUnaryRequest(HEALTH_CHECK, asBuffer, asBuffer, new Uint8Array(), (error) =>
+      done(error === null || !NO_RESPONSE_CODES.has(error.code)),
+    );
   }
 
   /** Begins a stream of answers. */

@@ -131,3 +131,28 @@ test("a closed client says so, also of what was under way", async () => {
   const after = await failureOf(closed.put("k", "v"));
   assert.deepEqual([after.reason, after.effect], ["CLOSED", "none"]);
 });
+
+const reused = () => refusal(status.FAILED_PRECONDITION, "REQUEST_ID_REUSED", { effect: "none" });
+
+test("a write with a reused request ID is resent under a new client ID", async () => {
+  const errors = [reused()];
+  const only = await start("put", () => errors.shift() ?? {});
+  const cloned = client([only]);
+  await cloned.put("k", "v");
+  await cloned.put("k", "v");
+  const [shared, resent, later] = only.requests.map((it) => it.requestId.client);
+  assert.notEqual(resent, shared);
+  assert.equal(later, resent);
+});
+
+test("a write with a reused request ID is not resent if it may have been applied", async () => {
+  const nodes = [await start("put", lost), await start("put", reused)];
+  const failure = await failureOf(client(nodes).put("k", "v"));
+  assert.deepEqual([failure.reason, failure.effect, failure.attempts], ["REQUEST_ID_REUSED", "unknown", 2]);
+});
+
+test("a slow request at a running endpoint is not abandoned", async () => {
+  const nodes = [await start("put", () => undefined), await start("put", () => ({}))];
+  await failureOf(client(nodes).put("k", "v", { timeout: 800 }));
+  assert.equal(nodes[1].requests.length, 0);
+});

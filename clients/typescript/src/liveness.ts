@@ -1,0 +1,86 @@
+// Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
+//
+// An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
+// the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if that stays
+// unanswered while another endpoint answers one.
+import type { Endpoints } from "./endpoints.js";
+import type { Failure } from "./failures.js";
+import type { Wires } from "./wires.js";
+
+/**
+ * The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the endpoint
+ * has to answer that. It is the remaining timeout divided by this, within the bounds below.
+ */
+const PROBE_DELAYS_PER_TIMEOUT = 8;
+const PROBE_DELAY_MS_MIN = 10;
+const PROBE_DELAY_MS_MAX = 250;
+
+/** The failure of an attempt that was abandoned. */
+export const FROZEN: Failure = {
+  problem: "the endpoint did not respond to a health check",
+  isSent: true,
+  isTimeout: true,
+};
+
+/** Where an attempt goes. */
+export interface Target {
+  index: number;
+  /** The endpoints that the request could go to instead. */
+  alternatives: readonly number[];
+  /** What remains of the request's timeout, in milliseconds. */
+  left: number;
+}
+
+/** Monitors the endpoint of one attempt until `stop`, and calls `abandon` if it is frozen. */
+export class Liveness {
+  isFrozen = false;
+  readonly #delay: number;
+  #timer: NodeJS.Timeout | undefined;
+  readonly #probes: { cancel(): void }[] = [];
+
+  constructor(
+    private readonly wires: Wires,
+    private readonly endpoints: Endpoints,
+    private readonly target: Target,
+    private readonly abandon: () => void,
+  ) {
+    this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBE_DELAYS_PER_TIMEOUT, PROBE_DELAY_MS_MAX));
+    if (target.alternatives.length > 0) this.#wait();
+  }
+
+  stop(): void {
+    clearTimeout(this.#timer);
+    for (const probe of this.#probes.splice(0)) probe.cancel();
+  }
+
+  #wait(): void {
+    this.stop();
+    this.#timer = setTimeout(() => this.#check(), this.#delay);
+  }
+
+  /** An endpoint whose connection fails is not frozen: an attempt there fails by itself. */
+  #check(): void {
+    const { index, alternatives } = this.target;
+    if (this.endpoints.respondedWithin(index, this.#delay)) return this.#wait();
+    this.#probe(index, () => this.#wait());
+    this.#timer = setTimeout(() => {
+      for (const other of alternatives) {
+        this.#probe(other, (hasResponded) => {
+          if (!hasResponded) return;
+          this.stop();
+          this.isFrozen = true;
+          this.abandon();
+        });
+      }
+    }, this.#delay);
+  }
+
+  #probe(index: number, done: (hasResponded: boolean) => void): void {
+    if (this.wires.isEnded()) return;
+    const probe = this.wires.probe(index, (hasResponded) => {
+      if (hasResponded) this.endpoints.noteResponse(index);
+      if (this.#probes.includes(probe)) done(hasResponded);
+    });
+    this.#probes.push(probe);
+  }
+}
