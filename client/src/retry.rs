@@ -175,6 +175,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
             | Reason::CounterOverflow
             | Reason::LeaseNotFound
             | Reason::LeaseLimit
+            | Reason::ResponseTooLarge
             | Reason::Unauthenticated
             | Reason::PermissionDenied
             | Reason::Internal

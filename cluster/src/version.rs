@@ -55,6 +55,8 @@ pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes reject a request ID that is reused for a different write.
 pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes enforce the limits that a change of an etcd keyspace carries.
+pub const ETCD_LIMITS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.

@@ -8,10 +8,12 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::RwLock;
 use prost::Message;
+use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
 use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_eventual::EventualNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::RaftNode;
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{ClientId, NodeId, RangeId};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -31,7 +33,9 @@ use crate::request::key::keyspace_of;
 use crate::request::opaque::ClusterTag;
 use crate::request::receipt::as_micros;
 use crate::request::request_ids::RequestIds;
-use crate::request::response::{Answer, effect_of, hold, payload_bytes, receipt_in};
+use crate::request::response::{
+    Answer, effect_of, hold, is_read_only_batch, payload_bytes, receipt_in,
+};
 use crate::request::schema::Schemas;
 use crate::request::validate;
 use crate::strong::linearizable_snapshot::SnapshotQueues;
@@ -202,6 +206,7 @@ impl Gateway {
         context: Context,
     ) -> Result<Response, GatewayError> {
         let operation = OperationLabel::of(&request);
+        let is_read_only_batch = is_read_only_batch(&request);
         let result = match self.admit(&request, &context) {
             Ok(_admitted) => {
                 if let Some(name) = keyspace_of(&request)
@@ -219,7 +224,7 @@ impl Gateway {
             }
             Err(error) => Err(error),
         };
-        let mut result = result.and_then(|response| self.make_room(response));
+        let mut result = result.and_then(|response| self.make_room(response, is_read_only_batch));
         if context.forwarded.is_some() {
             // Counted as a request where its client is.
             self.meters().forwarded();
@@ -283,10 +288,23 @@ impl Gateway {
     }
 
     /// Finds room for a large answer until its reader has taken it.
-    fn make_room(&self, mut response: Response) -> Result<Response, GatewayError> {
+    fn make_room(
+        &self,
+        mut response: Response,
+        is_read_only_batch: bool,
+    ) -> Result<Response, GatewayError> {
         let bytes = payload_bytes(&response);
         if bytes >= LARGE_ANSWER_BYTES {
-            let room = self.admission().answer(bytes, effect_of(&response))?;
+            let effect = effect_of(&response, is_read_only_batch);
+            // The codec would refuse it without its effect, and end the pipeline that it is on.
+            if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
+                return Err(GatewayError::ResponseTooLarge {
+                    advice: "ask for less per request".into(),
+                    effect,
+                    transaction: None,
+                });
+            }
+            let room = self.admission().answer(bytes, effect)?;
             hold(&mut response, room);
         }
         Ok(response)

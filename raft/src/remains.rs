@@ -56,8 +56,8 @@ impl Remains {
             let entries = entries
                 .into_iter()
                 .map(|one| Ok((entry_of(one.term, one.index, one.payload)?, None)));
-            machine.apply_batch(&mut entries.collect::<io::Result<_>>()?)?;
-            machine.make_room().await?;
+            let mut entries = entries.collect::<io::Result<_>>()?;
+            machine.apply_all(&mut entries).await?;
         }
         machine.freeze();
         let shared = machine.shared();

@@ -290,6 +290,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::CounterOverflow
         | Reason::LeaseNotFound
         | Reason::LeaseLimit
+        | Reason::ResponseTooLarge
         | Reason::Internal
         | Reason::NotImplemented => None,
     }

@@ -70,6 +70,7 @@ impl Exit {
             Reason::KeyEmpty
             | Reason::KeyTooLong
             | Reason::ValueTooLong
+            | Reason::ResponseTooLarge
             | Reason::SchemaViolated
             | Reason::FieldInvalid
             | Reason::LevelNotServed
@@ -238,6 +239,7 @@ mod tests {
                     Reason::KeyEmpty,
                     Reason::KeyTooLong,
                     Reason::ValueTooLong,
+                    Reason::ResponseTooLarge,
                     Reason::SchemaViolated,
                     Reason::FieldInvalid,
                     Reason::LevelNotServed,

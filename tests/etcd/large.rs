@@ -8,8 +8,11 @@ use futures::future::join_all;
 use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
-use quorate_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, SnapshotRequest};
+use quorate_proto::etcd::etcdserverpb::{
+    PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, request_op,
+};
 use quorate_proto::etcd::mvccpb::KeyValue;
+use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::servers::start_nodes;
@@ -100,6 +103,31 @@ async fn range(client: &mut KvClient<Channel>, request: RangeRequest) -> RangeRe
     }
 }
 
+/// Ranges above the limit of a transaction's response, and a put.
+async fn too_large_a_transaction_changes_nothing(client: &mut KvClient<Channel>) {
+    let key = Bytes::from_static(b"written");
+    let put = request_op::Request::RequestPut(PutRequest {
+        key: key.clone(),
+        ..PutRequest::default()
+    });
+    let range = request_op::Request::RequestRange(all());
+    let success = [put, range.clone(), range].map(|request| RequestOp {
+        request: Some(request),
+    });
+    let txn = TxnRequest {
+        success: success.into(),
+        ..TxnRequest::default()
+    };
+    let status = client.txn(txn).await.map(drop).unwrap_err();
+    assert_eq!(status.code(), Code::OutOfRange, "{status}");
+    assert!(status.message().contains("nothing was changed"), "{status}");
+    let written = RangeRequest {
+        key,
+        ..RangeRequest::default()
+    };
+    assert_eq!(self::range(client, written).await.count, 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
     let quorate = start_nodes(4);
@@ -127,6 +155,10 @@ async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
                 "{request:?}"
             );
         }
+    }
+
+    for client in &mut clients {
+        too_large_a_transaction_changes_nothing(client).await;
     }
 
     // Of all nodes: the leader alone needs nobody's answer for a page.

@@ -116,6 +116,8 @@ reasons! {
     Overloaded = "OVERLOADED",
     /// The quota of the keyspace, or of a prefix of it, is used up.
     QuotaExceeded = "QUOTA_EXCEEDED",
+    /// The response would exceed its size limit. The error's effect says whether writes were applied.
+    ResponseTooLarge = "RESPONSE_TOO_LARGE",
     /// A value does not fit the schema of its prefix.
     SchemaViolated = "SCHEMA_VIOLATED",
     /// The sequence number lies below the floor of the exactly-once window.

@@ -17,6 +17,10 @@ pub const VALUE_MAX_BYTES_CAP: usize = 16 << 20;
 /// with its key, context and envelope, and room to spare.
 pub const MESSAGE_MAX_BYTES: usize = 24 << 20;
 
+/// Most bytes of keys and values in the response to a batch, a transaction or a history request. The
+/// rest of a message is left for revisions, errors and the receipt.
+pub const RESPONSE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
+
 /// Most rows in one page of a scan.
 pub const SCAN_ROWS_MAX: usize = 10_000;
 

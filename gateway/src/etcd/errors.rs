@@ -1,7 +1,7 @@
 //! Errors as etcd's clients match them: the code, and the words.
 
 use quorate_cluster::transport::CallError;
-use quorate_raft::machine::etcd::EtcdRefusal;
+use quorate_raft::machine::etcd::{EtcdLimit, EtcdRefusal};
 use tonic::{Code, Status};
 
 use crate::request::errors::range::prefix_full;
@@ -68,9 +68,34 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
         EtcdRefusal::PrefixFull(full) => {
             Status::resource_exhausted(format!("etcdserver: {}", prefix_full(&full)))
         }
+        EtcdRefusal::OverLimit {
+            limit,
+            limit_bytes,
+            is_applied,
+        } => {
+            let what = match limit {
+                EtcdLimit::Read => "the data that the request reads",
+                EtcdLimit::Response => "the response",
+            };
+            let effect = if is_applied {
+                "its changes were applied"
+            } else {
+                "nothing was changed"
+            };
+            Status::out_of_range(format!(
+                "etcdserver: {what} exceeds the limit of {limit_bytes} bytes; {effect}; ask for fewer keys per request"
+            ))
+        }
         EtcdRefusal::Compacted { .. } => compacted(),
         EtcdRefusal::Future { .. } => future_revision(),
     }
+}
+
+/// The response to a change cannot be delivered, for the reason `why`.
+pub(crate) fn response_lost(why: &dyn std::fmt::Display) -> Status {
+    Status::out_of_range(format!(
+        "etcdserver: the request was executed and any changes were applied, but its response was dropped: {why}"
+    ))
 }
 
 /// What a node without a replica cannot pass on.

@@ -1,6 +1,7 @@
 //! `etcdserverpb.KV`, and the same for the other services here.
 
 use prost::Message;
+use quorate_cluster::version::ETCD_LIMITS_VERSION;
 use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
@@ -12,6 +13,7 @@ use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Command, EtcdCommand, command};
+use quorate_raft::machine::etcd::ETCD_LIMITS;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -134,16 +136,20 @@ impl EtcdStore {
         request: Change,
         deadline: Instant,
     ) -> Result<(Option<Done>, super::ResponseHeader), Status> {
-        let prefix = {
+        let operation = {
             let catalog = self.gateway.node().catalog();
-            prefix(find(&catalog, &self.keyspace)?.0)
+            command::Operation::Etcd(EtcdCommand {
+                prefix: prefix(find(&catalog, &self.keyspace)?.0),
+                request: Some(request),
+                limits: (catalog.cluster_version() >= ETCD_LIMITS_VERSION).then_some(ETCD_LIMITS),
+            })
         };
-        let operation = command::Operation::Etcd(EtcdCommand {
-            prefix,
-            request: Some(request),
-        });
         let answered = self.decide(operation, deadline).await?;
-        self.done(answered)
+        let (mut response, header) = self.done(answered)?;
+        if let Some(response) = &mut response {
+            self.hold_response(response)?;
+        }
+        Ok((response, header))
     }
 
     /// Has the log decide an operation.

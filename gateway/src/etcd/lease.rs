@@ -131,7 +131,7 @@ impl EtcdStore {
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         let look = EtcdLeaseLook {
             id: request.id.cast_unsigned(),
-            keys: request.keys,
+            keys: request.keys && request.id != 0,
         };
         // An id of 0 would mean all of them.
         let (header, leases) = match look.id {

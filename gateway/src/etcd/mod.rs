@@ -21,6 +21,7 @@ mod metrics;
 mod pages;
 mod refusals;
 mod replica;
+mod responses;
 mod rights;
 mod schemas;
 mod serve;
@@ -174,7 +175,14 @@ impl EtcdStore {
             return Err(Unserved::Elsewhere { hint });
         }
         let prefix = prefix(keyspace);
-        replica::serve(&group, &prefix, call.clone(), deadline).await
+        replica::serve(
+            self.gateway.admission(),
+            &group,
+            &prefix,
+            call.clone(),
+            deadline,
+        )
+        .await
     }
 
     async fn ask_there(
@@ -201,6 +209,9 @@ impl EtcdStore {
                 Err(Unserved::Unknown)
             }
             Err(CallError::TooLarge { .. }) => Err(errors::request_too_large().into()),
+            Err(error @ CallError::AnswerTooLarge { .. }) if matches!(call, Call::Command(_)) => {
+                Err(errors::response_lost(&error).into())
+            }
             Err(error @ CallError::AnswerTooLarge { .. }) => {
                 Err(errors::not_passed_on(&error).into())
             }

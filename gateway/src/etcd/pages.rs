@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::EtcdStore;
+use super::responses::hold_range;
 use super::steps::Steps;
+use crate::request::response::detached;
 
 /// Rows of one page. Its bytes: see what serves it (`replica`).
 const PAGE_ROWS: i64 = 1_000;
@@ -146,25 +148,26 @@ impl EtcdStore {
                 ..RangeRequest::default()
             }
         });
-        let (mut header, mut rows) = (None, Vec::new());
+        let (mut header, mut answer) = (None, RangeAnswer::new(&request));
         let (mut count, mut more) = (0, false);
+        let mut assembling = self.gateway.admission().assembling();
         while let Some(page) = pages.next(self, Steps::until(deadline)).await? {
             header = header.or(page.response.header);
-            rows.extend(page.response.kvs);
             (count, more) = (page.response.count, page.response.more);
-        }
-        let mut response = if is_plain(&request) {
-            RangeResponse {
-                header: None,
-                kvs: rows,
-                more,
-                count,
+            for row in page.response.kvs {
+                // A row that a filter or a sort keeps must not keep its whole page in memory.
+                answer.take(if is_plain(&request) {
+                    row
+                } else {
+                    detached(row)
+                });
             }
-        } else {
-            let mut answer = RangeAnswer::new(&request);
-            rows.into_iter().for_each(|row| answer.take(row));
-            answer.finish(0)
-        };
+            hold_range(&mut assembling, answer.held_bytes())?;
+        }
+        let mut response = answer.finish(0);
+        if is_plain(&request) {
+            (response.count, response.more) = (count, more);
+        }
         response.header = header;
         self.make_room(&mut response)?;
         Ok(response)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseOp};
+use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::{
@@ -17,12 +18,15 @@ use quorate_raft::machine::leases::LeaseName;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{Group, ProposeError};
 use quorate_storage::engine::{EngineError, ScanRequest};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::responses::hold_range;
 use super::{Answered, errors, find, prefix};
 use crate::gateway::Gateway;
+use crate::request::admission::Admission;
 use crate::routing::attempt::{self, ReplicaError};
 
 /// Rows of one page of a range, and bytes that end it.
@@ -79,12 +83,26 @@ impl Gateway {
             Ok(admitted) => admitted,
             Err(status) => return answer_to_wire(Err(status.into())),
         };
-        answer_to_wire(serve(&group, &prefix(keyspace), call, deadline).await)
+        let (prefix, call) = (prefix(keyspace), for_peer(call));
+        answer_to_wire(serve(self.admission(), &group, &prefix, call, deadline).await)
     }
+}
+
+/// Lowers the limit of a change to what a response between nodes can carry, so that a change whose
+/// response cannot be delivered is not applied.
+fn for_peer(mut call: Call) -> Call {
+    if let Call::Command(command) = &mut call
+        && let Some(Operation::Etcd(change)) = &mut command.operation
+        && let Some(limits) = &mut change.limits
+    {
+        limits.response_bytes = limits.response_bytes.min(RESPONSE_MAX_BYTES as u64);
+    }
+    call
 }
 
 /// Serves a call at a replica of this node.
 pub(super) async fn serve(
+    admission: &Admission,
     group: &Arc<Group>,
     prefix: &Bytes,
     call: Call,
@@ -94,11 +112,27 @@ pub(super) async fn serve(
         Call::Command(command) => decide(group, command, deadline).await?,
         Call::Range(request) => {
             let answer = RangeAnswer::new(&request);
-            done(range(group, prefix, &request, answer, usize::MAX, deadline).await?)
+            done(
+                range(
+                    admission,
+                    group,
+                    prefix,
+                    &request,
+                    answer,
+                    usize::MAX,
+                    deadline,
+                )
+                .await?,
+            )
         }
         Call::Page(request) => {
             let answer = RangeAnswer::page(&request);
-            done(range(group, prefix, &request, answer, PAGE_BYTES, deadline).await?)
+            done(
+                range(
+                    admission, group, prefix, &request, answer, PAGE_BYTES, deadline,
+                )
+                .await?,
+            )
         }
         Call::Look(look) => look_at(group, look, deadline).await?,
         Call::Keep(keep) => {
@@ -269,6 +303,7 @@ async fn leases(
 /// Reads a range: what was acknowledged before is in it, unless the client does not want that. Once
 /// the answer has so many bytes of rows, it ends, and more may follow.
 async fn range(
+    admission: &Admission,
     group: &Arc<Group>,
     prefix: &Bytes,
     request: &RangeRequest,
@@ -295,14 +330,21 @@ async fn range(
         };
         group.count_request(None);
         let mut walk = Walk::new(group, prefix, request, answer.clone(), at);
+        let mut assembling = admission.assembling();
         loop {
-            match walk.step() {
+            let step = walk.step();
+            // A page is bounded by itself, and its stream was admitted as a whole.
+            if bytes_max > PAGE_BYTES {
+                hold_range(&mut assembling, walk.answer.held_bytes())?;
+            }
+            match step {
                 Ok(true) if walk.bytes >= bytes_max && !request.range_end.is_empty() => {
                     return Ok(RangeResponse {
                         more: true,
                         ..walk.answer.finish(current)
                     });
                 }
+                Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
                 Ok(true) => tokio::task::yield_now().await,
                 Ok(false) => return Ok(walk.answer.finish(current)),
                 // Compacted meanwhile: what is asked for is told anew.

@@ -38,6 +38,7 @@ use crate::access::door::Door;
 use crate::gateway::Gateway;
 use crate::server::grpc::{ServeError, serve_routes, watch_health};
 use crate::server::secure::Listener;
+use crate::server::unsent::count_unsent;
 
 /// What etcd's port serves.
 #[derive(Clone, Debug)]
@@ -83,6 +84,7 @@ async fn serve(
         options.keyspace.clone(),
         reporter,
     ));
+    let admission = gateway.admission().clone();
     let store = EtcdStore::new(gateway, options.keyspace, listener.is_secure());
     let kv = KvServer::new(KvService(store.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
@@ -122,7 +124,7 @@ async fn serve(
     let router = routes.into_axum_router();
     let router = router.route("/metrics", get(metrics::show).with_state(sources));
     let router = router.fallback(move |request| json.clone().serve(request));
-    let router = router.layer(from_fn(with_words));
+    let router = count_unsent(router.layer(from_fn(with_words)), &admission);
     serve_routes("etcd", router.into(), true, listener, stopped).await
 }
 

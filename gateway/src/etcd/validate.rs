@@ -16,6 +16,8 @@ use super::errors;
 
 /// Compares, and operations, of one list of a transaction.
 const TXN_OPERATIONS_MAX: usize = 128;
+/// Compares and operations of a transaction and of all transactions nested in it.
+const TXN_TOTAL_MAX: usize = 16_384;
 /// Bytes of one change.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
 
@@ -60,9 +62,22 @@ pub(crate) fn size(message: &impl Message) -> Result<(), Status> {
 
 pub(crate) fn txn(request: &TxnRequest) -> Result<(), Status> {
     shape(request, TXN_OPERATIONS_MAX)?;
+    if total(request) > TXN_TOTAL_MAX {
+        return Err(errors::too_many_operations());
+    }
     touched(&request.success)?;
     touched(&request.failure)?;
     Ok(())
+}
+
+/// Counts the compares and operations of a transaction, nested ones included.
+fn total(request: &TxnRequest) -> usize {
+    let operations = request.success.iter().chain(&request.failure);
+    let counts = operations.map(|operation| match &operation.request {
+        Some(Request::RequestTxn(inner)) => 1 + total(inner),
+        _ => 1,
+    });
+    request.compare.len() + counts.sum::<usize>()
 }
 
 fn shape(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
@@ -197,6 +212,18 @@ mod tests {
             let refused = txn(&txn_of(Vec::new(), operations)).unwrap_err();
             assert_eq!(refused.message(), errors::duplicate_key().message());
         }
+    }
+
+    #[test]
+    fn nesting_does_not_multiply_the_operations_without_limit() {
+        let nest = |inner: TxnRequest| {
+            let request = Some(Request::RequestTxn(inner));
+            txn_of(vec![RequestOp { request }; 32], Vec::new())
+        };
+        let two_levels = nest(txn_of(vec![delete_of("a", ""); 32], Vec::new()));
+        assert!(txn(&two_levels).is_ok());
+        let refused = txn(&nest(two_levels)).unwrap_err();
+        assert_eq!(refused.message(), errors::too_many_operations().message());
     }
 
     #[test]

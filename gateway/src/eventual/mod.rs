@@ -8,7 +8,7 @@ mod pages;
 pub(crate) mod raft_adapter;
 pub(crate) mod typed;
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,13 +24,14 @@ use quorate_types::{
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::budget::{ResponseBudget, omitted, parts_at_once};
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, keyspace, range_of};
 use crate::request::receipt::as_micros;
 use crate::request::request_ids::{WriteName, wire_name};
-use crate::request::response::Answer;
+use crate::request::response::{Answer, detached, effect_of_batch, is_get};
 use crate::request::session_token::Seen as SessionSeen;
 use crate::request::validate;
 use crate::routing::coordinator::{Again, after_lost};
@@ -577,6 +578,8 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
         let session = self.session(keyspace, request.consistency.as_ref())?;
+        let mut budget = ResponseBudget::new(self.admission());
+        let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());
         for (place, operation) in request.operations.iter().enumerate() {
             let name = request.request_id.map(|id| v1::RequestId {
@@ -588,10 +591,24 @@ impl Gateway {
                     .wrapping_add(place as u64),
                 ..id
             });
-            served.push(self.batched(request, operation, name, context));
+            served.push(async move {
+                if is_get(operation) && is_full.load(Ordering::Relaxed) {
+                    return Ok((omitted(), None));
+                }
+                self.batched(request, operation, name, context).await
+            });
         }
+        let has_gets = request.operations.iter().any(is_get);
+        let value_bytes = usize::from(has_gets) * keyspace.options.value_max_bytes as usize;
         let results: Vec<_> = futures::stream::iter(served)
-            .buffered(BATCH_OPERATIONS_SERVED_MAX)
+            .buffered(parts_at_once(BATCH_OPERATIONS_SERVED_MAX, value_bytes))
+            .map(|mut served| {
+                if let Ok((result, _)) = &mut served {
+                    budget.fit(std::slice::from_mut(result));
+                    is_full.store(budget.is_exceeded(), Ordering::Relaxed);
+                }
+                served
+            })
             .collect()
             .await;
         if let Some(error) = results.iter().find_map(|one| one.as_ref().err())
@@ -610,7 +627,9 @@ impl Gateway {
                 ..v1::OperationResult::default()
             },
         });
-        let results = results.collect();
+        let results: Vec<_> = results.collect();
+        let is_read_only = request.operations.iter().all(is_get);
+        budget.check_load(effect_of_batch(&results, is_read_only))?;
         let tokens = receipts.iter().map(|receipt| &receipt.session_token);
         let token = session.joined(tokens);
         let receipt = receipts.into_iter().next().map(|receipt| v1::Receipt {
@@ -674,7 +693,11 @@ impl Gateway {
                     consistency,
                     at_revision: 0,
                 };
-                let got: v1::GetResponse = self.one_of_many(Request::Get(get), context).await?;
+                let mut got: v1::GetResponse = self.one_of_many(Request::Get(get), context).await?;
+                if !got.siblings.is_empty() || got.typed.is_some() {
+                    // What is kept of a peer's response must not keep the rest of its buffer.
+                    (got.entry, got.receipt) = (got.entry.map(detached), got.receipt.map(detached));
+                }
                 let result = v1::OperationResult {
                     found: got.found,
                     entry: got.entry,

@@ -385,15 +385,17 @@ impl Gateway {
             at = Some(Revision(page.at_revision)).filter(|at| !at.is_none());
             receipts.extend(page.receipt);
             keys += page.entries.len();
-            for row in &page.entries {
+            let mut added = 0;
+            // One step can yield many times its size in terms, so it may be used only in part.
+            while let Some(row) = page.entries.get(added)
+                && groups.bytes < PIECE_MAX_BYTES
+            {
                 groups.add(question, &Row::new(&row.key, &row.value))?;
                 answer.keys_with_siblings += u64::from(row.siblings > 0);
+                added += 1;
             }
-            let Some(last) = page
-                .entries
-                .last()
-                .filter(|_| !page.next_page_token.is_empty())
-            else {
+            let has_more = added < page.entries.len() || !page.next_page_token.is_empty();
+            let Some(last) = page.entries[..added].last().filter(|_| has_more) else {
                 break;
             };
             bounds = bounds.after(&last.key);

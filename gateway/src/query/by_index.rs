@@ -25,6 +25,7 @@ use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::validate;
 use crate::strong::range_page::{PageLimit, Scan};
 use crate::strong::scan::{RANGES_ASKED_MAX, bounds_of, joined, ranges_within, row_bytes};
+use crate::strong::surplus::{Surplus, beyond_page};
 
 /// Ranges that one page asks again, after all have been asked once.
 const ASKED_AGAIN_MAX: usize = 32;
@@ -55,6 +56,18 @@ impl Source {
     fn head(&self) -> Option<IndexPlace> {
         let first = self.rows.front().map(|(place, ..)| place);
         first.or(self.next.as_ref()).cloned()
+    }
+}
+
+/// Empties the values and terms of the rows that follow the next `page_bytes`: a page takes no more.
+fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
+    let mut rows: Vec<_> = sources.iter_mut().flat_map(|it| &mut it.rows).collect();
+    rows.sort_by(|left, right| left.0.cmp(&right.0));
+    let beyond = beyond_page(rows, page_bytes, |(_, row, term)| {
+        row_bytes(row) + super::range_rows::term_bytes(term)
+    });
+    for (_, row, term) in beyond {
+        (row.value, *term) = (Bytes::new(), v1::Term::default());
     }
 }
 
@@ -157,18 +170,21 @@ impl Gateway {
         for range in &ranges {
             asked.push(self.range_rows(scan, lookup, range, (from, at), share));
         }
-        let firsts: Vec<_> = stream::iter(asked)
-            .buffered(RANGES_ASKED_MAX)
-            .try_collect()
-            .await?;
+        let mut firsts = stream::iter(asked).buffered(RANGES_ASKED_MAX);
+        let mut surplus = Surplus::new(share.bytes);
         let (mut sources, mut receipts, mut heads) = (Vec::new(), Vec::new(), BinaryHeap::new());
-        for (number, mut first) in firsts.into_iter().enumerate() {
+        while let Some(first) = firsts.try_next().await? {
+            let (number, mut first) = (sources.len(), surplus.count(first));
             at = at.or(Some(Revision(first.at_revision)).filter(|at| !at.is_none()));
             receipts.extend(first.receipt.take());
             let source = Source::of(first, ranges[number].id)?;
             heads.extend(source.head().map(|head| Reverse((head, number))));
             sources.push(source);
+            if surplus.take_due() {
+                drop_values_beyond(&mut sources, limit.bytes);
+            }
         }
+        drop(firsts);
         let (mut page, mut left, mut asked_again) = (v1::QueryResponse::default(), limit, 0);
         while !left.is_used_up()
             && asked_again < ASKED_AGAIN_MAX
@@ -181,11 +197,15 @@ impl Gateway {
             } else {
                 asked_again += 1;
                 let range: &RangeView = ranges[number];
-                let mut more = self
+                let more = self
                     .range_rows(scan, lookup, range, (&head, at), left)
                     .await?;
+                let mut more = surplus.count(more);
                 receipts.extend(more.receipt.take());
                 sources[number] = Source::of(more, range.id)?;
+                if surplus.take_due() {
+                    drop_values_beyond(&mut sources, limit.bytes);
+                }
             }
             heads.extend(sources[number].head().map(|head| Reverse((head, number))));
         }

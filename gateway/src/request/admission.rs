@@ -17,6 +17,8 @@ pub const REQUESTS_MAX_DEFAULT: usize = 16_384;
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// Bytes of large answers that clients have not taken yet, unless configured otherwise.
 pub const ANSWER_BYTES_MAX_DEFAULT: usize = 256 << 20;
+/// A response that is being assembled is never refused below this size.
+const ASSEMBLING_MIN_BYTES: usize = 1 << 20;
 /// Events in one message of a watch, unless configured otherwise.
 pub const WATCH_EVENTS_MAX_DEFAULT: usize = 1024;
 
@@ -27,7 +29,7 @@ pub struct Limits {
     pub requests_max: usize,
     /// Bytes of keys and values of requests in work.
     pub request_bytes_max: usize,
-    /// Bytes of large answers not yet taken.
+    /// Bytes of large answers not yet taken; separately, of those that are being assembled.
     pub answer_bytes_max: usize,
     /// Events in one message of a watch.
     pub watch_events_max: usize,
@@ -50,6 +52,7 @@ struct Counts {
     requests: AtomicUsize,
     request_bytes: AtomicUsize,
     answer_bytes: AtomicUsize,
+    assembling_bytes: AtomicUsize,
 }
 
 /// The gate of one node.
@@ -71,6 +74,48 @@ pub struct Admitted {
 pub struct AnswerRoom {
     counts: Arc<Counts>,
     bytes: usize,
+}
+
+/// Memory of one response that is assembled in several steps; released when dropped.
+#[derive(Debug)]
+pub struct Assembling {
+    counts: Arc<Counts>,
+    max_bytes: usize,
+    bytes: usize,
+}
+
+impl Assembling {
+    /// Records that the response now holds `bytes`. One that holds more than all others together
+    /// always passes, so that concurrent large responses cannot all fail.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`: the node's limit is exceeded. The caller must drop what it holds.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), GatewayError> {
+        let bytes = if bytes < ASSEMBLING_MIN_BYTES {
+            0
+        } else {
+            bytes
+        };
+        if bytes == self.bytes {
+            return Ok(());
+        }
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        let all = &self.counts.assembling_bytes;
+        let others = all.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed) - before;
+        if bytes > before && others >= bytes && others + bytes > self.max_bytes {
+            let what = "the size of responses that are being assembled";
+            return Err(overloaded(what, self.max_bytes, "bytes"));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Assembling {
+    fn drop(&mut self) {
+        let all = &self.counts.assembling_bytes;
+        all.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl Admission {
@@ -134,6 +179,26 @@ impl Admission {
             });
         }
         Ok(room)
+    }
+
+    /// Counts an encoded response until it is sent. It counts for at most half of the limit, so that a
+    /// single very large one does not block all others.
+    pub fn unsent(&self, bytes: usize) -> AnswerRoom {
+        let bytes = bytes.min(self.limits.answer_bytes_max / 2);
+        self.counts.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
+        AnswerRoom {
+            counts: Arc::clone(&self.counts),
+            bytes,
+        }
+    }
+
+    /// Starts to account for a response that holds memory while it waits for more of its parts.
+    pub fn assembling(&self) -> Assembling {
+        Assembling {
+            counts: Arc::clone(&self.counts),
+            max_bytes: self.limits.answer_bytes_max,
+            bytes: 0,
+        }
     }
 
     /// Events in one message of a watch.
@@ -217,6 +282,18 @@ mod tests {
         drop(large);
         assert!(gate.admit(1).is_ok());
         assert_eq!((gate.requests(), gate.request_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn the_largest_response_is_assembled_and_others_wait_for_it() {
+        let gate = gate();
+        let (mut large, mut small) = (gate.assembling(), gate.assembling());
+        large.resize(4 * ASSEMBLING_MIN_BYTES).unwrap();
+        small.resize(ASSEMBLING_MIN_BYTES - 1).unwrap();
+        assert!(small.resize(ASSEMBLING_MIN_BYTES).is_err());
+        large.resize(8 * ASSEMBLING_MIN_BYTES).unwrap();
+        drop(large);
+        small.resize(2 * ASSEMBLING_MIN_BYTES).unwrap();
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! consistency, deadlines, room for it, tokens, ids, errors and receipts. Nothing here reaches a range.
 
 pub(crate) mod admission;
+pub(crate) mod budget;
 pub(crate) mod consistency;
 pub(crate) mod context;
 pub(crate) mod deadline;

@@ -2,9 +2,12 @@
 //! peer sent is unpacked, and its receipt completed, whatever the operation.
 
 use bytes::Bytes;
-use quorate_proto::v1::{self, pipeline_response::Response};
+use prost::Message;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_storage::engine::Version;
 use quorate_types::Effect;
+
+use crate::request::budget::is_omitted;
 
 /// An operation's answer.
 pub trait Answer: Sized + Send {
@@ -80,13 +83,16 @@ pub fn payload_bytes(response: &Response) -> usize {
             show.keys.iter().chain(held).map(Bytes::len).sum()
         }
         Response::Scan(scan) => scan.entries.iter().map(entry_bytes).sum(),
-        Response::Query(query) => query.entries.iter().map(entry_bytes).sum(),
+        Response::Query(query) => {
+            let terms = query.terms.iter().map(Message::encoded_len);
+            query.entries.iter().map(entry_bytes).chain(terms).sum()
+        }
+        Response::Aggregate(aggregate) => aggregate.groups.iter().map(Message::encoded_len).sum(),
         Response::Batch(batch) => batch.results.iter().map(|result| of(&result.entry)).sum(),
         Response::Txn(txn) => txn.results.iter().map(|result| of(&result.entry)).sum(),
         Response::CompareAndSet(cas) => of(&cas.current),
         Response::History(history) => history.entries.iter().map(|entry| of(&entry.version)).sum(),
         Response::Put(_)
-        | Response::Aggregate(_)
         | Response::Delete(_)
         | Response::Outcome(_)
         | Response::AwaitConverged(_)
@@ -112,7 +118,8 @@ fn field_bytes(field: &v1::typed_value::Field) -> usize {
     field.name.len() + lists.map(Bytes::len).sum::<usize>() + inner
 }
 
-fn entry_bytes(entry: &v1::KeyValue) -> usize {
+/// Bytes of a row's key and value.
+pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
     entry.key.len() + entry.value.len()
 }
 
@@ -147,6 +154,11 @@ pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
     }
 }
 
+/// A copy of a message that shares no buffer with the message that it was decoded from.
+pub(crate) fn detached<M: Message + Default>(message: M) -> M {
+    M::decode(&message.encode_to_vec()[..]).unwrap_or(message)
+}
+
 /// The same bytes, with something that is dropped when they are.
 pub fn held<G: Send + Sync + 'static>(bytes: Bytes, guard: G) -> Bytes {
     Bytes::from_owner(Held {
@@ -166,8 +178,33 @@ impl<G> AsRef<[u8]> for Held<G> {
     }
 }
 
+/// Whether a request is a batch without puts and deletes. The results do not tell: those of writes at
+/// eventual levels have no revision.
+pub fn is_read_only_batch(request: &Request) -> bool {
+    matches!(request, Request::Batch(batch) if batch.operations.iter().all(is_get))
+}
+
+/// Whether an operation of a batch or a transaction only reads.
+pub(crate) fn is_get(operation: &v1::Operation) -> bool {
+    matches!(operation.operation, Some(v1::operation::Operation::Get(_)))
+}
+
+/// What a batch did to the data, by its results.
+pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: bool) -> Effect {
+    if is_read_only {
+        Effect::None
+    } else if results
+        .iter()
+        .all(|one| one.error.is_none() || is_omitted(one))
+    {
+        Effect::Applied
+    } else {
+        Effect::Unknown
+    }
+}
+
 /// What a request did to the data if its answer is dropped for want of room.
-pub fn effect_of(response: &Response) -> Effect {
+pub fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
     match response {
         Response::Get(_)
         | Response::Scan(_)
@@ -180,9 +217,9 @@ pub fn effect_of(response: &Response) -> Effect {
         | Response::Error(_) => Effect::None,
         // Only an answer with a value is large: the condition did not hold.
         Response::CompareAndSet(cas) if !cas.succeeded => Effect::None,
-        Response::Batch(batch) if batch.results.iter().all(|one| one.revision == 0) => Effect::None,
+        Response::Batch(batch) => effect_of_batch(&batch.results, is_read_only_batch),
+        Response::Txn(txn) if txn.results.iter().all(|one| one.revision == 0) => Effect::None,
         Response::CompareAndSet(_)
-        | Response::Batch(_)
         | Response::Txn(_)
         | Response::Put(_)
         | Response::Update(_)

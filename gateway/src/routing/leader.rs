@@ -131,6 +131,7 @@ pub(crate) fn decides(reason: Reason) -> bool {
             | Reason::QuotaExceeded
             | Reason::LeaseNotFound
             | Reason::LeaseLimit
+            | Reason::ResponseTooLarge
             | Reason::AlreadyExists
     )
 }

@@ -33,6 +33,7 @@ use crate::server::admin::AdminService;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
+use crate::server::unsent::count_unsent;
 use crate::watch::WatchService;
 
 /// Open connections of the gRPC port.
@@ -85,7 +86,8 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
-    Ok(door_of(gateway).before(routes))
+    let router = door_of(gateway).before(routes).into_axum_router();
+    Ok(count_unsent(router, gateway.admission()).into())
 }
 
 /// Quorate's own services, behind their door: for callers in this process that act for somebody.

@@ -12,3 +12,4 @@ pub(crate) mod peer;
 pub(crate) mod pipeline;
 pub(crate) mod secure;
 pub(crate) mod unary;
+pub(crate) mod unsent;

@@ -14,6 +14,7 @@ use std::task::{Context as TaskContext, Poll};
 use futures::StreamExt;
 use futures::stream::{FuturesUnordered, Stream};
 use quorate_proto::v1::{self, pipeline_response::Response};
+use quorate_types::Effect;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tonic::Status;
@@ -23,13 +24,21 @@ use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
-use crate::request::response::{effect_of, payload_bytes};
+use crate::request::response::{effect_of, is_read_only_batch, payload_bytes};
 use crate::server::grpc::named;
 
 /// Requests of one stream that were read and whose answers were not taken.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 1024;
 /// Bytes of keys and values in one stream's answers that were not taken.
 pub const PIPELINE_ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// A response before it is queued.
+struct Answered {
+    response: v1::PipelineResponse,
+    /// What its request did, should the response be dropped.
+    effect: Effect,
+    place: OwnedSemaphorePermit,
+}
 
 /// An answer in the queue, with what it holds of the stream's limits.
 struct Queued {
@@ -106,8 +115,8 @@ async fn drive<Requests>(
                 }
                 (None, _) | (_, None) => open = false,
             },
-            Some((response, place)) = running.next() => {
-                let queued = queued(response, place, &untaken);
+            Some(answered) = running.next() => {
+                let queued = queued(answered, &untaken);
                 // There is a place in the queue for each place in flight: only a closed queue fails.
                 if queue.try_send(Ok(queued)).is_err() {
                     return;
@@ -125,19 +134,21 @@ async fn answer(
     asker: &Asker,
     request: v1::PipelineRequest,
     place: OwnedSemaphorePermit,
-) -> (v1::PipelineResponse, OwnedSemaphorePermit) {
+) -> Answered {
     let id = request.id;
+    let is_read_only_batch = request.request.as_ref().is_some_and(is_read_only_batch);
     let response = match served(gateway, asker, request).await {
         Ok(response) => response,
         Err(error) => Response::Error(error.into()),
     };
-    (
-        v1::PipelineResponse {
+    Answered {
+        effect: effect_of(&response, is_read_only_batch),
+        response: v1::PipelineResponse {
             id,
             response: Some(response),
         },
         place,
-    )
+    }
 }
 
 async fn served(
@@ -156,21 +167,19 @@ async fn served(
 }
 
 /// Queues an answer, or in its place that its stream is full of answers.
-fn queued(
-    mut response: v1::PipelineResponse,
-    place: OwnedSemaphorePermit,
-    untaken: &Arc<AtomicUsize>,
-) -> Queued {
+fn queued(answered: Answered, untaken: &Arc<AtomicUsize>) -> Queued {
+    let Answered {
+        mut response,
+        effect,
+        place,
+    } = answered;
     let mut bytes = response.response.as_ref().map_or(0, payload_bytes);
     let waiting = untaken.load(Ordering::Relaxed);
     if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_ANSWER_BYTES_MAX {
         let error = GatewayError::Overloaded {
             what: "the size of this stream's answers that were not taken",
             limit: format!("{PIPELINE_ANSWER_BYTES_MAX} bytes").into(),
-            effect: response
-                .response
-                .as_ref()
-                .map_or(quorate_types::Effect::None, effect_of),
+            effect,
         };
         response.response = Some(Response::Error(error.into()));
         bytes = 0;

@@ -3,6 +3,7 @@
 //! and one that fails does not keep the others from their results.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -13,12 +14,13 @@ use quorate_raft::Group;
 use quorate_types::{Effect, Operation, RequestHandle, Revision};
 
 use crate::gateway::Gateway;
+use crate::request::budget::{ResponseBudget, omitted, parts_at_once};
 use crate::request::consistency::{self, ReadPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{keyspace, range_of};
 use crate::request::request_ids::{WriteName, handle, wire_name};
-use crate::request::response::Answer;
+use crate::request::response::effect_of_batch;
 use crate::request::{receipt, validate};
 use crate::routing::attempt::Prefer;
 use crate::routing::heirs::tell_truthfully;
@@ -43,6 +45,8 @@ struct Batch<'a> {
     session: &'a Session,
     name: WriteName,
     context: Context,
+    /// The response has no space for more values, so ranges that are only read are skipped.
+    is_full: AtomicBool,
 }
 
 impl Gateway {
@@ -50,7 +54,8 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// A request that is not valid, or of which no part succeeded; else see each result.
+    /// A request that is not valid, or of which no part succeeded; else see each result. A get whose value
+    /// does not fit the response fails with `RESPONSE_TOO_LARGE`; writes are not affected by that.
     pub(crate) async fn batch(
         &self,
         request: v1::BatchRequest,
@@ -98,8 +103,12 @@ impl Gateway {
             session: &session,
             name,
             context,
+            is_full: AtomicBool::new(false),
         };
         let (batch, plan) = (&batch, plan.as_ref());
+        let gets = parts.iter().map(Part::gets).max().unwrap_or(0);
+        let part_bytes = gets.saturating_mul(keyspace.options.value_max_bytes as usize);
+        let mut budget = ResponseBudget::new(self.admission());
         let mut sent = Vec::with_capacity(parts.len());
         for mut part in parts {
             sent.push(async move {
@@ -108,7 +117,14 @@ impl Gateway {
             });
         }
         let served: Vec<(Part<'_>, _)> = stream::iter(sent)
-            .buffer_unordered(RANGES_SENT_MAX)
+            .buffer_unordered(parts_at_once(RANGES_SENT_MAX, part_bytes))
+            .map(|mut served| {
+                if let Ok(answer) = &mut served.1 {
+                    budget.fit(&mut answer.results);
+                    batch.is_full.store(budget.is_exceeded(), Ordering::Relaxed);
+                }
+                served
+            })
             .collect()
             .await;
         let is_final = context.forwarded.is_some() || context.is_over();
@@ -133,10 +149,15 @@ impl Gateway {
                 consistency,
                 request_id: wire_name(&name),
             };
-            let again = Box::pin(self.again_in_heirs(asked, lost, context)).await;
+            let mut again = Box::pin(self.again_in_heirs(asked, lost, context)).await;
+            if let Ok(answer) = &mut again {
+                budget.fit(&mut answer.results);
+            }
             answers.push((places, again));
         }
-        assembled(count, answers, &session, context.forwarded.is_some())
+        let response = assembled(count, answers, &session, context.forwarded.is_some())?;
+        budget.check_load(effect_of_batch(&response.results, !writes))?;
+        Ok(response)
     }
 
     /// Serves the parts whose ranges have ended once more, under their name, where their keys are now. Not
@@ -161,6 +182,10 @@ impl Gateway {
     ) -> Result<v1::BatchResponse, GatewayError> {
         // Reads beside writes are part of the entry: they see the writes before them in the list.
         match plan {
+            Some(_) if batch.is_full.load(Ordering::Relaxed) => Ok(v1::BatchResponse {
+                results: vec![omitted(); part.operations.len()],
+                receipt: None,
+            }),
             Some(plan) => self.read_part(batch, plan, part).await,
             None => self.write_part(batch, part).await,
         }
@@ -247,6 +272,10 @@ fn read_results(
 }
 
 impl Part<'_> {
+    fn gets(&self) -> usize {
+        self.operations.iter().filter(|one| !one.is_write()).count()
+    }
+
     fn request(
         &self,
         batch: &Batch<'_>,
@@ -318,7 +347,7 @@ fn assembled(
     for (places, answer) in served {
         match answer {
             Ok(mut answer) => {
-                receipts.push(std::mem::take(answer.receipt()));
+                receipts.extend(answer.receipt.take());
                 for (place, result) in places.into_iter().zip(answer.results) {
                     results[place] = result;
                 }

@@ -4,7 +4,7 @@
 //! A lease of a keyspace is kept in the range of its id taken as a key. Keys of other ranges may be
 //! attached to it: `foreign_leases` carries its end to them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -279,13 +279,16 @@ impl Gateway {
             };
             asked.push(self.show_in(keyspace, range, part, context));
         }
-        let parts: Vec<_> = stream::iter(asked)
-            .buffer_unordered(RANGES_ASKED_MAX)
-            .try_collect()
-            .await?;
-        shown.keys = parts.into_iter().flat_map(|part| part.keys).collect();
-        shown.keys.sort_unstable();
-        shown.keys.truncate(LEASE_KEYS_MAX);
+        let mut parts = stream::iter(asked).buffer_unordered(RANGES_ASKED_MAX);
+        let mut first = BTreeSet::new();
+        while let Some(part) = parts.try_next().await? {
+            // Copied, so that a key does not keep the whole response of its range in memory.
+            first.extend(part.keys.iter().map(|key| Bytes::copy_from_slice(key)));
+            while first.len() > LEASE_KEYS_MAX {
+                first.pop_last();
+            }
+        }
+        shown.keys = first.into_iter().collect();
         Ok(shown)
     }
 

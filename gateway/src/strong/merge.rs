@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quorate_proto::v1;
 
+use crate::request::response::entry_bytes;
+use crate::strong::surplus::beyond_page;
+
 /// The next thing to do.
 #[derive(Debug, PartialEq)]
 pub enum Next {
@@ -78,6 +81,22 @@ impl Merge {
             .expect("a head is its source's first row");
         self.show_head(source);
         Next::Row(row)
+    }
+
+    /// Empties the values of the rows that follow the next `page_bytes`: the caller takes no more.
+    pub fn drop_values_beyond(&mut self, page_bytes: usize) {
+        let mut rows: Vec<_> = self
+            .sources
+            .iter_mut()
+            .flat_map(|it| &mut it.rows)
+            .collect();
+        rows.sort_by(|left, right| left.key.cmp(&right.key));
+        if self.reverse {
+            rows.reverse();
+        }
+        for row in beyond_page(rows, page_bytes, |row| entry_bytes(row)) {
+            row.value = Bytes::new();
+        }
     }
 
     /// Whether there are rows that were not taken.

@@ -13,5 +13,6 @@ pub(crate) mod read;
 pub(crate) mod read_point;
 pub(crate) mod scan;
 pub(crate) mod session;
+pub(crate) mod surplus;
 pub(crate) mod txn;
 pub(crate) mod write;

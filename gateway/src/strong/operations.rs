@@ -1,17 +1,18 @@
 //! The operations inside batches and transactions: into commands, and their results out of what
 //! the range applied.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::internal::{TransactionOperation, Write, transaction_operation};
 use quorate_proto::v1::{self, operation::Operation as Op};
 use quorate_raft::Group;
-use quorate_raft::machine::{ApplyOutcome, TxnResult};
+use quorate_raft::machine::{ApplyOutcome, GetReader, Results, TxnResult};
 use quorate_storage::engine::Version;
 use quorate_types::{KeyspaceOptions, Revision};
 
+use crate::request::budget::omitted;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::stored;
 use crate::request::response::key_value;
@@ -92,22 +93,24 @@ impl Prepared {
     }
 }
 
-/// What gets see in the table now, all at one moment: no entry is seen in part.
+/// What gets see in the table now, all at one moment: no entry is seen in part. Gets beyond the
+/// response's budget are omitted.
 pub(crate) fn read_together(
     gets: &[Prepared],
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
-    let keys: Vec<&[u8]> = gets.iter().map(|get| &get.key[..]).collect();
-    let versions = group.table().get_together(&keys).map_err(stored)?;
-    let results = gets.iter().zip(versions).map(|(get, version)| {
+    // The reader asks for each key once, in this order.
+    let mut seen = HashSet::with_capacity(gets.len());
+    let keys = gets.iter().map(|get| &get.key[..]);
+    let keys: Vec<&[u8]> = keys.filter(|key| seen.insert(*key)).collect();
+    let mut versions = group.table().get_each(&keys).map_err(stored)?;
+    let mut reader = GetReader::new(Results::Wanted);
+    let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
-        v1::OperationResult {
-            found: version.is_some(),
-            entry: version.map(|version| key_value(get.user_key(), version)),
-            ..v1::OperationResult::default()
-        }
+        let result = reader.get(&get.key, || versions.next().unwrap_or(Ok(None)));
+        Ok(get.result(result.map_err(stored)?))
     });
-    Ok(results.collect())
+    results.collect()
 }
 
 /// The results of the operations that ran, in their order. Of an earlier attempt the range
@@ -130,6 +133,9 @@ pub(crate) fn results(
 }
 
 fn result_of(result: TxnResult, operation: &Prepared) -> v1::OperationResult {
+    if result.is_omitted {
+        return omitted();
+    }
     v1::OperationResult {
         found: result.found,
         entry: result
@@ -149,46 +155,47 @@ fn remembered(
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     let at = |key: &Bytes, revision| group.table().get_at(key, revision).map_err(stored);
-    let mut changed: HashMap<&Bytes, Option<Version>> = HashMap::new();
+    let mut reader = GetReader::new(Results::Wanted);
+    // What the list left of each key that it puts, without the value.
+    let mut left: HashMap<&Bytes, Option<Version>> = HashMap::new();
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
         let key = &operation.key;
-        let before = match changed.get(key) {
-            Some(version) => Ok(version.clone()),
-            None => at(key, revision.0 - 1),
-        };
-        let before = match before {
-            Err(error @ GatewayError::RevisionCollected { .. }) if !operation.is_write() => {
-                results.push(v1::OperationResult {
-                    error: Some(v1::Error::from(error)),
-                    ..v1::OperationResult::default()
-                });
-                continue;
-            }
-            Err(GatewayError::RevisionCollected { .. }) => None,
-            before => before?,
-        };
-        let mut result = TxnResult {
-            found: before.is_some(),
+        let before = || at(key, revision.0 - 1);
+        let written = |found| TxnResult {
+            found,
             revision,
-            version: None,
+            ..TxnResult::default()
         };
-        match &operation.operation.operation {
+        let result = match &operation.operation.operation {
             Some(Op::Put(put)) => {
                 // Of several puts of the key in one list the last one is there: with its value.
-                let put = at(key, revision.0).ok().flatten().map(|now| Version {
-                    value: put.value.clone(),
-                    ..now
+                let now = left.entry(key).or_insert_with(|| {
+                    at(key, revision.0).ok().flatten().map(|now| Version {
+                        value: Bytes::new(),
+                        causal: None,
+                        ..now
+                    })
                 });
-                changed.insert(key, put);
-                result.found = false;
+                let value = put.value.clone();
+                reader.set(key, now.clone().map(|now| Version { value, ..now }));
+                written(false)
             }
-            Some(Op::Delete(_)) => drop(changed.insert(key, None)),
-            Some(Op::Get(_)) | None => {
-                result.revision = Revision::ZERO;
-                result.version = before.map(|version| (key.clone(), version));
-            }
-        }
+            Some(Op::Delete(_)) => match reader.delete(key, before) {
+                Err(GatewayError::RevisionCollected { .. }) => written(false),
+                found => written(found?),
+            },
+            Some(Op::Get(_)) | None => match reader.get(key, before) {
+                Err(error @ GatewayError::RevisionCollected { .. }) => {
+                    results.push(v1::OperationResult {
+                        error: Some(v1::Error::from(error)),
+                        ..v1::OperationResult::default()
+                    });
+                    continue;
+                }
+                result => result?,
+            },
+        };
         results.push(result_of(result, operation));
     }
     Ok(results)

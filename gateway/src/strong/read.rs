@@ -10,7 +10,9 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::etcd::mvccpb;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
-use quorate_storage::engine::HistoryEntry;
+use quorate_raft::machine::ByteBudget;
+use quorate_storage::engine::{HistoryEntry, Version};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Api, Copies, Effect, Mode, Operation, ReadLevel, Revision};
 use tokio::time::Instant;
 use tonic::Code;
@@ -361,7 +363,25 @@ fn told(
     receipt: impl FnOnce() -> v1::Receipt,
 ) -> Result<v1::HistoryResponse, GatewayError> {
     group.count_request(Some(&read.key));
-    let entries = group.table().history(&read.key, limit).map_err(stored)?;
+    let entries = group
+        .table()
+        .history_within(&read.key, limit, RESPONSE_MAX_BYTES);
+    let entries = entries.map_err(stored)?;
+    let mut budget = ByteBudget::new(RESPONSE_MAX_BYTES);
+    let bytes =
+        |entry: &HistoryEntry| read.key.len() + entry.value.as_ref().map_or(0, Version::bytes);
+    // The first version is returned whatever its siblings take.
+    let fitting = entries
+        .iter()
+        .take_while(|it| budget.charge(bytes(it)))
+        .count();
+    if budget.is_exceeded() && limit > 1 {
+        return Err(GatewayError::ResponseTooLarge {
+            advice: format!("set the limit to at most {} versions", fitting.max(1)).into(),
+            effect: Effect::None,
+            transaction: None,
+        });
+    }
     let entries = entries.into_iter().map(shown).collect::<Result<_, _>>()?;
     let floor = group.table().floor();
     Ok(v1::HistoryResponse {

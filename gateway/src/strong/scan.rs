@@ -31,6 +31,7 @@ use crate::request::{consistency, receipt, validate};
 use crate::strong::merge::{Merge, Next};
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::session::Session;
+use crate::strong::surplus::Surplus;
 
 /// Ranges asked at the same time by one scan.
 pub(crate) const RANGES_ASKED_MAX: usize = 64;
@@ -434,8 +435,13 @@ impl Gateway {
             });
         }
         let mut firsts = stream::iter(firsts).buffer_unordered(RANGES_ASKED_MAX);
+        let mut surplus = Surplus::new(share.bytes);
         while let Some((source, page)) = firsts.try_next().await? {
+            let page = surplus.count(page);
             take_page(&mut gathered, &mut merge, &mut next_bounds, source, page);
+            if surplus.take_due() {
+                merge.drop_values_beyond(limit.bytes);
+            }
         }
         drop(firsts);
         let mut bytes = 0;
@@ -450,7 +456,11 @@ impl Gateway {
                     let page = self
                         .range_page(scan, ranges[source], &bounds, at, share)
                         .await?;
+                    let page = surplus.count(page);
                     take_page(&mut gathered, &mut merge, &mut next_bounds, source, page);
+                    if surplus.take_due() {
+                        merge.drop_values_beyond(limit.bytes);
+                    }
                 }
                 Next::End => break,
             }

@@ -12,5 +12,6 @@ pub(crate) mod runtime;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_nearby;
 pub(crate) mod snapshot_transfer;
+mod staged;
 pub(crate) mod state_machine;
 pub(crate) mod types;

@@ -13,35 +13,32 @@ use quorate_cluster::node_clock::NodeClock;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
-use quorate_storage::engine::{
-    Change, EngineError, Heir, Position, RangeTable, ScanPage, ScanRequest, Version,
-};
+use quorate_storage::engine::{EngineError, Heir, Position, RangeTable};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, LeaseId, Revision};
+use quorate_types::{LeaseId, Revision};
 use tokio::sync::watch;
 
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::snapshot::SnapshotData;
+use crate::consensus::staged::Staged;
 use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
     membership_from_wire, membership_to_wire,
 };
-use crate::group::recent_events::{self, Event, Feed};
+use crate::group::recent_events::{self, Feed};
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
-use crate::machine::{Machine, Store, heir_meta};
+use crate::machine::{Machine, Results, heir_meta};
 
 /// Entries applied to memory and answered together.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
+/// A batch also ends with the entry at which it has read and written this much, so that results and
+/// changes leave memory before more are produced.
+const APPLY_BATCH_BYTES_MAX: usize = 32 << 20;
 /// So many entries are applied twice after a start: [`Bug::ApplyTwice`].
 const FAULTY_ENTRIES: usize = 30;
 /// So far beyond what it knows a replica says to be complete: [`Bug::ClosedTooFar`].
 const FAULTY_PROMISE_MICROSECONDS: u64 = 500_000;
-/// Rows of one page of the walk that counts a range's bytes.
-const COUNT_PAGE_ROWS: usize = 1_000;
-/// Rows of one page of a scan by the machine, and the bytes that end it.
-const SCAN_PAGE_ROWS: usize = 1_000;
-const SCAN_PAGE_BYTES: usize = 4 << 20;
 /// Name of the membership record in the range's metadata.
 const META_MEMBERSHIP: &[u8] = b"M";
 
@@ -291,11 +288,26 @@ impl RangeMachine {
         {
             tokio::time::sleep(left).await;
         }
-        self.apply_batch(batch)?;
-        self.make_room().await
+        self.apply_all(batch).await
     }
 
-    /// Applies a run of entries, makes them visible, then answers who waits.
+    /// Applies a run of entries in batches, and waits for the disk where memory is full.
+    pub(crate) async fn apply_all(
+        &mut self,
+        entries: &mut Vec<EntryResponder<Consensus>>,
+    ) -> Result<(), io::Error> {
+        loop {
+            self.apply_batch(entries)?;
+            self.make_room().await?;
+            if entries.is_empty() {
+                return Ok(());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Applies a run of entries, makes them visible, then answers who waits. Entries beyond
+    /// [`APPLY_BATCH_BYTES_MAX`] stay in `batch`.
     pub(crate) fn apply_batch(
         &mut self,
         batch: &mut Vec<EntryResponder<Consensus>>,
@@ -307,7 +319,10 @@ impl RangeMachine {
         let mut machine = self.shared.machine.lock();
         let feed = &self.shared.feed;
         let mut store = Staged::new(&self.shared.table, feed.is_on());
-        for (entry, responder) in batch.drain(..) {
+        let mut entries = std::mem::take(batch).into_iter();
+        while store.moved_bytes < APPLY_BATCH_BYTES_MAX
+            && let Some((entry, responder)) = entries.next()
+        {
             let mut reply = Reply::default();
             store.term = log_id_term(&entry.log_id);
             match entry.payload {
@@ -327,8 +342,11 @@ impl RangeMachine {
                             .apply(unnamed, &mut store)
                             .map_err(io::Error::other)?;
                     }
+                    let results = responder
+                        .as_ref()
+                        .map_or(Results::Unwanted, |_| Results::Wanted);
                     let applied = machine
-                        .apply(command, &mut store)
+                        .apply_for(results, command, &mut store)
                         .map_err(io::Error::other)?;
                     reply.applied = Some(Box::new(applied));
                 }
@@ -340,6 +358,7 @@ impl RangeMachine {
                 answers.push((responder, reply));
             }
         }
+        batch.extend(entries);
         store.publish();
         let changed = store.changed;
         if let Some(events) = store.events {
@@ -374,7 +393,7 @@ impl RangeMachine {
 
     /// Waits for the disk where memory is full: a follower that is slower than its leader, and a
     /// start that replays its log, have nobody to refuse.
-    pub(crate) async fn make_room(&mut self) -> Result<(), io::Error> {
+    async fn make_room(&mut self) -> Result<(), io::Error> {
         if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait()) {
             self.freeze();
             let flushed = self.shared.table.flushed(position(&applied)).await;
@@ -395,219 +414,6 @@ fn position(id: &LogId) -> Position {
     Position {
         term: log_id_term(id),
         index: id.index,
-    }
-}
-
-/// Changes of a batch on their way into the table. Reads of the machine see them; other readers
-/// see whole entries only.
-struct Staged<'a> {
-    table: &'a RangeTable,
-    done: Vec<Change>,
-    own: Vec<Change>,
-    author: Author,
-    term: u64,
-    position: Option<Position>,
-    changed: bool,
-    /// What followers are told; none: nobody follows.
-    events: Option<Vec<Event>>,
-}
-
-impl<'a> Staged<'a> {
-    fn new(table: &'a RangeTable, is_followed: bool) -> Staged<'a> {
-        Staged {
-            table,
-            done: Vec::new(),
-            own: Vec::new(),
-            author: Author::NONE,
-            term: 0,
-            position: None,
-            changed: false,
-            events: is_followed.then(Vec::new),
-        }
-    }
-
-    fn entry_done(&mut self, position: Position) -> Result<(), EngineError> {
-        self.changed |= !self.own.is_empty();
-        self.tell()?;
-        self.done.append(&mut self.own);
-        self.position = Some(position);
-        Ok(())
-    }
-
-    /// Takes note of what the entry did, for those who follow the range.
-    fn tell(&mut self) -> Result<(), EngineError> {
-        let Some(mut events) = self.events.take() else {
-            return Ok(());
-        };
-        let changes = self.own.iter().map(event_of).collect::<Vec<_>>();
-        let existed = |key: &Bytes| {
-            // As of before this entry: its own changes are not visible yet.
-            self.publish();
-            Ok::<_, EngineError>(self.table.get(key)?.is_some())
-        };
-        recent_events::of_entry(changes, existed, &mut events)?;
-        self.events = Some(events);
-        Ok(())
-    }
-
-    /// Makes all entries that are done visible.
-    fn publish(&mut self) {
-        if let Some(position) = self.position.take() {
-            self.table.apply(position, std::mem::take(&mut self.done));
-        }
-    }
-}
-
-fn event_of(change: &Change) -> Event {
-    match change {
-        Change::Put {
-            key,
-            version,
-            author,
-        } => Event {
-            author: *author,
-            key: key.clone(),
-            revision: Revision(version.revision),
-            version: Some(version.clone()),
-        },
-        Change::Delete {
-            key,
-            revision,
-            author,
-        } => Event {
-            author: *author,
-            key: key.clone(),
-            revision: Revision(*revision),
-            version: None,
-        },
-    }
-}
-
-impl Staged<'_> {
-    fn page(
-        &self,
-        start: Bytes,
-        end: &Bytes,
-        rows_max: usize,
-        keys_only: bool,
-    ) -> Result<ScanPage, EngineError> {
-        self.table.scan(&ScanRequest {
-            start,
-            end: end.clone(),
-            reverse: false,
-            at: None,
-            rows_max,
-            bytes_max: usize::MAX,
-            keys_only,
-        })
-    }
-}
-
-impl Store for Staged<'_> {
-    fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
-        for change in self.own.iter().rev() {
-            match change {
-                Change::Put {
-                    key: k, version, ..
-                } if k == key => return Ok(Some(version.clone())),
-                Change::Delete { key: k, .. } if k == key => return Ok(None),
-                Change::Put { .. } | Change::Delete { .. } => {}
-            }
-        }
-        self.publish();
-        self.table.get(key)
-    }
-
-    fn keys(
-        &mut self,
-        start: &Bytes,
-        end: &Bytes,
-        limit: usize,
-    ) -> Result<Vec<Bytes>, EngineError> {
-        self.publish();
-        let mut keys = Vec::new();
-        let mut next = Some(start.clone());
-        // A page may be short for reasons of its own; the answer must not be, since all replicas
-        // have to see the same keys.
-        while let Some(start) = next.filter(|_| keys.len() < limit) {
-            let page = self.page(start, end, limit - keys.len(), true)?;
-            keys.extend(page.rows.into_iter().map(|(key, _)| key));
-            next = page.resume;
-        }
-        Ok(keys)
-    }
-
-    fn scan(
-        &mut self,
-        start: &Bytes,
-        end: &Bytes,
-        at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version),
-    ) -> Result<(), EngineError> {
-        self.publish();
-        let mut next = Some(start.clone());
-        while let Some(start) = next {
-            let page = self.table.scan(&ScanRequest {
-                start,
-                end: end.clone(),
-                reverse: false,
-                at: at.map(|at| at.0),
-                rows_max: SCAN_PAGE_ROWS,
-                bytes_max: SCAN_PAGE_BYTES,
-                keys_only: false,
-            })?;
-            page.rows
-                .into_iter()
-                .for_each(|(key, version)| see(key, version));
-            next = page.resume;
-        }
-        Ok(())
-    }
-
-    fn stored_bytes(&mut self) -> Result<u64, EngineError> {
-        self.publish();
-        let (start, end) = self.table.interval();
-        let mut bytes = 0;
-        let mut next = Some(start);
-        while let Some(start) = next {
-            let page = self.page(start, &end, COUNT_PAGE_ROWS, false)?;
-            let size = |(key, version): &(Bytes, Version)| (key.len() + version.value.len()) as u64;
-            bytes += page.rows.iter().map(size).sum::<u64>();
-            next = page.resume;
-        }
-        Ok(bytes)
-    }
-
-    fn term(&self) -> u64 {
-        self.term
-    }
-
-    fn set_author(&mut self, author: Author) {
-        self.author = author;
-    }
-
-    fn put(&mut self, key: Bytes, version: Version) {
-        self.own.push(Change::Put {
-            key,
-            version,
-            author: self.author,
-        });
-    }
-
-    fn delete(&mut self, key: Bytes, revision: Revision) {
-        self.own.push(Change::Delete {
-            key,
-            author: self.author,
-            revision: revision.0,
-        });
-    }
-
-    fn collect_below(&mut self, floor: Revision) {
-        self.table.set_floor(floor.0);
-    }
-
-    fn keep_history(&mut self, keep: bool) {
-        self.table.set_history(keep);
     }
 }
 
@@ -719,50 +525,5 @@ impl RaftSnapshotBuilder<Consensus> for Builder {
             meta: self.meta.clone(),
             snapshot,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use quorate_storage::disk::SimDisk;
-    use quorate_storage::engine::{Engine, EngineOptions};
-
-    use super::*;
-
-    fn key(number: u32) -> Bytes {
-        Bytes::copy_from_slice(&number.to_be_bytes())
-    }
-
-    /// The engine ends a page after so many keys that are gone; a step of a deletion by prefix
-    /// that took the page for the whole would remove other keys on other replicas.
-    #[test]
-    fn a_step_sees_all_its_keys_behind_any_number_of_deleted_ones() {
-        const GONE: u32 = 10_000;
-        let options = EngineOptions::default();
-        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
-        let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
-        let put = |number| Change::Put {
-            key: key(number),
-            version: Version {
-                revision: 1,
-                expiry: None,
-                value: Bytes::new(),
-                causal: None,
-            },
-            author: Author::NONE,
-        };
-        let delete = |number| Change::Delete {
-            key: key(number),
-            revision: 2,
-            author: Author::NONE,
-        };
-        let at = |index| Position { term: 1, index };
-        table.apply(at(1), (0..GONE + 3).map(put).collect());
-        table.apply(at(2), (0..GONE).map(delete).collect());
-        let keys = Staged::new(&table, false).keys(&Bytes::new(), &Bytes::new(), 100);
-        let wanted: Vec<Bytes> = (GONE..GONE + 3).map(key).collect();
-        assert_eq!(keys.unwrap(), wanted);
     }
 }

@@ -3,6 +3,7 @@
 //! Deterministic: a function of the log prefix alone. No clock, no randomness, no files; it sees
 //! the range's keys through [`Store`]. Who stores its metadata, and when, is decided in `consensus::state_machine`.
 
+mod budget;
 mod causal;
 pub mod etcd;
 pub mod expiry;
@@ -32,6 +33,7 @@ use quorate_types::causal::Committed;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, ClientId, KeyInterval, Revision};
 
+pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
 use self::expiry::ExpiryIndex;
 pub use self::heirs::heir_meta;
@@ -248,6 +250,16 @@ impl Machine {
         command: Command,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
+        self.apply_for(Results::Wanted, command, store)
+    }
+
+    /// As [`Machine::apply`]. The state after the command does not depend on `results`.
+    pub fn apply_for(
+        &mut self,
+        results: Results,
+        command: Command,
+        store: &mut dyn Store,
+    ) -> Result<Applied, EngineError> {
         if self.ended.is_some() && !is_planted(Bug::ApplyAfterEnd) {
             return Ok(Applied::refused(self.last_revision, ApplyRefusal::Ended));
         }
@@ -290,7 +302,7 @@ impl Machine {
         let applied = match operation {
             Some(operation) => match self.refuses_puts(&operation, checked.as_deref(), store)? {
                 Some(refusal) => Applied::refused(revision, refusal),
-                None => self.operate(revision, operation, store)?,
+                None => self.operate(revision, operation, results, store)?,
             },
             None => Applied::nothing(revision),
         };

@@ -5,7 +5,7 @@ use quorate_proto::internal::{
     Conditional, DeleteInterval, Expire, RangeOptions, Transaction, TransactionOperation, Write,
     command::Operation, transaction_operation,
 };
-use quorate_proto::v1::{Expect, expect::State};
+use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Dot, Dots, Stored, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
@@ -13,7 +13,9 @@ use quorate_types::{Author, KeyInterval, Revision, Timestamp};
 
 use super::transactions::claims;
 use super::window::hull;
-use super::{Applied, ApplyOutcome, ApplyRefusal, Machine, Store, TxnResult, live_values};
+use super::{
+    Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult, live_values,
+};
 
 /// The keys of a write that may be one part of several, each in its range; `None`: it is applied whole.
 pub(super) fn keys_of_part(operation: &Operation) -> Option<KeyInterval> {
@@ -35,6 +37,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         operation: Operation,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
         if self.is_reserved(&operation) {
@@ -46,8 +49,8 @@ impl Machine {
         }
         // Their part of this range is judged and counted as a transaction of its own.
         let operation = match operation {
-            Operation::Decide(decide) => return self.decide(revision, decide, store),
-            Operation::Prepare(prepare) => return self.prepare(revision, prepare, store),
+            Operation::Decide(decide) => return self.decide(revision, decide, results, store),
+            Operation::Prepare(prepare) => return self.prepare(revision, prepare, results, store),
             operation => operation,
         };
         let touched = self.touch(&operation, store)?;
@@ -91,7 +94,9 @@ impl Machine {
             Operation::Conditional(conditional) => {
                 self.conditional(revision, conditional, store)?
             }
-            Operation::Transaction(transaction) => self.transact(revision, transaction, store)?,
+            Operation::Transaction(transaction) => {
+                self.transact(revision, transaction, results, store)?
+            }
             Operation::Batch(mut batch) => {
                 let mut operations = batch.operations.iter();
                 if let Some(refusal) = operations.find_map(|one| self.refuses_lease(one)) {
@@ -101,7 +106,7 @@ impl Machine {
                 if is_planted(Bug::HalfBatches) && revision.0.is_multiple_of(8) {
                     batch.operations.truncate(count / 2);
                 }
-                let mut results = self.run(revision, batch.operations, store)?;
+                let mut results = self.run(revision, batch.operations, results, store)?;
                 results.resize_with(count, TxnResult::default);
                 ApplyOutcome::Transacted {
                     succeeded: true,
@@ -160,7 +165,7 @@ impl Machine {
             Operation::LeaseExpire(expire) => self.expire_leases(revision, expire, store)?,
             Operation::LeaseCheckpoint(checkpoint) => self.checkpoint(&checkpoint),
             Operation::LeaseCut(cut) => self.cut_leases(revision, cut, store)?,
-            Operation::Etcd(command) => self.etcd_command(revision, command, store)?,
+            Operation::Etcd(command) => self.etcd_command(revision, command, results, store)?,
             Operation::Finish(finish) => self.finish(revision, &finish, store)?,
             Operation::Forget(forget) => self.forget(&forget),
             // Handled before.
@@ -248,13 +253,10 @@ impl Machine {
         &mut self,
         revision: Revision,
         transaction: Transaction,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let mut succeeded = true;
-        for compare in &transaction.compare {
-            let current = store.get(&compare.key)?;
-            succeeded &= holds(compare.expect.as_ref(), current.as_ref());
-        }
+        let succeeded = all_hold(&transaction.compare, store)?;
         let operations = if succeeded {
             transaction.then
         } else {
@@ -263,7 +265,7 @@ impl Machine {
         if let Some(refusal) = operations.iter().find_map(|one| self.refuses_lease(one)) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
-        let results = self.run(revision, operations, store)?;
+        let results = self.run(revision, operations, results, store)?;
         Ok(ApplyOutcome::Transacted { succeeded, results })
     }
 
@@ -312,9 +314,10 @@ impl Machine {
         &mut self,
         revision: Revision,
         operations: Vec<TransactionOperation>,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<Vec<TxnResult>, EngineError> {
-        self.run_as(revision, revision, operations, store)
+        self.run_as(revision, revision, operations, results, store)
     }
 
     /// Does operations as of `revision`, which another log has decided. `entry` is the one that does it.
@@ -323,33 +326,31 @@ impl Machine {
         revision: Revision,
         entry: Revision,
         operations: Vec<TransactionOperation>,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<Vec<TxnResult>, EngineError> {
+        let mut reader = GetReader::new(results);
         let mut results = Vec::with_capacity(operations.len());
         for operation in operations {
             let result = match operation.operation {
                 Some(transaction_operation::Operation::Put(write)) => {
+                    reader.forget(&write.key);
                     self.put(revision, entry, write, store);
                     TxnResult {
-                        found: false,
-                        version: None,
                         revision,
+                        ..TxnResult::default()
                     }
                 }
-                Some(transaction_operation::Operation::Delete(key)) => TxnResult {
-                    found: self.remove(revision, key, store)?,
-                    version: None,
-                    revision,
-                },
-                Some(transaction_operation::Operation::Get(key)) => {
-                    let version = store.get(&key)?;
-                    let found = version.is_some();
-                    let version = version.map(|v| (key, v));
+                Some(transaction_operation::Operation::Delete(key)) => {
+                    reader.forget(&key);
                     TxnResult {
-                        found,
-                        version,
-                        revision: Revision::ZERO,
+                        found: self.remove(revision, key, store)?,
+                        revision,
+                        ..TxnResult::default()
                     }
+                }
+                Some(transaction_operation::Operation::Get(key)) => {
+                    reader.get(&key, || store.get(&key))?
                 }
                 None => TxnResult::default(),
             };
@@ -407,6 +408,20 @@ fn unseen(revision: Revision, write: &Write, store: &mut dyn Store) -> Result<u6
     let now = Timestamp(revision.0);
     let unseen = |(dot, value): &&(Dot, Value)| value.is_visible(now) && !seen.contains(*dot);
     Ok(live.iter().filter(unseen).count() as u64)
+}
+
+/// Whether all compares hold. Reads each key at most once, however many compares name it.
+pub(super) fn all_hold(compares: &[Compare], store: &mut dyn Store) -> Result<bool, EngineError> {
+    let mut by_key: Vec<&Compare> = compares.iter().collect();
+    by_key.sort_by_key(|compare| &compare.key);
+    for of_key in by_key.chunk_by(|left, right| left.key == right.key) {
+        let current = store.get(&of_key[0].key)?;
+        let is_met = |compare: &&Compare| holds(compare.expect.as_ref(), current.as_ref());
+        if !of_key.iter().all(is_met) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Whether a key's present state is the expected one. No expectation always holds.

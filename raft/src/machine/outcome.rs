@@ -115,6 +115,8 @@ pub struct TxnResult {
     pub version: Option<(Bytes, Version)>,
     /// For a write.
     pub revision: Revision,
+    /// A get that was not executed because the results exceed their budget.
+    pub is_omitted: bool,
 }
 
 impl Applied {

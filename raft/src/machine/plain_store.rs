@@ -1,6 +1,7 @@
 //! For tests of the machine: a store without history, and mistakes that they must notice.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
@@ -38,10 +39,12 @@ impl Store for Plain {
         start: &Bytes,
         end: &Bytes,
         _: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version),
+        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         for (key, version) in self.0.range(start.clone()..end.clone()) {
-            see(key.clone(), version.clone());
+            if see(key.clone(), version.clone()).is_break() {
+                break;
+            }
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! judged at its place in the log: two writers at the limit cannot both pass.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_proto::internal::{
@@ -14,7 +15,7 @@ use quorate_proto::v1::PrefixUse;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::prefix_end;
 
-use super::operations::holds;
+use super::operations::{all_hold, holds};
 use super::{ApplyRefusal, Machine, PrefixFull, Store, etcd};
 
 /// Keys and values of live versions, as far as quotas want to know.
@@ -78,6 +79,9 @@ impl Rows {
     ) -> Result<Sizes, EngineError> {
         let mut sizes = Sizes::new();
         for key in keys {
+            if sizes.contains_key(&key) {
+                continue;
+            }
             let version = store.get(&key)?;
             let size = version.map(|version| self.size(&key, &version));
             sizes.insert(key, size);
@@ -310,6 +314,7 @@ fn count_prefix(
         let size = rows.size(&key, &version);
         count.keys += 1;
         count.bytes += size.saturating_sub(u64::from(limits.unseen));
+        ControlFlow::Continue(())
     })?;
     Ok(count)
 }
@@ -389,12 +394,7 @@ fn foreseen(
             }
         }
         Operation::Transaction(transaction) => {
-            let mut succeeded = true;
-            for compare in &transaction.compare {
-                let current = store.get(&compare.key)?;
-                succeeded &= holds(compare.expect.as_ref(), current.as_ref());
-            }
-            if succeeded {
+            if all_hold(&transaction.compare, store)? {
                 run(&mut after, &transaction.then)
             } else {
                 run(&mut after, &transaction.otherwise)

@@ -1,5 +1,7 @@
 //! What the state machine sees of its range's keys.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::{Author, Revision};
@@ -12,13 +14,13 @@ pub trait Store {
     fn keys(&mut self, start: &Bytes, end: &Bytes, limit: usize)
     -> Result<Vec<Bytes>, EngineError>;
     /// All live keys of `[start, end)` in their order, with their versions: as of now, or as they
-    /// were at a revision that is not collected.
+    /// were at a revision that is not collected. Stops when `see` breaks.
     fn scan(
         &mut self,
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version),
+        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError>;
     /// Bytes of all live keys and values.
     fn stored_bytes(&mut self) -> Result<u64, EngineError>;

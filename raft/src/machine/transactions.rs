@@ -19,8 +19,10 @@ use quorate_storage::engine::{EngineError, Version};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Revision};
 
-use super::operations::holds;
-use super::{Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store, TxnResult};
+use super::operations::all_hold;
+use super::{
+    Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, GetReader, Machine, Results, Store, TxnResult,
+};
 
 /// First byte of the names of stored reservations.
 const RESERVED_PREFIX: u8 = b'p';
@@ -455,6 +457,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         prepare: Prepare,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
         let attempt = Attempt::of(prepare.attempt.as_ref());
@@ -474,13 +477,16 @@ impl Machine {
                 return Ok(Applied::refused(revision, refusal));
             }
         }
-        let mut succeeded = true;
-        for compare in &part.compare {
-            let current = store.get(&compare.key)?;
-            succeeded &= holds(compare.expect.as_ref(), current.as_ref());
-        }
-        let mut results = found_by(&part.then, store)?;
-        results.extend(found_by(&part.otherwise, store)?);
+        let succeeded = all_hold(&part.compare, store)?;
+        // After a failed compare the first list does not run, whatever the other ranges find.
+        let of_then = if succeeded {
+            results
+        } else {
+            Results::Unwanted
+        };
+        let otherwise = found_by(&part.otherwise, results, store)?;
+        let mut results = found_by(&part.then, of_then, store)?;
+        results.extend(otherwise);
         if since.is_none() {
             let mut room_bytes = 0;
             if prepare.needs_room {
@@ -537,6 +543,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         decide: DecideTransaction,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
         let attempt = Attempt::of(decide.attempt.as_ref());
@@ -549,7 +556,7 @@ impl Machine {
             part.compare.clear();
             part.then = std::mem::take(&mut part.otherwise);
         }
-        let mut applied = self.operate(revision, Operation::Transaction(part), store)?;
+        let mut applied = self.operate(revision, Operation::Transaction(part), results, store)?;
         if let ApplyOutcome::Transacted { succeeded, .. } = &mut applied.outcome {
             *succeeded &= decide.holds;
             let decision = Decision {
@@ -588,7 +595,7 @@ impl Machine {
             let entry = if is_named { revision } else { decided };
             store.set_author(Author(reservation.author));
             self.leases.past.now = decided;
-            self.run_as(decided, entry, list, store)?;
+            self.run_as(decided, entry, list, Results::Unwanted, store)?;
         }
         Ok(ApplyOutcome::Nothing)
     }
@@ -619,19 +626,12 @@ impl Machine {
 /// What the operations of a list will find, each after those before it. Puts have no revision yet.
 fn found_by(
     operations: &[TransactionOperation],
+    wanted: Results,
     store: &mut dyn Store,
 ) -> Result<Vec<TxnResult>, EngineError> {
-    let mut changed: BTreeMap<&Bytes, Option<Version>> = BTreeMap::new();
+    let mut reader = GetReader::new(wanted);
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
-        let Some((key, _)) = claim(operation) else {
-            results.push(TxnResult::default());
-            continue;
-        };
-        let current = match changed.get(key) {
-            Some(version) => version.clone(),
-            None => store.get(key)?,
-        };
         let mut result = TxnResult::default();
         match &operation.operation {
             Some(transaction_operation::Operation::Put(write)) => {
@@ -641,16 +641,15 @@ fn found_by(
                     value: write.value.clone(),
                     causal: None,
                 };
-                changed.insert(key, Some(version));
+                reader.set(&write.key, Some(version));
             }
-            Some(transaction_operation::Operation::Delete(_)) => {
-                result.found = current.is_some();
-                changed.insert(key, None);
+            Some(transaction_operation::Operation::Delete(key)) => {
+                result.found = reader.delete(key, || store.get(key))?;
             }
-            Some(transaction_operation::Operation::Get(_)) | None => {
-                result.found = current.is_some();
-                result.version = current.map(|version| (key.clone(), version));
+            Some(transaction_operation::Operation::Get(key)) => {
+                result = reader.get(key, || store.get(key))?;
             }
+            None => {}
         }
         results.push(result);
     }

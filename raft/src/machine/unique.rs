@@ -10,7 +10,7 @@ use quorate_proto::internal::{
 };
 use quorate_storage::engine::EngineError;
 
-use super::operations::holds;
+use super::operations::{all_hold, holds};
 use super::{ApplyRefusal, Machine, Store};
 
 fn has_put(list: &[TransactionOperation]) -> bool {
@@ -31,12 +31,7 @@ fn may_put(operation: &Operation) -> bool {
 
 /// Whether an operation would take its first list.
 fn takes_first(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
-    let mut all_hold = |part: &Transaction| {
-        part.compare.iter().try_fold(true, |all, compare| {
-            let current = store.get(&compare.key)?;
-            Ok(all && holds(compare.expect.as_ref(), current.as_ref()))
-        })
-    };
+    let mut all_hold = |part: &Transaction| all_hold(&part.compare, store);
     match operation {
         Operation::Transaction(part) => all_hold(part),
         Operation::Decide(decide) if !decide.holds => Ok(false),

@@ -68,6 +68,7 @@ async fn ask(world: &Shared, request: Request) -> Option<EtcdOutcome> {
         operation: Some(Operation::Etcd(EtcdCommand {
             prefix: prefix(world, node)?,
             request: Some(request),
+            limits: Some(quorate_raft::machine::etcd::ETCD_LIMITS),
         })),
         ..Command::default()
     };

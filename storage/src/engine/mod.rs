@@ -78,6 +78,13 @@ pub struct Version {
     pub causal: Option<Bytes>,
 }
 
+impl Version {
+    /// Bytes of the value and of the siblings that are stored with it.
+    pub fn bytes(&self) -> usize {
+        self.value.len() + self.causal.as_ref().map_or(0, Bytes::len)
+    }
+}
+
 /// What a log entry does to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {

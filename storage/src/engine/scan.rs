@@ -38,7 +38,7 @@ pub struct ScanRequest {
     pub at: Option<u64>,
     /// Most rows in a page (at least 1).
     pub rows_max: usize,
-    /// A page ends with the row that makes its keys and values reach this.
+    /// A page ends with the row that makes its keys, values and siblings reach this.
     pub bytes_max: usize,
     /// Leave values empty.
     pub keys_only: bool,
@@ -219,7 +219,7 @@ impl Snapshot {
             examined += 1;
             last = Some(course.behind(&key));
             if let Some(version) = merge.take(&key)? {
-                bytes += key.len() + version.value.len();
+                bytes += key.len() + version.bytes();
                 page.rows.push((key, version));
             }
         }

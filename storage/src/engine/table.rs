@@ -313,14 +313,25 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get`].
     pub fn get_together(&self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, EngineError> {
+        self.get_each(keys)?.collect()
+    }
+
+    /// As [`RangeTable::get_together`], but reads each key from the file only when the iterator reaches it.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub fn get_each(
+        &self,
+        keys: &[&[u8]],
+    ) -> Result<impl Iterator<Item = Result<Option<Version>, EngineError>>, EngineError> {
         let state = self.state()?;
         let in_memory = keys.iter().map(|key| self.in_memory(&state, key, None));
         let in_memory: Vec<_> = in_memory.collect();
         let view = state.view.clone();
         drop(state);
         let versions = keys.iter().zip(in_memory);
-        let versions = versions.map(|(key, known)| known.map_or_else(|| view.get(key), Ok));
-        self.engine.watched(versions.collect())
+        Ok(versions
+            .map(move |(key, known)| known.map_or_else(|| self.engine.watched(view.get(key)), Ok)))
     }
 
     /// What a read of `key` finds, where memory decides that. None: the file does.
@@ -369,6 +380,20 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get`].
     pub fn history(&self, key: &[u8], limit: usize) -> Result<Vec<HistoryEntry>, EngineError> {
+        self.history_within(key, limit, usize::MAX)
+    }
+
+    /// As [`RangeTable::history`], but may leave out older writes once the newer ones exceed `bytes_max`,
+    /// counted by [`Version::bytes`]. A result within `bytes_max` is complete.
+    ///
+    /// # Errors
+    /// As [`RangeTable::get`].
+    pub fn history_within(
+        &self,
+        key: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<HistoryEntry>, EngineError> {
         let state = self.state()?;
         if !self.range.contains(key) {
             return Ok(Vec::new());
@@ -390,8 +415,13 @@ impl RangeTable {
         drop(state);
         // Deletes of what was not there fall out below; they do not count.
         let wanted = limit.saturating_add(entries.len());
-        self.engine
-            .watched(view.history_of((&past, key), floor, wanted, &mut entries))?;
+        self.engine.watched(view.history_of(
+            (&past, key),
+            floor,
+            wanted,
+            bytes_max,
+            &mut entries,
+        ))?;
         let mut readable = readable_history(entries, floor);
         readable.truncate(limit);
         Ok(readable)

@@ -172,6 +172,7 @@ impl FileView {
         (past, key): (&Past, &[u8]),
         floor: u64,
         limit: usize,
+        bytes_max: usize,
         out: &mut Vec<HistoryEntry>,
     ) -> Result<(), EngineError> {
         if let Some(stored) = self.current.get(key)? {
@@ -183,6 +184,7 @@ impl FileView {
             });
         }
         let mut runs = self.runs_above(past, floor)?;
+        let mut bytes = 0;
         while let Some(run) = runs.pop()
             && out.len() < limit
         {
@@ -206,11 +208,15 @@ impl FileView {
                 let version = record.version();
                 // Complements rise as revisions fall.
                 next = (!version.revision).checked_add(1);
+                bytes += version.bytes();
                 out.push(HistoryEntry {
                     revision: version.revision,
                     value: Some(version),
                     author: record.author,
                 });
+                if out.len() >= limit || bytes > bytes_max {
+                    return Ok(());
+                }
             }
         }
         Ok(())

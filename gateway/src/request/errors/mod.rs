@@ -17,6 +17,7 @@ use quorate_cluster::access::view::Refusal as AccessRefusal;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_types::causal::Dots;
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
     Effect, FieldError, LeaseId, Mode, NodeId, RangeId, Reason, Refusal, RequestHandle, Revision,
     format_duration,
@@ -286,6 +287,16 @@ pub enum GatewayError {
         /// None, but where it is the answer that there is no room for.
         effect: Effect,
     },
+    /// The response would exceed its size limit. Not retryable as it stands.
+    #[error("the response exceeds the limit of {RESPONSE_MAX_BYTES} bytes; {advice}")]
+    ResponseTooLarge {
+        /// What happened, and what to ask for instead.
+        advice: Cow<'static, str>,
+        /// Whether the request's writes were applied.
+        effect: Effect,
+        /// Of a transaction that was decided: its revision, and whether its compares held.
+        transaction: Option<(Revision, bool)>,
+    },
     /// The quota of the keyspace, or of a prefix of it, is used up. No effect.
     #[error("{what}")]
     QuotaExceeded {
@@ -439,6 +450,7 @@ impl GatewayError {
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
+            | Self::ResponseTooLarge { .. }
             | Self::RevisionFuture { .. } => Code::OutOfRange,
             Self::CatalogUnknown
             | Self::Restoring(_)
@@ -497,6 +509,7 @@ impl GatewayError {
             Self::BelowWindow { .. } | Self::Closed { .. } => Reason::BelowWindow,
             Self::RequestIdReused => Reason::RequestIdReused,
             Self::Overloaded { .. } => Reason::Overloaded,
+            Self::ResponseTooLarge { .. } => Reason::ResponseTooLarge,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
             Self::LeaseExists { .. } | Self::Taken(_) => Reason::AlreadyExists,
@@ -523,7 +536,9 @@ impl GatewayError {
             | Self::RangeEnded {
                 handle: Some(_), ..
             } => Effect::Unknown,
-            Self::Internal { effect, .. } | Self::Overloaded { effect, .. } => *effect,
+            Self::Internal { effect, .. }
+            | Self::Overloaded { effect, .. }
+            | Self::ResponseTooLarge { effect, .. } => *effect,
             Self::Eventual(error) => error.effect(),
             // A peer that says nothing we can read may have done anything.
             Self::Remote(error) => error.effect.parse().unwrap_or(Effect::Unknown),
@@ -664,6 +679,13 @@ impl GatewayError {
             | Self::BelowWindow { handle }
             | Self::Closed { handle } => put("handle", handle.to_string()),
             Self::Overloaded { limit, .. } => put("limit", limit.to_string()),
+            Self::ResponseTooLarge { transaction, .. } => {
+                put("limit", format!("{RESPONSE_MAX_BYTES} bytes"));
+                if let Some((revision, succeeded)) = transaction {
+                    put("revision", revision.to_string());
+                    put("succeeded", succeeded.to_string());
+                }
+            }
             Self::LeaseNotFound { ids } => put("lease", named(ids)),
             Self::IndexNotFound { name, .. } | Self::IndexBuilding(name) => {
                 put("index", name.clone())

@@ -9,7 +9,7 @@
 //! made again one after the other in the order of keys, each waiting for its turn: so nobody waits in
 //! a circle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,12 +24,13 @@ use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{Group, Proposed};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Mode, ReadLevel, Revision};
+use quorate_types::{Effect, Mode, ReadLevel, Revision};
 use tokio::time::Instant;
 
-use super::Ready;
+use super::{Ready, complete};
 use crate::gateway::Gateway;
 use crate::query::unique::{Lists, is_unchecked};
+use crate::request::budget::{ResponseBudget, is_omitted, omitted, omitted_error, parts_at_once};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
@@ -120,6 +121,9 @@ struct Decision {
     prepared: Vec<Prepared>,
 }
 
+/// The budgets of the results of `then` and `otherwise`: which list runs is not known until the decision.
+type Budgets = [ResponseBudget; 2];
+
 impl Gateway {
     fn new_attempt(&self, tries: u32) -> Attempt {
         let name = self.names().next(self.node().clock());
@@ -186,12 +190,13 @@ impl Gateway {
             let tokens = tokens.iter().chain([&receipt.session_token]);
             receipt.session_token = write.session.joined(tokens);
         }
-        Ok(v1::TxnResponse {
+        let response = v1::TxnResponse {
             succeeded,
             results,
             revision: revision.0,
             receipt: Some(receipt),
-        })
+        };
+        complete(response, ran).map_err(Unserved::Refused)
     }
 
     /// What a session has seen of the other ranges of a mixed keyspace once their parts are done. Their
@@ -246,7 +251,11 @@ impl Gateway {
         tries: u32,
     ) -> Result<Option<Decision>, Unserved> {
         let deadline = across.write.context.deadline;
-        let prepared = match self.prepare_all(across, attempt, tries > 0, deadline).await {
+        let mut budgets = [(); 2].map(|()| ResponseBudget::new(self.admission()));
+        let prepared = match self
+            .prepare_all(across, attempt, tries > 0, &mut budgets)
+            .await
+        {
             Ok(prepared) => prepared,
             Err(missed) => {
                 self.finish_aside(across.others, attempt, None);
@@ -306,8 +315,9 @@ impl Gateway {
         across: &Across<'_>,
         attempt: Attempt,
         queues: bool,
-        deadline: Instant,
+        budgets: &mut Budgets,
     ) -> Result<Vec<Prepared>, Missed> {
+        let deadline = across.write.context.deadline;
         let prepare = |part: &Part<'_>| {
             let prepare = wire::Prepare {
                 attempt: Some(attempt.into()),
@@ -340,12 +350,19 @@ impl Gateway {
                 }
             }));
         }
-        let at_once = if queues { 1 } else { STEPS_MAX };
+        let lists = across.others.iter().map(|part| &part.transaction);
+        let operations = lists.map(|part| part.then.len() + part.otherwise.len());
+        let value_bytes = across.keyspace.options.value_max_bytes as usize;
+        let part_bytes = operations.max().unwrap_or(0).saturating_mul(value_bytes);
+        let at_once = parts_at_once(if queues { 1 } else { STEPS_MAX }, part_bytes);
         let mut answers = stream::iter(steps).buffered(at_once);
         let mut prepared = Vec::with_capacity(across.others.len());
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(Answer::Prepared(one)) => prepared.push(one),
+                Ok(Answer::Prepared(mut one)) => {
+                    fit_prepared(&mut one, budgets).map_err(Missed::Failed)?;
+                    prepared.push(one);
+                }
                 Ok(Answer::Reserved(_) | Answer::Late(_)) => return Err(Missed::Again),
                 Ok(_) => {
                     let what = "another answer than to a reservation";
@@ -449,10 +466,19 @@ impl Gateway {
         revision: Revision,
     ) -> Result<Vec<v1::OperationResult>, Unserved> {
         let mut results = Vec::with_capacity(ran.len());
-        for (at, operation) in ran.iter().enumerate() {
+        let mut budget = ResponseBudget::new(self.admission());
+        let mut written = HashSet::new();
+        for operation in ran {
             let is_write = operation.is_write();
-            let mut before = ran[..at].iter().filter(|one| one.is_write());
-            let was_written = before.any(|one| one.key == operation.key);
+            let was_written = written.contains(&operation.key);
+            if is_write {
+                written.insert(&operation.key);
+            }
+            if budget.is_exceeded() {
+                // The response is lost, so the remaining results are not read.
+                results.push(omitted());
+                break;
+            }
             let read_at = if was_written {
                 revision.0
             } else {
@@ -474,10 +500,30 @@ impl Gateway {
             if is_write {
                 result.revision = revision.0;
             }
+            budget.fit(std::slice::from_mut(&mut result));
             results.push(result);
         }
-        Ok(results)
+        // It is done; a later attempt can tell what it found.
+        let load = budget.check_load(Effect::Unknown);
+        load.map(|()| results).map_err(|_| Unserved::Unknown)
     }
+}
+
+/// Charges what a range has found. Fails if a list that may still run has too many results: nothing is
+/// decided yet, so the transaction is refused without effect.
+fn fit_prepared(prepared: &mut Prepared, budgets: &mut Budgets) -> Result<(), GatewayError> {
+    if !prepared.holds {
+        prepared.then.clear();
+    }
+    let lists = [&mut prepared.then, &mut prepared.otherwise];
+    for (results, budget) in lists.into_iter().zip(budgets) {
+        budget.fit(results);
+        budget.check_load(Effect::None)?;
+        if results.iter().any(is_omitted) {
+            return Err(omitted_error());
+        }
+    }
+    Ok(())
 }
 
 /// What the operations that ran have found, in the order of the request.

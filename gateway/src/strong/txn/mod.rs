@@ -14,14 +14,17 @@ use quorate_proto::internal::{Transaction, command};
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
-use quorate_types::{Mode, Operation, Revision};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{Effect, Mode, Operation, Revision};
 
 use self::across::{Across, parts, resend};
 use crate::gateway::Gateway;
+use crate::request::budget::is_omitted;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
 use crate::request::key::keyspace;
+use crate::request::response::entry_bytes;
 use crate::request::validate;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::Errand;
@@ -205,10 +208,43 @@ fn transacted(ready: &Ready, committed: Committed<'_>) -> Result<v1::TxnResponse
     };
     let revision = Revision(committed.receipt.revision);
     let outcome = committed.proposed.applied.outcome;
-    Ok(v1::TxnResponse {
+    let response = v1::TxnResponse {
         succeeded,
         results: results(outcome, revision, ran, committed.group)?,
         revision: revision.0,
         receipt: Some(committed.receipt),
+    };
+    complete(response, ran)
+}
+
+/// The response to a decided transaction, if it has the results of all operations that `ran`.
+///
+/// # Errors
+///
+/// `RESPONSE_TOO_LARGE`, with effect `applied` if these operations write.
+fn complete(response: v1::TxnResponse, ran: &[Prepared]) -> Result<v1::TxnResponse, GatewayError> {
+    let entries = response.results.iter().flat_map(|result| &result.entry);
+    let bytes: usize = entries.map(entry_bytes).sum();
+    if bytes <= RESPONSE_MAX_BYTES && !response.results.iter().any(is_omitted) {
+        return Ok(response);
+    }
+    let (effect, advice) = if ran.iter().any(Prepared::is_write) {
+        let list = if response.succeeded {
+            "then"
+        } else {
+            "otherwise"
+        };
+        let advice = format!(
+            "the writes of `{list}` were applied at revision {}; read the keys in smaller requests",
+            response.revision
+        );
+        (Effect::Applied, advice.into())
+    } else {
+        (Effect::None, "read fewer keys per request".into())
+    };
+    Err(GatewayError::ResponseTooLarge {
+        advice,
+        effect,
+        transaction: Some((Revision(response.revision), response.succeeded)),
     })
 }

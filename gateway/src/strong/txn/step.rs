@@ -19,6 +19,7 @@ use quorate_types::{LeaseId, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::request::budget::{omitted, omitted_error};
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
 use crate::request::request_ids::unnamed;
@@ -156,6 +157,11 @@ impl Gateway {
             Ok(TransactionAnswer { answer: None })
             | Err(CallError::Lost | CallError::TimedOut | CallError::Refused(_)) => {
                 Err(Unserved::Unknown)
+            }
+            Err(CallError::AnswerTooLarge { .. })
+                if matches!(step, Step::Prepare(_) | Step::Queue(_)) =>
+            {
+                Err(Unserved::Refused(omitted_error()))
             }
             Err(error @ (CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. })) => {
                 let problem = format!("{error}; ask for less at a time");
@@ -307,12 +313,16 @@ impl Gateway {
         };
         let refused = match &proposed.applied.outcome {
             ApplyOutcome::Transacted { succeeded, results } => {
-                let mut found = results.iter().map(found);
+                let (then, otherwise) = results.split_at(then.min(results.len()));
                 return Ok(Answer::Prepared(Prepared {
                     revision: proposed.applied.revision.0,
                     holds: *succeeded,
-                    then: found.by_ref().take(then).collect(),
-                    otherwise: found.collect(),
+                    then: if *succeeded {
+                        all_found(then)
+                    } else {
+                        Vec::new()
+                    },
+                    otherwise: all_found(otherwise),
                 }));
             }
             ApplyOutcome::Refused(ApplyRefusal::Late) => return Ok(Answer::Late(true)),
@@ -341,6 +351,14 @@ fn leases_of<'a>(operations: impl Iterator<Item = &'a TransactionOperation>) -> 
         _ => None,
     });
     leases.collect()
+}
+
+/// The results of one list. If one is omitted the list is of no use, and its values are not sent.
+fn all_found(results: &[TxnResult]) -> Vec<v1::OperationResult> {
+    if results.iter().any(|result| result.is_omitted) {
+        return vec![omitted(); results.len()];
+    }
+    results.iter().map(found).collect()
 }
 
 /// As it travels: with the key as it is stored.

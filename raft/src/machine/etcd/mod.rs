@@ -5,8 +5,10 @@
 //! stay readable until they are compacted: the range's own history holds them, by the revisions of
 //! the log, and `revisions` says which of these is which of the counter's.
 
+mod meter;
 mod range;
 mod revisions;
+mod span_set;
 mod txn;
 
 use bytes::Bytes;
@@ -18,8 +20,10 @@ use quorate_proto::internal::etcd_command::Request;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::Revision;
 
-use super::{ApplyOutcome, CorruptMeta, Machine, PrefixFull, Store};
+use super::{ApplyOutcome, CorruptMeta, Machine, PrefixFull, Results, Store};
 
+use self::meter::Meter;
+pub use self::meter::{ETCD_LIMITS, EtcdLimit, response_bytes};
 pub use self::range::{RangeAnswer, Span};
 pub use self::revisions::Revisions;
 
@@ -32,7 +36,7 @@ pub struct EtcdOutcome {
     pub answer: Result<Option<Response>, EtcdRefusal>,
 }
 
-/// Why something was not done in an etcd keyspace. Nothing of it was.
+/// Why something was not done in an etcd keyspace. Nothing of it was, unless the variant says so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdRefusal {
     /// A put that keeps what is there, of a key that is not.
@@ -47,6 +51,16 @@ pub enum EtcdRefusal {
     /// A prefix has no room for it.
     #[error("a prefix is full")]
     PrefixFull(Box<PrefixFull>),
+    /// The change reads or returns too much.
+    #[error("the change exceeds its limit of {limit_bytes} bytes")]
+    OverLimit {
+        /// Which limit.
+        limit: EtcdLimit,
+        /// Its value.
+        limit_bytes: u64,
+        /// Its writes were applied, and only the response is lost: the entry carried no limits.
+        is_applied: bool,
+    },
     /// A revision that was compacted.
     #[error("required revision {asked} has been compacted, up to {compacted}")]
     Compacted {
@@ -125,6 +139,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         command: EtcdCommand,
+        results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let revisions = self.etcd.get_or_insert_default();
@@ -137,9 +152,11 @@ impl Machine {
                 }
                 Err(refusal) => Err(refusal),
             },
-            Some(request) => self
-                .change(revision, &command.prefix, request, store)?
-                .map(Some),
+            Some(request) => {
+                let meter = Meter::new(command.limits, results);
+                self.change(revision, &command.prefix, request, meter, store)?
+                    .map(Some)
+            }
             None => Ok(None),
         };
         let current = self.etcd.get_or_insert_default().current();
@@ -155,15 +172,17 @@ impl Machine {
         revision: Revision,
         prefix: &Bytes,
         request: Request,
+        meter: Meter,
         store: &mut dyn Store,
     ) -> Result<Result<Response, EtcdRefusal>, EngineError> {
         let revisions = self.etcd.get_or_insert_default();
-        let mut run = txn::Run::new(prefix, revisions, &self.leases, store);
+        let mut run = txn::Run::new(prefix, revisions, &self.leases, meter, store);
         let response = match run.request(request) {
             Ok(response) => response,
             Err(Failed::Refused(refusal)) => return Ok(Err(refusal)),
             Err(Failed::Store(error)) => return Err(error),
         };
+        let exceeded = run.exceeded();
         let changes = run.into_changes().into_iter();
         let changes: Vec<(Bytes, Option<KeyValue>)> = changes
             .map(|(key, value)| ([prefix, &key[..]].concat().into(), value))
@@ -181,7 +200,7 @@ impl Machine {
         for (stored, value) in changes {
             self.write(revision, stored, value, store);
         }
-        Ok(Ok(response))
+        Ok(exceeded.map_or(Ok(response), Err))
     }
 
     fn write(

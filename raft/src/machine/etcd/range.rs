@@ -9,6 +9,8 @@ use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHea
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_types::prefix_end;
 
+use super::response_bytes;
+
 /// Keys from `start` up to but without `end`; none: up to the last one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
@@ -60,6 +62,7 @@ pub struct RangeAnswer<'a> {
     order: SortOrder,
     target: SortTarget,
     held: Vec<KeyValue>,
+    held_bytes: usize,
     count: i64,
     more: bool,
     /// Nothing behind the limit is of interest.
@@ -80,6 +83,7 @@ impl<'a> RangeAnswer<'a> {
             order,
             target,
             held: Vec::new(),
+            held_bytes: 0,
             count: 0,
             more: false,
             is_page: false,
@@ -136,8 +140,19 @@ impl<'a> RangeAnswer<'a> {
         } else {
             let drops_value = self.request.keys_only && self.target != SortTarget::Value;
             let value = if drops_value { Bytes::new() } else { row.value };
-            self.held.push(KeyValue { value, ..row });
+            let row = KeyValue { value, ..row };
+            self.held_bytes += response_bytes(&row);
+            self.held.push(row);
+            let limit = usize::try_from(self.request.limit).unwrap_or(0);
+            if limit > 0 && self.held.len() / 2 >= limit {
+                self.sort_and_truncate();
+            }
         }
+    }
+
+    /// Bytes of the rows that it holds, by [`response_bytes`]. Sorting holds up to twice the limit.
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     fn passes(&self, row: &KeyValue) -> bool {
@@ -156,8 +171,8 @@ impl<'a> RangeAnswer<'a> {
         )
     }
 
-    /// The answer, at a revision of the store.
-    pub fn finish(mut self, revision: i64) -> RangeResponse {
+    /// Puts the rows into the requested order, and drops those beyond the limit.
+    fn sort_and_truncate(&mut self) {
         let (order, target) = (self.order, self.target);
         if !self.comes_sorted() {
             // Equal ones stay in the order of their keys.
@@ -171,14 +186,20 @@ impl<'a> RangeAnswer<'a> {
         }
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
         if limit > 0 && self.held.len() > limit {
-            self.held.truncate(limit);
+            let dropped = self.held.drain(limit..);
+            self.held_bytes -= dropped.map(|row| response_bytes(&row)).sum::<usize>();
             self.more = true;
         }
+    }
+
+    /// The answer, at a revision of the store.
+    pub fn finish(mut self, revision: i64) -> RangeResponse {
+        self.sort_and_truncate();
         if self.request.keys_only {
             for row in &mut self.held {
                 row.value = Bytes::new();
                 // etcd answers from its index, which knows no leases, where it needs no values.
-                if target != SortTarget::Value {
+                if self.target != SortTarget::Value {
                     row.lease = 0;
                 }
             }

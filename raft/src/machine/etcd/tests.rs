@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use quorate_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcd::etcdserverpb::{
@@ -52,7 +53,7 @@ impl Store for Kept {
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version),
+        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         let at = at.map_or(u64::MAX, |at| at.0);
         assert!(at >= self.floor);
@@ -61,8 +62,10 @@ impl Store for Kept {
             .range(start.clone()..end.clone())
             .map(|(key, _)| key)
         {
-            if let Some(version) = self.at(key, at) {
-                see(key.clone(), version);
+            if let Some(version) = self.at(key, at)
+                && see(key.clone(), version).is_break()
+            {
+                break;
             }
         }
         Ok(())
@@ -112,6 +115,7 @@ impl Keyspace {
         let command = EtcdCommand {
             prefix: Bytes::from_static(PREFIX),
             request: Some(request),
+            limits: Some(ETCD_LIMITS),
         };
         match self.apply(Operation::Etcd(command)).outcome {
             ApplyOutcome::Etcd(outcome) => (outcome.revision, outcome.answer),

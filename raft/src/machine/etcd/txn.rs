@@ -3,8 +3,10 @@
 //! there and what it has done so far. Nothing is written here.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::etcdserverpb::{
@@ -17,8 +19,10 @@ use quorate_proto::internal::etcd_command::Request;
 use quorate_storage::engine::EngineError;
 use quorate_types::{LeaseId, Revision};
 
+use super::meter::{Meter, response_bytes};
 use super::range::{RangeAnswer, Span};
 use super::revisions::Revisions;
+use super::span_set::SpanSet;
 use super::{EtcdRefusal, Failed, key_value};
 use crate::machine::leases::Leases;
 use crate::machine::{ApplyRefusal, Store};
@@ -29,10 +33,47 @@ pub(super) struct Run<'a> {
     revisions: &'a Revisions,
     leases: &'a Leases,
     store: &'a mut dyn Store,
-    /// What it has done; none: deleted.
-    changes: BTreeMap<Bytes, Option<KeyValue>>,
+    meter: Meter,
+    /// The rows that it has put and not deleted since.
+    written: BTreeMap<Bytes, KeyValue>,
+    /// The keys that it has deleted; `written` overrides them.
+    deleted: Vec<Bytes>,
+    /// The spans that it has deleted: the store's rows in them are not read again.
+    cleared: SpanSet,
+    /// The results of the compares so far, by their encoding.
+    compared: BTreeMap<Vec<u8>, bool>,
     /// Whether each transaction on its way takes the first branch, in the order in which they run.
     path: std::vec::IntoIter<bool>,
+}
+
+/// Why rows are read, which decides whether an exceeded limit stops the read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Decides what is written: stops only if the change is refused.
+    Compare,
+    /// Only contributes to the response.
+    Range,
+    /// Not charged: the deletes of a change read each row at most once.
+    Delete,
+}
+
+impl Purpose {
+    /// Charges `meter` with `charge`, and returns whether the read goes on.
+    fn spend(self, meter: &mut Meter, charge: impl FnOnce(&mut Meter)) -> ControlFlow<()> {
+        if self == Purpose::Delete {
+            return ControlFlow::Continue(());
+        }
+        charge(meter);
+        continue_if(!meter.refuses() && (self == Purpose::Compare || !meter.is_exceeded()))
+    }
+}
+
+fn continue_if(condition: bool) -> ControlFlow<()> {
+    if condition {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
+    }
 }
 
 /// What ties a stored key to a lease.
@@ -49,6 +90,7 @@ impl<'a> Run<'a> {
         prefix: &'a Bytes,
         revisions: &'a Revisions,
         leases: &'a Leases,
+        meter: Meter,
         store: &'a mut dyn Store,
     ) -> Run<'a> {
         Run {
@@ -56,14 +98,29 @@ impl<'a> Run<'a> {
             revisions,
             leases,
             store,
-            changes: BTreeMap::new(),
+            meter,
+            written: BTreeMap::new(),
+            deleted: Vec::new(),
+            cleared: SpanSet::default(),
+            compared: BTreeMap::new(),
             path: Vec::new().into_iter(),
         }
     }
 
-    /// What it did.
+    /// The limit that it has exceeded without being refused, if any.
+    pub(super) fn exceeded(&self) -> Option<EtcdRefusal> {
+        self.meter.exceeded(self.has_changes())
+    }
+
+    fn has_changes(&self) -> bool {
+        !self.written.is_empty() || !self.deleted.is_empty()
+    }
+
+    /// What it did; none: deleted.
     pub(super) fn into_changes(self) -> BTreeMap<Bytes, Option<KeyValue>> {
-        self.changes
+        let mut changes: BTreeMap<_, _> = self.deleted.into_iter().map(|key| (key, None)).collect();
+        changes.extend(self.written.into_iter().map(|(key, row)| (key, Some(row))));
+        changes
     }
 
     pub(super) fn request(&mut self, request: Request) -> Result<Response, Failed> {
@@ -91,7 +148,7 @@ impl<'a> Run<'a> {
 
     /// The revision of the store as of here.
     fn revision(&self) -> i64 {
-        self.revisions.current() + i64::from(!self.changes.is_empty())
+        self.revisions.current() + i64::from(self.has_changes())
     }
 
     fn header(&self) -> ResponseHeader {
@@ -102,7 +159,7 @@ impl<'a> Run<'a> {
     }
 
     /// All compares, of the transactions inside as well, are made on what was there before.
-    fn find_path(&mut self, txn: &TxnRequest, path: &mut Vec<bool>) -> Result<(), EngineError> {
+    fn find_path(&mut self, txn: &TxnRequest, path: &mut Vec<bool>) -> Result<(), Failed> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = succeeded && self.holds(compare)?;
@@ -116,16 +173,24 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn holds(&mut self, compare: &Compare) -> Result<bool, EngineError> {
-        let mut rows = Vec::new();
+    fn holds(&mut self, compare: &Compare) -> Result<bool, Failed> {
+        let name = compare.encode_to_vec();
+        if let Some(known) = self.compared.get(&name) {
+            return Ok(*known);
+        }
+        let mut all_hold = None;
         let span = Span::of(&compare.key, &compare.range_end);
-        self.rows(&span, None, &mut |row| rows.push(row))?;
-        if rows.is_empty() {
+        self.rows(&span, None, Purpose::Compare, &mut |row| {
+            continue_if(*all_hold.insert(is_so(compare, &row)))
+        })?;
+        self.meter.check()?;
+        let all_hold = all_hold.unwrap_or_else(|| {
             // What is not there has no value, not even an empty one.
             let is_value = compare.target == i32::from(CompareTarget::Value);
-            return Ok(!is_value && is_so(compare, &KeyValue::default()));
-        }
-        Ok(rows.iter().all(|row| is_so(compare, row)))
+            !is_value && is_so(compare, &KeyValue::default())
+        });
+        self.compared.insert(name, all_hold);
+        Ok(all_hold)
     }
 
     /// Whether nothing on the way is refused.
@@ -233,24 +298,44 @@ impl<'a> Run<'a> {
                 put.lease
             },
         };
-        self.changes.insert(put.key, Some(row));
+        if put.ignore_value {
+            self.meter.response.charge(row.value.len());
+        }
+        self.written.insert(put.key, row);
+        let prev_kv =
+            before.filter(|row| put.prev_kv && self.meter.response.charge(response_bytes(row)));
+        self.meter.check()?;
         Ok(PutResponse {
             header: Some(self.header()),
-            prev_kv: before.filter(|_| put.prev_kv),
+            prev_kv,
         })
     }
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Failed> {
         let span = Span::of(&delete.key, &delete.range_end);
-        let mut rows = Vec::new();
-        self.rows(&span, None, &mut |row| rows.push(row))?;
-        for row in &rows {
-            self.changes.insert(row.key.clone(), None);
+        let (mut keys, mut prev_kvs) = (Vec::new(), Vec::new());
+        let mut meter = self.meter;
+        self.rows(&span, None, Purpose::Delete, &mut |row| {
+            keys.push(row.key.clone());
+            if delete.prev_kv && meter.response.charge(response_bytes(&row)) {
+                prev_kvs.push(row);
+            }
+            continue_if(!meter.refuses())
+        })?;
+        self.meter = meter;
+        self.meter.check()?;
+        let deleted = keys.len() as i64;
+        for key in keys {
+            self.written.remove(&key);
+            self.deleted.push(key);
+        }
+        if !span.is_empty() {
+            self.cleared.insert(span);
         }
         Ok(DeleteRangeResponse {
             header: Some(self.header()),
-            deleted: rows.len() as i64,
-            prev_kvs: if delete.prev_kv { rows } else { Vec::new() },
+            deleted,
+            prev_kvs,
         })
     }
 
@@ -266,60 +351,91 @@ impl<'a> Run<'a> {
         let at = self.moment(range)?;
         let mut answer = RangeAnswer::new(range);
         let span = Span::of(&range.key, &range.range_end);
-        self.rows(&span, at, &mut |row| answer.take(row))?;
+        if !self.meter.is_exceeded() {
+            let budget = self.meter.response;
+            self.rows(&span, at, Purpose::Range, &mut |row| {
+                answer.take(row);
+                continue_if(budget.allows(answer.held_bytes()))
+            })?;
+            self.meter.response.charge(answer.held_bytes());
+        }
+        self.meter.check()?;
         Ok(answer.finish(self.revision()))
     }
 
-    fn get(&mut self, key: &Bytes) -> Result<Option<KeyValue>, EngineError> {
-        if let Some(changed) = self.changes.get(key) {
-            return Ok(changed.clone());
+    fn get(&mut self, key: &Bytes) -> Result<Option<KeyValue>, Failed> {
+        if let Some(written) = self.written.get(key) {
+            return Ok(Some(written.clone()));
+        }
+        if self.cleared.gaps(&Span::of(key, &Bytes::new())).is_empty() {
+            return Ok(None);
         }
         let stored = [&self.prefix[..], &key[..]].concat();
-        let version = self.store.get(&stored)?;
-        version
-            .map(|version| key_value(key.clone(), version))
-            .transpose()
+        let Some(version) = self.store.get(&stored)? else {
+            return Ok(None);
+        };
+        let row = key_value(key.clone(), version)?;
+        self.meter.charge_read(&row);
+        self.meter.check()?;
+        Ok(Some(row))
     }
 
-    /// All rows of a span, in the order of their keys: at a revision of the log, or as of here.
+    /// The rows of a span, in the order of their keys: at a revision of the log, or as of here. Ends
+    /// early when `see` breaks, or when a limit stops reads of this purpose.
     fn rows(
         &mut self,
         span: &Span,
         at: Option<Revision>,
-        see: &mut dyn FnMut(KeyValue),
+        purpose: Purpose,
+        see: &mut dyn FnMut(KeyValue) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         if span.is_empty() {
             return Ok(());
         }
-        let own = match at {
-            Some(_) => BTreeMap::new(),
-            None => self.changes.clone(),
+        let gaps = match at {
+            Some(_) => vec![span.clone()],
+            None => self.cleared.gaps(span),
         };
+        let own = self
+            .written
+            .range::<Bytes, _>(&span.start..)
+            .map(|(_, row)| row);
         let mut own = own
-            .into_iter()
-            .filter(|(key, _)| span.contains(key))
+            .take_while(|row| at.is_none() && span.contains(&row.key))
             .peekable();
-        let (start, end) = span.stored(self.prefix);
+        let mut visit = |meter: &mut Meter, row: KeyValue| {
+            purpose.spend(meter, |meter| meter.charge_read(&row))?;
+            see(row)
+        };
+        let meter = &mut self.meter;
         let prefix_bytes = self.prefix.len();
-        let mut failed = None;
-        self.store.scan(&start, &end, at, &mut |stored, version| {
-            let key = stored.slice(prefix_bytes.min(stored.len())..);
-            while let Some((_, row)) = own.next_if(|(own, _)| *own < key) {
-                row.into_iter().for_each(&mut *see);
+        for gap in gaps {
+            if purpose.spend(meter, Meter::charge_scan).is_break() {
+                return Ok(());
             }
-            if let Some((_, row)) = own.next_if(|(own, _)| *own == key) {
-                row.into_iter().for_each(&mut *see);
-                return;
+            let mut merge = |meter: &mut Meter, row: KeyValue| {
+                while let Some(before) = own.next_if(|own| own.key < row.key) {
+                    visit(meter, before.clone())?;
+                }
+                let Some(newer) = own.next_if(|own| own.key == row.key) else {
+                    return visit(meter, row);
+                };
+                purpose.spend(meter, |meter| meter.charge_read(&row))?;
+                visit(meter, newer.clone())
+            };
+            let mut flow = Ok(ControlFlow::Continue(()));
+            let (start, end) = gap.stored(self.prefix);
+            self.store.scan(&start, &end, at, &mut |stored, version| {
+                let key = stored.slice(prefix_bytes.min(stored.len())..);
+                flow = key_value(key, version).map(|row| merge(meter, row));
+                continue_if(matches!(flow, Ok(ControlFlow::Continue(()))))
+            })?;
+            if flow?.is_break() {
+                return Ok(());
             }
-            match key_value(key, version) {
-                Ok(row) => see(row),
-                Err(error) => failed = Some(error),
-            }
-        })?;
-        for (_, row) in own {
-            row.into_iter().for_each(&mut *see);
         }
-        failed.map_or(Ok(()), Err)
+        let _ = own.try_for_each(|row| visit(meter, row.clone()));
+        Ok(())
     }
 }
 

@@ -1,0 +1,97 @@
+//! The byte budget of a response that is assembled from the results of several ranges or requests.
+
+use quorate_proto::v1;
+use quorate_raft::machine::ByteBudget;
+use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{Effect, Reason};
+
+use crate::request::admission::{Admission, Assembling};
+use crate::request::errors::GatewayError;
+use crate::request::response::entry_bytes;
+
+/// Bytes that the responses to the concurrent parts of one request may reach together.
+const PARTS_IN_FLIGHT_MAX_BYTES: usize = 256 << 20;
+
+/// How many parts of a request run at once, at most `parts_max`, if each may return `part_bytes`.
+pub(crate) fn parts_at_once(parts_max: usize, part_bytes: usize) -> usize {
+    let part_bytes = part_bytes.clamp(1, RESPONSE_MAX_BYTES);
+    parts_max.min(PARTS_IN_FLIGHT_MAX_BYTES / part_bytes)
+}
+
+/// The error of a get that the response has no space for.
+pub(crate) fn omitted_error() -> GatewayError {
+    GatewayError::ResponseTooLarge {
+        advice: "read fewer keys per request".into(),
+        effect: Effect::None,
+        transaction: None,
+    }
+}
+
+/// The result of such a get.
+pub(crate) fn omitted() -> v1::OperationResult {
+    v1::OperationResult {
+        error: Some(omitted_error().into()),
+        ..v1::OperationResult::default()
+    }
+}
+
+/// Whether a result is that of such a get.
+pub(crate) fn is_omitted(result: &v1::OperationResult) -> bool {
+    let error = result.error.as_ref();
+    error.is_some_and(|error| error.reason == Reason::ResponseTooLarge.as_str())
+}
+
+/// Keeps the results of one response within [`RESPONSE_MAX_BYTES`], and those of all responses that the
+/// node is assembling within the node's limit.
+#[derive(Debug)]
+pub(crate) struct ResponseBudget {
+    budget: ByteBudget,
+    kept_bytes: usize,
+    assembling: Assembling,
+    overloaded: Option<GatewayError>,
+}
+
+impl ResponseBudget {
+    pub(crate) fn new(admission: &Admission) -> ResponseBudget {
+        ResponseBudget {
+            budget: ByteBudget::new(RESPONSE_MAX_BYTES),
+            kept_bytes: 0,
+            assembling: admission.assembling(),
+            overloaded: None,
+        }
+    }
+
+    /// Charges the values of `results`, and replaces those that do not fit with [`omitted`].
+    pub(crate) fn fit(&mut self, results: &mut [v1::OperationResult]) {
+        for result in results {
+            let Some(bytes) = result.entry.as_ref().map(entry_bytes) else {
+                continue;
+            };
+            if !self.is_exceeded() && self.budget.charge(bytes) {
+                self.kept_bytes += bytes;
+                self.overloaded = self.assembling.resize(self.kept_bytes).err();
+            }
+            if self.is_exceeded() {
+                *result = omitted();
+            }
+        }
+    }
+
+    /// Whether no more values fit.
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.budget.is_exceeded() || self.overloaded.is_some()
+    }
+
+    /// Fails with `OVERLOADED` and `effect` if values were dropped because of other responses: a retry
+    /// can succeed.
+    pub(crate) fn check_load(&self, effect: Effect) -> Result<(), GatewayError> {
+        match self.overloaded.clone() {
+            Some(GatewayError::Overloaded { what, limit, .. }) => Err(GatewayError::Overloaded {
+                what,
+                limit,
+                effect,
+            }),
+            Some(_) | None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Counts large responses against the node's limit from their encoding until they are sent.
+//!
+//! The codec drops a response, and with it the memory reserved for it, as soon as it has encoded it.
+//! The transport then keeps the encoded bytes for as long as the client is slow to receive them.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::Router;
+use axum::body::{Body, Bytes, HttpBody};
+use axum::middleware::map_response;
+use axum::response::Response;
+use http_body::{Frame, SizeHint};
+
+use crate::request::admission::Admission;
+use crate::request::response::held;
+
+/// Smaller frames are not counted, so that watches that are not read do not block reads.
+const COUNTED_MIN_BYTES: usize = 256 << 10;
+
+/// Makes the responses of all routes so far count against `admission`.
+pub(crate) fn count_unsent(router: Router, admission: &Admission) -> Router {
+    let admission = admission.clone();
+    router.layer(map_response(move |response: Response| {
+        let admission = admission.clone();
+        std::future::ready(response.map(|body| Body::new(Counted { body, admission })))
+    }))
+}
+
+struct Counted {
+    body: Body,
+    admission: Admission,
+}
+
+impl HttpBody for Counted {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        let counted = |data: Bytes| match data.len() {
+            ..COUNTED_MIN_BYTES => data,
+            bytes => held(data, self.admission.unsent(bytes)),
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,290 @@
+//! The [`Store`] that the state machine applies to: a range's table with the changes of the current batch.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_storage::engine::{
+    Change, EngineError, Position, RangeTable, ScanPage, ScanRequest, Version,
+};
+use quorate_types::{Author, Revision};
+
+use crate::group::recent_events::{self, Event};
+use crate::machine::Store;
+
+/// Rows of one page of the walk that counts a range's bytes.
+const COUNT_PAGE_ROWS: usize = 1_000;
+/// Rows of one page of a scan by the machine, and the bytes that end it.
+const SCAN_PAGE_ROWS: usize = 1_000;
+const SCAN_PAGE_BYTES: usize = 4 << 20;
+/// A scan's first page is this many times smaller, and pages double: one that stops early reads little.
+const SCAN_FIRST_PAGE_DIVISOR: usize = 512;
+
+/// Changes of a batch on their way into the table. Reads of the machine see them; other readers
+/// see whole entries only.
+pub(super) struct Staged<'a> {
+    table: &'a RangeTable,
+    done: Vec<Change>,
+    own: Vec<Change>,
+    /// The position in `own` of the last change of each key.
+    own_by_key: BTreeMap<Bytes, usize>,
+    /// Bytes that the batch has read and written.
+    pub(super) moved_bytes: usize,
+    author: Author,
+    pub(super) term: u64,
+    position: Option<Position>,
+    pub(super) changed: bool,
+    /// What followers are told; none: nobody follows.
+    pub(super) events: Option<Vec<Event>>,
+}
+
+impl<'a> Staged<'a> {
+    pub(super) fn new(table: &'a RangeTable, is_followed: bool) -> Staged<'a> {
+        Staged {
+            table,
+            done: Vec::new(),
+            own: Vec::new(),
+            own_by_key: BTreeMap::new(),
+            moved_bytes: 0,
+            author: Author::NONE,
+            term: 0,
+            position: None,
+            changed: false,
+            events: is_followed.then(Vec::new),
+        }
+    }
+
+    pub(super) fn entry_done(&mut self, position: Position) -> Result<(), EngineError> {
+        self.changed |= !self.own.is_empty();
+        self.tell()?;
+        self.done.append(&mut self.own);
+        self.own_by_key.clear();
+        self.position = Some(position);
+        Ok(())
+    }
+
+    /// Takes note of what the entry did, for those who follow the range.
+    fn tell(&mut self) -> Result<(), EngineError> {
+        let Some(mut events) = self.events.take() else {
+            return Ok(());
+        };
+        let changes = self.own.iter().map(event_of).collect::<Vec<_>>();
+        let existed = |key: &Bytes| {
+            // As of before this entry: its own changes are not visible yet.
+            self.publish();
+            Ok::<_, EngineError>(self.table.get(key)?.is_some())
+        };
+        recent_events::of_entry(changes, existed, &mut events)?;
+        self.events = Some(events);
+        Ok(())
+    }
+
+    /// Makes all entries that are done visible.
+    pub(super) fn publish(&mut self) {
+        if let Some(position) = self.position.take() {
+            self.table.apply(position, std::mem::take(&mut self.done));
+        }
+    }
+}
+
+fn event_of(change: &Change) -> Event {
+    match change {
+        Change::Put {
+            key,
+            version,
+            author,
+        } => Event {
+            author: *author,
+            key: key.clone(),
+            revision: Revision(version.revision),
+            version: Some(version.clone()),
+        },
+        Change::Delete {
+            key,
+            revision,
+            author,
+        } => Event {
+            author: *author,
+            key: key.clone(),
+            revision: Revision(*revision),
+            version: None,
+        },
+    }
+}
+
+impl Staged<'_> {
+    fn page(
+        &self,
+        start: Bytes,
+        end: &Bytes,
+        rows_max: usize,
+        keys_only: bool,
+    ) -> Result<ScanPage, EngineError> {
+        self.table.scan(&ScanRequest {
+            start,
+            end: end.clone(),
+            reverse: false,
+            at: None,
+            rows_max,
+            bytes_max: SCAN_PAGE_BYTES,
+            keys_only,
+        })
+    }
+}
+
+impl Store for Staged<'_> {
+    fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
+        match self.own_by_key.get(key).and_then(|at| self.own.get(*at)) {
+            Some(Change::Put { version, .. }) => return Ok(Some(version.clone())),
+            Some(Change::Delete { .. }) => return Ok(None),
+            None => self.publish(),
+        }
+        let version = self.table.get(key)?;
+        self.moved_bytes += version.as_ref().map_or(0, Version::bytes);
+        Ok(version)
+    }
+
+    fn keys(
+        &mut self,
+        start: &Bytes,
+        end: &Bytes,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, EngineError> {
+        self.publish();
+        let mut keys = Vec::new();
+        let mut next = Some(start.clone());
+        // A page may be short for reasons of its own; the answer must not be, since all replicas
+        // have to see the same keys.
+        while let Some(start) = next.filter(|_| keys.len() < limit) {
+            let page = self.page(start, end, limit - keys.len(), true)?;
+            keys.extend(page.rows.into_iter().map(|(key, _)| key));
+            next = page.resume;
+        }
+        Ok(keys)
+    }
+
+    fn scan(
+        &mut self,
+        start: &Bytes,
+        end: &Bytes,
+        at: Option<Revision>,
+        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        self.publish();
+        let mut next = Some(start.clone());
+        let mut divisor = SCAN_FIRST_PAGE_DIVISOR;
+        while let Some(start) = next {
+            let page = self.table.scan(&ScanRequest {
+                start,
+                end: end.clone(),
+                reverse: false,
+                at: at.map(|at| at.0),
+                rows_max: SCAN_PAGE_ROWS / divisor,
+                bytes_max: SCAN_PAGE_BYTES / divisor,
+                keys_only: false,
+            })?;
+            let flow = page.rows.into_iter().try_for_each(|(key, version)| {
+                self.moved_bytes += key.len() + version.bytes();
+                see(key, version)
+            });
+            next = page.resume.filter(|_| flow.is_continue());
+            divisor = divisor.div_ceil(2);
+        }
+        Ok(())
+    }
+
+    fn stored_bytes(&mut self) -> Result<u64, EngineError> {
+        self.publish();
+        let (start, end) = self.table.interval();
+        let mut bytes = 0;
+        let mut next = Some(start);
+        while let Some(start) = next {
+            let page = self.page(start, &end, COUNT_PAGE_ROWS, false)?;
+            let size = |(key, version): &(Bytes, Version)| (key.len() + version.value.len()) as u64;
+            bytes += page.rows.iter().map(size).sum::<u64>();
+            next = page.resume;
+        }
+        Ok(bytes)
+    }
+
+    fn term(&self) -> u64 {
+        self.term
+    }
+
+    fn set_author(&mut self, author: Author) {
+        self.author = author;
+    }
+
+    fn put(&mut self, key: Bytes, version: Version) {
+        self.moved_bytes += key.len() + version.bytes();
+        self.own_by_key.insert(key.clone(), self.own.len());
+        self.own.push(Change::Put {
+            key,
+            version,
+            author: self.author,
+        });
+    }
+
+    fn delete(&mut self, key: Bytes, revision: Revision) {
+        self.own_by_key.insert(key.clone(), self.own.len());
+        self.own.push(Change::Delete {
+            key,
+            author: self.author,
+            revision: revision.0,
+        });
+    }
+
+    fn collect_below(&mut self, floor: Revision) {
+        self.table.set_floor(floor.0);
+    }
+
+    fn keep_history(&mut self, keep: bool) {
+        self.table.set_history(keep);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use quorate_storage::disk::SimDisk;
+    use quorate_storage::engine::{Engine, EngineOptions};
+
+    use super::*;
+
+    fn key(number: u32) -> Bytes {
+        Bytes::copy_from_slice(&number.to_be_bytes())
+    }
+
+    /// The engine ends a page after so many keys that are gone; a step of a deletion by prefix
+    /// that took the page for the whole would remove other keys on other replicas.
+    #[test]
+    fn a_step_sees_all_its_keys_behind_any_number_of_deleted_ones() {
+        const GONE: u32 = 10_000;
+        let options = EngineOptions::default();
+        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
+        let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
+        let put = |number| Change::Put {
+            key: key(number),
+            version: Version {
+                revision: 1,
+                expiry: None,
+                value: Bytes::new(),
+                causal: None,
+            },
+            author: Author::NONE,
+        };
+        let delete = |number| Change::Delete {
+            key: key(number),
+            revision: 2,
+            author: Author::NONE,
+        };
+        let at = |index| Position { term: 1, index };
+        table.apply(at(1), (0..GONE + 3).map(put).collect());
+        table.apply(at(2), (0..GONE).map(delete).collect());
+        let keys = Staged::new(&table, false).keys(&Bytes::new(), &Bytes::new(), 100);
+        let wanted: Vec<Bytes> = (GONE..GONE + 3).map(key).collect();
+        assert_eq!(keys.unwrap(), wanted);
+    }
+}
