@@ -4,8 +4,14 @@ import os
 import subprocess
 import sys
 import textwrap
+import threading
+import time
 
 import pytest
+
+import quorate
+from quorate._fork import calls
+from quorate._proto import kv_pb2 as kv
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork on this system")
 
@@ -108,3 +114,23 @@ def test_a_child_leaves_the_lock_of_its_parent_alone_and_continues_a_watch(run):
             assert client.get(PREFIX + "lock")
             assert watch.next(timeout=10).text == "from the child"
     """)
+
+
+def test_a_fork_waits_for_the_call_of_another_thread(node):
+    has_arrived, is_answered = threading.Event(), threading.Event()
+
+    def slowly(request, context):
+        has_arrived.set()
+        time.sleep(0.2)
+        is_answered.set()
+        return kv.PutResponse()
+
+    with quorate.connect(node(slowly).endpoint) as client:
+        writer = threading.Thread(target=client.put, args=["k", "v"])
+        writer.start()
+        has_arrived.wait()
+        # What a fork runs first. This process has a gRPC server and must not fork.
+        calls.pause()
+        calls.resume()
+        assert is_answered.is_set()
+        writer.join()

@@ -13,6 +13,7 @@ import grpc
 
 from .._calls import CALLS, HEALTH_CHECK
 from .._errors import ClientError
+from .._fork import calls
 from .._options import CHANNEL_OPTIONS, Options
 
 T = TypeVar("T")
@@ -32,23 +33,27 @@ class Wires:
 
     def call(self, index: int, request: Any, timeout: float) -> Any:
         """Sends a request to an endpoint. Raises grpc.RpcError."""
-        path, answer = CALLS[type(request)]
-        method = self._channel(index).unary_unary(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
-        )
-        return method(request, timeout=timeout, metadata=self._options.metadata)
+        calls.begin()
+        try:
+            return self._method(index, request)(request, timeout=timeout, metadata=self._options.metadata)
+        finally:
+            calls.end()
 
     def start(self, index: int, request: Any, timeout: float) -> Any:
         """The same without waiting: returns a future for `wait_any`."""
+        method = self._method(index, request)
+        return calls.track(lambda: method.future(request, timeout=timeout, metadata=self._options.metadata))
+
+    def _method(self, index: int, request: Any) -> Any:
         path, answer = CALLS[type(request)]
-        method = self._channel(index).unary_unary(
+        return self._channel(index).unary_unary(
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
         )
-        return method.future(request, timeout=timeout, metadata=self._options.metadata)
 
     def probe(self, index: int, timeout: float) -> Any:
         """Sends a health check, and returns its future."""
-        return self._channel(index).unary_unary(HEALTH_CHECK).future(b"", timeout=timeout)
+        method = self._channel(index).unary_unary(HEALTH_CHECK)
+        return calls.track(lambda: method.future(b"", timeout=timeout))
 
     def stream(self, index: int, request: Any) -> Stream:
         """Begins a stream of answers."""
@@ -56,7 +61,7 @@ class Wires:
         method = self._channel(index).unary_stream(
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
         )
-        return Stream(method(request, metadata=self._options.metadata))
+        return Stream(calls.track(lambda: method(request, metadata=self._options.metadata), is_stream=True))
 
     def close(self) -> None:
         """Ends all that is under way."""
