@@ -49,6 +49,8 @@ pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on all nodes know of indexes, aggregates and eviction.
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
+/// From this version on heartbeats report unreachable peers and slow disks.
+pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes know of regions, leases for reads, and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.

@@ -27,6 +27,8 @@ use crate::seam::RangePlacement;
 
 /// Where a level still lacks holders after this, and the way to their regions, stand-ins are asked as well.
 const STAND_IN_PATIENCE: Duration = Duration::from_millis(50);
+/// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
+const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
 /// One rung of an eventual write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteRung {
@@ -153,9 +155,18 @@ impl EventualNode {
             replayed,
         } = self.take_in((request, &known), &replica, &place, primary, holders_wanted)?;
         let memory = rungs.iter().all(|rung| rung.memory) && !written.folds;
-        if !memory && !is_planted(Bug::AcknowledgeBeforeSync) {
+        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
+        let may_fold = written.folds || replayed && place.policy.is_typed();
+        let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
+            None
+        } else if may_fold {
             written.synced.wait().await?;
-        }
+            None
+        } else {
+            let half_budget = request.first_deadline().saturating_duration_since(began) / 2;
+            let timeout = LOCAL_SYNC_WAIT_MAX.min(half_budget);
+            written.synced.wait_at_most(timeout).await?
+        };
         let stored_after = began.elapsed();
         let strong = self.strong_rungs(request, &beside, &written.deltas).await;
         let dots = dots_of(&written.deltas)?;
@@ -169,6 +180,7 @@ impl EventualNode {
             counts_here: inner.counts(&place, &replica),
             replica,
             primary_here: primary,
+            pending_sync,
         };
         let waiter = Replication::begin(inner, stored, spread);
         // What the log has committed travels on, too: clocks stay without gaps.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_proto::internal::{
     HandOver, eventual_request::Request, eventual_response::Response, hand_over,
 };
-use quorate_types::NodeId;
+use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
 
 use crate::error::EventualError;
@@ -33,7 +33,9 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             tokio::time::sleep(HAND_OVER_INTERVAL).await;
             let Some(inner) = weak.upgrade() else { return };
             for replica in inner.all_replicas() {
-                if let Err(error) = inner.hand_over(&replica).await {
+                let delivered = inner.hand_over(&replica).await;
+                inner.record_task(Task::HintedHandoff, replica.range, &delivered);
+                if let Err(error) = delivered {
                     tracing::debug!(range = %replica.range, %error, "hints stay for now");
                 }
             }

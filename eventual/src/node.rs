@@ -23,7 +23,7 @@ use quorate_storage::log::{LogError, NodeLog, Vote};
 use quorate_types::causal::{Actor, Clock, Dots, KeyState};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Timestamp};
+use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -356,6 +356,24 @@ impl Inner {
         }
     }
 
+    /// Reports one attempt of a background task to the node's alarms. Failures are expected while the
+    /// range is being split, merged or moved, and do not count then.
+    pub(crate) fn record_task<T>(
+        &self,
+        task: Task,
+        range: RangeId,
+        result: &Result<T, EventualError>,
+    ) {
+        let is_stable = || {
+            self.place(range).is_ok_and(|place| {
+                !place.is_ending && place.comes.is_none() && place.leaving.is_empty()
+            })
+        };
+        let error = result.as_ref().err().filter(|_| is_stable());
+        self.peers
+            .record_task(task, range, error.map(ToString::to_string));
+    }
+
     /// Bytes of all hints here.
     pub(crate) fn hint_bytes(&self) -> u64 {
         let of = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.bytes()) as u64;
@@ -513,6 +531,10 @@ impl Inner {
         let respond = |response| EventualResponse {
             response: Some(response),
         };
+        if self.peers.is_disk_stalled() && !self.log.is_ready() {
+            let problem = "the disk is stalled and the WAL queue is full";
+            return answer(respond(Response::Problem(problem.to_owned())));
+        }
         let memory = stores.memory || is_planted(Bug::AcknowledgeBeforeSync);
         let (replica, primary, counts) = match self.storing(range) {
             Ok(storing) => storing,
@@ -590,11 +612,15 @@ impl Inner {
             }
             self.end_shared_count(&replica);
             let settled = settle_all(&replica).await;
-            if let Err(error) = settled.and_then(|()| replica.tend()) {
+            let tended = settled.and_then(|()| replica.tend());
+            self.record_task(Task::EventualMaintenance, replica.range, &tended);
+            if let Err(error) = tended {
                 tracing::error!(range = %replica.range, %error, "a replica cannot be tended");
             }
             self.warm(&replica).await;
-            if let Err(error) = self.expire(&replica).await {
+            let expired = self.expire(&replica).await;
+            self.record_task(Task::Expiry, replica.range, &expired);
+            if let Err(error) = expired {
                 tracing::error!(range = %replica.range, %error, "expired values stay");
             }
             if let Ok(place) = self.place(replica.range) {

@@ -21,7 +21,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -209,6 +209,7 @@ impl Inner {
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
         self.note_compared(pair, equal.then_some(index));
+        self.record_task(Task::Repair(node), replica.range, &repaired);
         match repaired {
             Ok(_) => self.note_ended(pair),
             Err(error) => {

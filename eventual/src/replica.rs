@@ -80,6 +80,18 @@ impl Synced {
             Err(_) => Err(EventualError::Log(Arc::new(LogError::Closed))),
         }
     }
+
+    /// Like [`Synced::wait`], but returns the pending sync if it takes longer than `timeout`.
+    pub(crate) async fn wait_at_most(
+        mut self,
+        timeout: std::time::Duration,
+    ) -> Result<Option<Synced>, EventualError> {
+        match tokio::time::timeout(timeout, &mut self.0).await {
+            Ok(Ok(result)) => result.map(|()| None).map_err(EventualError::Log),
+            Ok(Err(_)) => Err(EventualError::Log(Arc::new(LogError::Closed))),
+            Err(_) => Ok(Some(self)),
+        }
+    }
 }
 
 /// Keys with what is known of them, the base of the clock, and where to go on.

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::node::Inner;
 use crate::quorum::{Spread, Tally};
-use crate::replica::Replica;
+use crate::replica::{Replica, Synced};
 use crate::seam::PeerFailure;
 
 /// A write that its coordinator has stored.
@@ -62,6 +62,8 @@ pub(crate) struct Stored {
     pub(crate) primary_here: bool,
     /// Whether its word counts as that of a primary.
     pub(crate) counts_here: bool,
+    /// The coordinator's own sync, if it has not completed. Its copy counts only afterwards.
+    pub(crate) pending_sync: Option<Synced>,
 }
 
 /// How far the copies of a write have come.
@@ -89,7 +91,10 @@ impl Replication {
             missing: spread.missing,
             ..State::default()
         };
-        state.tally.add(inner.node, stored.counts_here);
+        let is_synced = stored.pending_sync.is_none();
+        if is_synced {
+            state.tally.add(inner.node, stored.counts_here);
+        }
         let mut to = spread.primaries;
         // Who flaps gets its copy like any primary, and a stand-in keeps a hint besides.
         let standing_wanted = state.missing.len() + spread.flapping;
@@ -99,11 +104,11 @@ impl Replication {
             state.standing += 1;
             to.push(stand_in);
         }
-        state.under_way = to.len();
+        state.under_way = to.len() + usize::from(!is_synced);
         let write = Arc::new(Replication {
             range: stored.range,
             memory: stored.memory,
-            is_awaited: stored.holders_wanted > 1,
+            is_awaited: stored.holders_wanted > 1 || !is_synced,
             dot: stored.dot,
             replica: stored.replica,
             primary_here: stored.primary_here,
@@ -118,10 +123,25 @@ impl Replication {
         for node in to {
             inner.send_store(node, write.clone());
         }
+        if let Some(sync) = stored.pending_sync {
+            write.count_after(inner, sync, stored.counts_here);
+        }
         Waiter {
             inner: inner.clone(),
             write,
         }
+    }
+
+    /// Counts the coordinator's own copy once `sync` completes, like a response from another holder.
+    fn count_after(self: &Arc<Self>, inner: &Arc<Inner>, sync: Synced, is_primary: bool) {
+        let (write, inner) = (self.clone(), Arc::downgrade(inner));
+        tokio::spawn(async move {
+            let synced = sync.wait().await;
+            let Some(inner) = inner.upgrade() else { return };
+            let failure = PeerFailure::NoAnswer(inner.node);
+            let taken = synced.map(|()| is_primary).map_err(|_| &failure);
+            write.answered(&inner, inner.node, taken);
+        });
     }
 
     /// What a holder is sent.

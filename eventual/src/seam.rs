@@ -10,7 +10,7 @@ use quorate_proto::internal::{EventualRequest, EventualResponse};
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{ConflictPolicy, NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{ConflictPolicy, NodeId, RangeId, Revision, Task, Timestamp};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -73,6 +73,14 @@ pub trait Peers: Send + Sync {
 
     /// Waits for as long as so many bytes of background work take of the bandwidth to a node's region.
     async fn pace(&self, _node: NodeId, _bytes: usize) {}
+
+    /// Whether WAL syncs on this node have stopped returning.
+    fn is_disk_stalled(&self) -> bool {
+        false
+    }
+
+    /// Records one attempt of a background task; `error` is `None` on success.
+    fn record_task(&self, _task: Task, _range: RangeId, _error: Option<String>) {}
 
     /// The wall clock.
     fn now(&self) -> Timestamp;

@@ -22,6 +22,7 @@ pub mod query;
 pub mod ring;
 pub mod served;
 pub mod stable_hash;
+mod task;
 pub mod time;
 
 mod hex;
@@ -44,4 +45,5 @@ pub use percentile::per_mille;
 pub use ring::{Placement, Ring, RingNode};
 pub use served::{Operation, Refusal, default_level, served, served_ladder};
 pub use stable_hash::{stable_hash, stable_hash_both};
+pub use task::Task;
 pub use time::{ClockOffsetError, HybridClock, Revision, Timestamp};

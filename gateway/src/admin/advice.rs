@@ -326,6 +326,8 @@ fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
             "clock" => ("Set the clock of its machine right, and keep it so:", "timedatectl set-ntp true".to_owned()),
             "replicas-differ" => ("Stop the node that differs from the others, and start it with an empty folder. The others fill it:", "quorate server --id N --dir EMPTY-FOLDER …".to_owned()),
             "stopped-replica" => ("Find out which disk was exchanged or restored, and start its node with an empty folder:", new_disk.clone()),
+            "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
+            "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
             _ => continue,
         });
     }

@@ -19,6 +19,9 @@ use crate::request::receipt::as_micros;
 /// The bound that stands for all of `bounded`.
 const BOUNDED: Duration = Duration::from_secs(5);
 
+/// A range that has made no progress for this long is no longer in an ordinary election.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+
 /// One row of the table.
 #[derive(Clone, Copy)]
 pub(super) struct Asked {
@@ -106,6 +109,19 @@ pub(super) struct Seen {
     pub(super) leader: Option<NodeId>,
     /// Of the replica here: a bound on the age of what it shows.
     pub(super) age: Option<Duration>,
+    pub(super) health: Health,
+}
+
+/// What heartbeats and the local replica show about a range, beyond which nodes are reachable.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(super) struct Health {
+    /// Holders whose disks are too slow to acknowledge writes.
+    slow_disks: Vec<NodeId>,
+    /// The replicas connected to the leader, if that is another node and reports them. In a partial
+    /// partition they differ from those connected to this node.
+    pub(super) at_leader: Option<Vec<NodeId>>,
+    /// The local replica has no leader or applies nothing.
+    is_stalled: bool,
 }
 
 /// Whether a level can be had, and why not.
@@ -113,6 +129,20 @@ pub(super) struct Outlook {
     through: Vec<NodeId>,
     pub(super) problem: Option<String>,
     refused_if: String,
+}
+
+impl Outlook {
+    fn of(reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
+        let problem = (reachable.len() < wanted).then(|| {
+            let count = reachable.len();
+            format!("{wanted} {what} are wanted, {count} can be reached")
+        });
+        Outlook {
+            refused_if: unless(&reachable, wanted),
+            problem,
+            through: reachable,
+        }
+    }
 }
 
 impl Seen {
@@ -128,28 +158,35 @@ impl Seen {
 
     /// Served if `wanted` of the nodes in reach are.
     fn counted(&self, wanted: usize, stand_ins: bool, what: &str) -> Outlook {
-        let reachable = self.reachable(stand_ins);
-        let problem = (reachable.len() < wanted).then(|| {
-            let count = reachable.len();
-            format!("{wanted} {what} are wanted, {count} can be reached")
-        });
-        Outlook {
-            refused_if: unless(&reachable, wanted),
-            problem,
-            through: reachable,
+        Outlook::of(self.reachable(stand_ins), wanted, what)
+    }
+
+    /// Served if `wanted` of the `reachable` nodes can write to their disks.
+    fn stored(&self, mut reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
+        let slow_disks = &self.health.slow_disks;
+        let slow = slow_disks.iter().find(|node| reachable.contains(node));
+        reachable.retain(|node| !slow_disks.contains(node));
+        let mut outlook = Outlook::of(reachable, wanted, what);
+        if let (Some(problem), Some(node)) = (&mut outlook.problem, slow) {
+            problem.push_str(&format!(": the disk of node {node} is stalled"));
         }
+        outlook
     }
 
     pub(super) fn committed(&self) -> Outlook {
         let majority = self.primaries() / 2 + 1;
-        let mut outlook = self.counted(majority, false, "replicas");
-        let lost = self
-            .leader
-            .filter(|leader| !outlook.through.contains(leader));
+        let reachable = self.reachable(false);
+        let lost = self.leader.filter(|leader| !reachable.contains(leader));
+        let replicas = self.health.at_leader.clone().unwrap_or(reachable);
+        let mut outlook = self.stored(replicas, majority, "replicas");
         if let (None, Some(leader)) = (&outlook.problem, lost) {
             outlook.problem = Some(format!(
                 "node {leader}, the leader, cannot be reached: another one is being elected"
             ));
+        }
+        if outlook.problem.is_none() && self.health.is_stalled {
+            let problem = "the range makes no progress: it has no leader, or commits nothing";
+            outlook.problem = Some(problem.to_owned());
         }
         outlook
     }
@@ -185,8 +222,12 @@ impl Seen {
             v1::Level::Linearizable | v1::Level::Unspecified => self.committed(),
             v1::Level::Bounded => self.bounded(),
             v1::Level::Session | v1::Level::Stale => self.counted(1, false, "replicas"),
-            v1::Level::Eventual if asked.strict => self.counted(wanted, false, "primaries"),
-            v1::Level::Eventual if asked.is_put => self.counted(wanted, true, "holders"),
+            v1::Level::Eventual if asked.strict => {
+                self.stored(self.reachable(false), wanted, "primaries")
+            }
+            v1::Level::Eventual if asked.is_put => {
+                self.stored(self.reachable(true), wanted, "holders")
+            }
             v1::Level::Eventual => self.shown(wanted),
         }
     }
@@ -293,19 +334,29 @@ impl Gateway {
             let closed = Timestamp(group.closed().0);
             self.node().now().saturating_duration_since(closed) + group.clock_uncertainty()
         });
+        let holders = self.eventual().outlook(range);
+        let holders: Vec<HolderOutlook> = holders.unwrap_or_else(|_| without_plane());
+        let leader = match &group {
+            Some(group) => group.leader(),
+            // Whoever served last may have been deposed since.
+            None => self
+                .last_served(range)
+                .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),
+        };
+        let nodes = holders.iter().map(|holder| holder.node);
+        let slow_disks: Vec<NodeId> = nodes.filter(|it| self.node().is_disk_slow(*it)).collect();
+        // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
+        let local = group.filter(|_| !slow_disks.contains(&here));
+        let health = Health {
+            at_leader: leader.and_then(|leader| self.node().connected_to(leader, replicas)),
+            is_stalled: local.is_some_and(|group| group.stalled_for() >= STALLED_AFTER),
+            slow_disks,
+        };
         Seen {
-            holders: self
-                .eventual()
-                .outlook(range)
-                .unwrap_or_else(|_| without_plane()),
-            leader: match group {
-                Some(group) => group.leader(),
-                // Whoever served last may have been deposed since.
-                None => self
-                    .last_served(range)
-                    .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),
-            },
+            holders,
+            leader,
             age,
+            health,
         }
     }
 

@@ -10,7 +10,7 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_types::{Mode, NodeId, RangeId};
 use serde_json::{Value, json};
 
-use super::explain::{Asked, Seen, all_levels};
+use super::explain::{Asked, Health, Seen, all_levels};
 use crate::gateway::Gateway;
 use crate::request::consistency::level_named;
 
@@ -50,6 +50,7 @@ struct Kind {
     /// The leader, if that is out of reach.
     lost_leader: Option<NodeId>,
     is_young: bool,
+    health: Health,
 }
 
 impl Kind {
@@ -63,6 +64,7 @@ impl Kind {
             mode,
             lost_leader: seen.leader.filter(is_lost),
             is_young: seen.is_young(),
+            health: seen.health.clone(),
             holders,
         }
     }
@@ -75,6 +77,13 @@ impl Seen {
         let lost = seen.holders.iter_mut().filter(|one| one.node == node);
         lost.for_each(|one| one.reachable = false);
         seen.leader = seen.leader.filter(|leader| *leader != node);
+        let at_leader = seen
+            .health
+            .at_leader
+            .take()
+            .filter(|_| seen.leader.is_some());
+        seen.health.at_leader =
+            at_leader.map(|it| it.into_iter().filter(|it| *it != node).collect());
         seen.age = None;
         seen
     }
@@ -182,6 +191,27 @@ impl ServedNow {
 }
 
 impl Gateway {
+    /// Whether every range can serve linearizable requests through this node, by the rules of `explain`.
+    ///
+    /// # Errors
+    ///
+    /// The first range that cannot, and the reason.
+    pub fn serves_linearizable(&self) -> Result<(), String> {
+        let catalog = self.node().catalog();
+        let keyspaces = catalog.keyspaces().iter();
+        let with_log = keyspaces.filter(|keyspace| keyspace.options.mode != Mode::Eventual);
+        for range in with_log.flat_map(|keyspace| &keyspace.ranges) {
+            if let Some(problem) = self
+                .range_seen(range.id, &range.replicas)
+                .committed()
+                .problem
+            {
+                return Err(format!("range {}: {problem}", range.id));
+            }
+        }
+        Ok(())
+    }
+
     /// What the ranges of some keyspaces would get now, and the catalog itself.
     pub(crate) fn served_now(&self, may_see: impl Fn(&str) -> bool) -> ServedNow {
         let catalog = self.node().catalog();
@@ -267,6 +297,7 @@ mod tests {
             ..HolderOutlook::default()
         };
         Seen {
+            health: Health::default(),
             holders: (1..=3).map(holder).collect(),
             leader: Some(NodeId(1)),
             age: None,

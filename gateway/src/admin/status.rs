@@ -199,6 +199,9 @@ impl Gateway {
         if let Some(trouble) = self.node().trouble() {
             return Err(trouble);
         }
+        if self.node().is_disk_stalled() {
+            return Err("the disk is stalled".to_owned());
+        }
         if self.node().catalog().epoch() == 0 {
             return Err("the catalog is not known yet".to_owned());
         }

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use quorate_cluster::catalog::RangeView;
 use quorate_eventual::{EventualError, ScanRequest, SeenBefore, Wanted, WriteRequest, WriteRung};
 use quorate_types::causal::{KeyState, Update};
-use quorate_types::{Ack, Author, Copies, RangeId, Timestamp};
+use quorate_types::{Ack, Author, Copies, RangeId, Task, Timestamp};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
@@ -106,10 +106,12 @@ pub(crate) async fn watch(gateway: WeakGateway) {
             if within.get(&range.id) == Some(&now) {
                 continue;
             }
-            match gateway.evict(&share, &mut walked).await {
-                Ok(()) => drop(within.insert(range.id, now)),
-                Err(error) => tracing::debug!(range = %range.id, %error, "nothing is evicted now"),
+            let error = gateway.evict(&share, &mut walked).await.err();
+            if error.is_none() {
+                within.insert(range.id, now);
             }
+            let error = error.map(|error| error.to_string());
+            gateway.node().record_task(Task::Eviction, range.id, error);
         }
         within.retain(|range, _| catalog.serves(*range));
         drop(gateway);

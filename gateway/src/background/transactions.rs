@@ -15,7 +15,7 @@ use quorate_proto::internal::{self as wire, Finish, Forget, command};
 use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::{Group, Reserved};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Revision, Timestamp};
+use quorate_types::{Revision, Task, Timestamp};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
@@ -144,7 +144,7 @@ async fn ask_home(gateway: &Gateway, group: &Group, reserved: Reserved) {
         revision: verdict.revision,
         succeeded: verdict.succeeded,
     };
-    propose(group, command::Operation::Finish(finish)).await;
+    propose(gateway, group, command::Operation::Finish(finish)).await;
 }
 
 /// Forgets what this range has decided as a home, once all other ranges have done their parts.
@@ -169,13 +169,19 @@ async fn forget(gateway: &Gateway, group: &Group, now: Timestamp) {
         .await;
     let attempts: Vec<wire::Attempt> = done.into_iter().flatten().collect();
     if !attempts.is_empty() {
-        propose(group, command::Operation::Forget(Forget { attempts })).await;
+        propose(
+            gateway,
+            group,
+            command::Operation::Forget(Forget { attempts }),
+        )
+        .await;
     }
 }
 
-async fn propose(group: &Group, operation: command::Operation) {
+async fn propose(gateway: &Gateway, group: &Group, operation: command::Operation) {
     let proposed = group.propose(unnamed(operation), Instant::now() + ASK_TIMEOUT);
-    if let Err(error) = proposed.await {
-        tracing::debug!(range = %group.range_id(), %error, "a transaction's end waits");
-    }
+    let error = proposed.await.err().map(|error| error.to_string());
+    gateway
+        .node()
+        .record_task(Task::TransactionRecovery, group.range_id(), error);
 }

@@ -32,7 +32,12 @@ impl Gateway {
         // Names that stand for others tell what a holder must know, not what was seen. Asked last:
         // it copies what the session has seen.
         let is_told = || !write.session.seen_before(write.place.range.id).is_coarse;
-        is_plain && is_ladder && !is_holder && context.forwarded.is_none() && is_told()
+        is_plain
+            && is_ladder
+            && !is_holder
+            && !self.node().is_disk_slow(self.node_id())
+            && context.forwarded.is_none()
+            && is_told()
     }
 
     /// What a ladder's write replaces whose client did not say what it had seen, at a node that

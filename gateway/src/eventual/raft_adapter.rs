@@ -23,7 +23,7 @@ use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::{EventualAnswer, EventualHandler, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Timestamp};
+use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
 use tokio::time::Instant;
 
 use crate::request::request_ids::unnamed;
@@ -87,6 +87,14 @@ impl Peers for RaftPeers {
 
     fn steady(&self, node: NodeId) -> bool {
         self.0.peer_steady(node)
+    }
+
+    fn is_disk_stalled(&self) -> bool {
+        self.0.is_disk_stalled()
+    }
+
+    fn record_task(&self, task: Task, range: RangeId, error: Option<String>) {
+        self.0.record_task(task, range, error);
     }
 
     fn distance(&self, node: NodeId) -> Duration {

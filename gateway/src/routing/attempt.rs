@@ -173,7 +173,7 @@ impl Search<'_> {
                 return None;
             }
             match self.order.step() {
-                Step::Try(node) if self.is_beyond_reach(node) => {}
+                Step::Try(node) if self.is_beyond_reach(node) || self.avoids_slow_disk(node) => {}
                 Step::Try(node) => {
                     self.has_tried = true;
                     return Some(node);
@@ -182,6 +182,7 @@ impl Search<'_> {
                     if self.order.rounds() > self.policy.pauses_max || self.lacks_majority() {
                         return None;
                     }
+                    self.probe_leader();
                     // Boxed: the rarer way should not make every request's future larger.
                     Box::pin(
                         self.gateway
@@ -212,6 +213,30 @@ impl Search<'_> {
         self.policy.prefer == Prefer::AnyReplica
             && !here.distances().to(node).is_zero()
             && !here.peer_reachable(node)
+    }
+
+    /// Whether a read skips `node` because its disk is slow and other replicas can serve the read. Such
+    /// a replica may fall behind and make the read wait until its deadline.
+    fn avoids_slow_disk(&self, node: NodeId) -> bool {
+        let here = self.gateway.node();
+        if self.policy.prefer == Prefer::Leader || !here.is_disk_slow(node) {
+            return false;
+        }
+        let replicas = &self.range.replicas;
+        let healthy = replicas.iter().filter(|it| here.is_healthy(**it)).count();
+        match self.policy.prefer {
+            Prefer::Leader | Prefer::Here => healthy * 2 > replicas.len(),
+            Prefer::AnyReplica | Prefer::Follower => healthy > 0 && self.order.rounds() == 0,
+        }
+    }
+
+    /// After a round that found no leader, the local replica must not stay quiesced.
+    fn probe_leader(&self) {
+        if matches!(self.policy.prefer, Prefer::Leader | Prefer::Here)
+            && let Some(group) = self.gateway.node().group(self.range.id)
+        {
+            group.probe_leader();
+        }
     }
 
     fn lacks_majority(&self) -> bool {

@@ -37,15 +37,19 @@ pub(crate) enum Again {
 }
 
 impl Gateway {
-    /// Who should coordinate instead of this node, in order. Nobody, where it holds the range, or
-    /// was sent the request, or nobody who holds it can be reached.
+    /// The nodes that should coordinate instead of this one, in order of preference. Empty if the
+    /// request was forwarded here, or this node holds the range and its disk keeps up.
     fn coordinators(&self, range: &RangeView, context: &Context) -> Vec<NodeId> {
         let here = self.node_id();
-        if context.forwarded.is_some() || range.replicas.contains(&here) {
+        let is_holder = range.replicas.contains(&here);
+        if context.forwarded.is_some() || is_holder && !self.node().is_disk_slow(here) {
             return Vec::new();
         }
         let mut others: Vec<NodeId> = range.replicas.clone();
-        others.retain(|node| self.node().peer_reachable(*node));
+        others.retain(|node| {
+            // A holder gains nothing by forwarding to another slow disk.
+            self.node().peer_reachable(*node) && !(is_holder && self.node().is_disk_slow(*node))
+        });
         if !others.is_empty() {
             let first = usize::try_from(self.node().random() % others.len() as u64).unwrap_or(0);
             others.rotate_left(first);

@@ -205,11 +205,15 @@ async fn show_health() -> &'static str {
 }
 
 async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, String) {
+    let asks = |check| {
+        uri.query()
+            .is_some_and(|query| query.split('&').any(|it| it == check))
+    };
     let mut ready = shared.gateway.ready();
-    if ready.is_ok()
-        && uri.query() == Some("caught-up")
-        && !shared.has_caught_up.load(Ordering::Relaxed)
-    {
+    if asks("linearizable") {
+        ready = ready.and_then(|()| shared.gateway.serves_linearizable());
+    }
+    if ready.is_ok() && asks("caught-up") && !shared.has_caught_up.load(Ordering::Relaxed) {
         match shared
             .gateway
             .node()

@@ -345,7 +345,7 @@ impl Gateway {
     /// Whether a replica here hears from nobody who leads.
     fn is_cut_off(&self, group: &Group) -> bool {
         let hears = |leader| leader == self.node_id() || self.node().peer_reachable(leader);
-        !group.leader().is_some_and(hears)
+        !group.leader().is_some_and(hears) || self.node().is_disk_stalled()
     }
 
     /// As many of the events as fit into a message with what they replaced, as they travel.

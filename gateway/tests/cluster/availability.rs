@@ -15,7 +15,7 @@ use crate::world::{PATIENCE, World, at_level, eventually, get, put};
 /// A healthy majority must serve again within this time.
 const RECOVERY: Duration = Duration::from_secs(2);
 const KEY: &str = "known";
-const LADDER: &str = "linearizable@200ms > eventual:one";
+const LADDER: &str = "linearizable@200 > eventual:one";
 
 fn id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)

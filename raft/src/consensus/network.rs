@@ -68,6 +68,8 @@ pub(crate) struct Acknowledged {
     /// How full it is at most at the followers that make a majority with the leader.
     majority_memory: AtomicU32,
     told_committed: AtomicU64,
+    /// Set by check-quorum: this leader sends no appends.
+    pub(crate) is_muted: AtomicBool,
 }
 
 impl Acknowledged {
@@ -175,6 +177,10 @@ impl Network {
         &self,
         request: AppendEntriesRequest<Consensus>,
     ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
+        if self.acknowledged.is_muted.load(Ordering::Relaxed) {
+            let error = AnyError::error("the leader is not connected to a quorum");
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        }
         let request = append_to_wire(&request);
         let committed = request.committed.map_or(0, |id| id.index);
         self.acknowledged
@@ -396,6 +402,11 @@ impl RaftNetworkV2<Consensus> for Network {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
                 response.granted &= !self.acknowledged.rivals.gives_way(term);
+                // openraft takes the committed form of its own vote for a higher one, and restarts
+                // its election timeout on every such rejection.
+                if let Some(vote) = &mut response.vote {
+                    vote.committed = false;
+                }
                 Ok(vote_response_from_wire(&response))
             }
             other => Err(unexpected(other)),

@@ -315,6 +315,9 @@ async fn install(
         meta,
         snapshot: SnapshotData::Incoming(spool),
     };
+    // openraft acknowledges a second copy of a snapshot while the first is still being installed, and
+    // can apply entries ahead of a snapshot that is queued behind another.
+    let _installing = group.installing.lock().await;
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
     // A snapshot of what the log has already is answered at once, whether the log is on disk or not.
     // Who sent it counts on all of it from then on, and could never help a replica that forgot some.

@@ -108,7 +108,11 @@ impl Inner {
             passes.retain(|range, _| led.contains_key(range));
             self.alarms.retain(|subject| match subject {
                 Subject::Differs(range) => led.contains_key(&range),
-                Subject::Clock | Subject::Stopped(_) => true,
+                Subject::Clock
+                | Subject::Stopped(_)
+                | Subject::DiskStalled
+                | Subject::RangeStalled
+                | Subject::TaskFailing => true,
             });
             let now = Instant::now();
             for range in led.keys() {

@@ -5,6 +5,7 @@ mod closing;
 pub(crate) mod committed_view;
 pub(crate) mod compare;
 mod leader_calls;
+pub(crate) mod leadership;
 pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
@@ -43,8 +44,9 @@ use tokio::time::Instant;
 use crate::consensus::network::Acknowledged;
 use crate::consensus::snapshot_nearby::Errands;
 use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
-use crate::consensus::types::{CommandBytes, Consensus, LogId};
+use crate::consensus::types::{CommandBytes, Consensus, LogId, vote_to_wire};
 use crate::group::claims::Claims;
+use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::{Due, LeaseTimer};
 use crate::group::load::Load;
@@ -196,6 +198,11 @@ pub struct Group {
     /// Snapshots that it sends in its leader's place.
     pub(crate) errands: Errands,
     pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) leadership: Leadership,
+    /// Held while a snapshot is installed.
+    pub(crate) installing: tokio::sync::Mutex<()>,
+    /// The term of the latest vote, including one that is still being synced.
+    pub(crate) voted: Arc<AtomicU64>,
     /// How much longer than its settings say everything takes here.
     pub(crate) pace: Arc<Pace>,
     /// Ticks are off: nothing has happened for a while, and all replicas are equally far.
@@ -262,7 +269,11 @@ impl Group {
     }
 
     fn leader_id(&self) -> Option<u64> {
-        self.raft.server_metrics().borrow_watched().current_leader
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        // openraft does nothing else while it syncs a vote, so on a stalled disk its metrics go stale.
+        let is_current = self.voted.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
+        metrics.current_leader.filter(|_| is_current)
     }
 
     /// The member of the group that a node has now.
@@ -633,6 +644,7 @@ impl Group {
     pub(crate) async fn hand_to(&self, member: u64, deadline: Instant) -> Result<(), ProposeError> {
         self.give_up_lease(deadline).await;
         self.rounds.end_with_term();
+        self.start_transfer(member);
         let asked = self.raft.trigger().transfer_leader(member).await;
         asked.map_err(|_| ProposeError::Stopped)?;
         while self.is_leader() {

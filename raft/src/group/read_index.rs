@@ -24,6 +24,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::oneshot;
 
+use crate::consensus::network::Acknowledged;
 use crate::consensus::state_machine::AppliedAt;
 use crate::consensus::types::{Vote, log_id_term, vote_to_wire};
 use crate::group::pace::Pace;
@@ -88,6 +89,7 @@ struct Inner {
     /// This replica's number among the group's members.
     id: u64,
     pace: Arc<Pace>,
+    acknowledged: Arc<Acknowledged>,
     state: Mutex<State>,
     /// The term in which this leader has asked another one to lead; 0: it has not.
     handed_over: AtomicU64,
@@ -107,6 +109,7 @@ impl Rounds {
         range: RangeId,
         id: u64,
         pace: Arc<Pace>,
+        acknowledged: Arc<Acknowledged>,
         clock: Arc<NodeClock>,
     ) -> Rounds {
         Rounds {
@@ -116,6 +119,7 @@ impl Rounds {
                 range,
                 id,
                 pace,
+                acknowledged,
                 state: Mutex::default(),
                 handed_over: AtomicU64::new(0),
                 wrong_leases: WrongLeases::new(clock),
@@ -284,6 +288,10 @@ impl Inner {
     /// Sends each voter an append without entries. Who takes it knows of no higher term, so with a
     /// majority of them nobody else had led when this was called (Ongaro's dissertation, 6.4).
     async fn is_confirmed(&self, led: &Led) -> bool {
+        // These appends would keep followers from electing another leader.
+        if self.acknowledged.is_muted.load(Ordering::Relaxed) {
+            return false;
+        }
         let append = wire::AppendRequest {
             vote: Some(vote_to_wire(&led.vote)),
             ..wire::AppendRequest::default()

@@ -15,16 +15,32 @@ pub(crate) enum Subject {
     Differs(RangeId),
     /// The replica here has stopped, since its log cannot be right.
     Stopped(RangeId),
+    /// WAL syncs do not return.
+    DiskStalled,
+    /// A range makes no progress although a majority is reachable.
+    RangeStalled,
+    /// A background task keeps failing.
+    TaskFailing,
 }
 
 impl Subject {
-    const KINDS: [&'static str; 3] = ["clock", "replicas-differ", "stopped-replica"];
+    const KINDS: [&'static str; 6] = [
+        "clock",
+        "replicas-differ",
+        "stopped-replica",
+        "disk-stalled",
+        "range-stalled",
+        "task-failing",
+    ];
 
     fn kind(self) -> &'static str {
         match self {
             Subject::Clock => Self::KINDS[0],
             Subject::Differs(_) => Self::KINDS[1],
             Subject::Stopped(_) => Self::KINDS[2],
+            Subject::DiskStalled => Self::KINDS[3],
+            Subject::RangeStalled => Self::KINDS[4],
+            Subject::TaskFailing => Self::KINDS[5],
         }
     }
 }
@@ -41,6 +57,16 @@ impl Alarms {
             tracing::error!(alarm = subject.kind(), "{text}");
             alarms.insert(subject, text);
             gauge(&alarms);
+        }
+    }
+
+    /// Raises the alarm if there is a `text`, and clears it otherwise. A raised alarm keeps its first
+    /// text, so that changing details do not flood the log.
+    pub(crate) fn set(&self, subject: Subject, text: Option<String>) {
+        match text {
+            Some(text) if !self.is_raised(subject) => self.raise(subject, text),
+            Some(_) => {}
+            None => self.clear(subject),
         }
     }
 

@@ -357,6 +357,8 @@ impl Inner {
             met: self.disks.met(peer),
             cluster: catalog.cluster_id(),
             leads: self.leads.load(Ordering::Relaxed),
+            unheard: self.unheard_peers(),
+            is_disk_slow: self.is_disk_slow(self.node),
             ..self.stamp(peer)
         }
     }

@@ -31,6 +31,7 @@ use crate::group::pace::RoundTrips;
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError};
 use crate::node::Inner;
+use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
 
 /// A follower's request to the leader is given up after this.
@@ -137,6 +138,7 @@ pub(crate) struct Inbound {
     /// Times of the failure detector count from here.
     origin: Instant,
     liveness: Mutex<Liveness>,
+    pub(crate) reports: PeerReports,
     lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Append>>>,
     /// Requests of the eventual path: they may read the disk, and consensus does not wait for it.
     eventual_lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<EventualAsked>>>,
@@ -153,6 +155,7 @@ impl Inbound {
         Inbound {
             origin: Instant::now(),
             liveness: Mutex::new(Liveness::new(phi_max)),
+            reports: PeerReports::default(),
             lanes: Mutex::default(),
             eventual_lanes: Mutex::default(),
             peers: Mutex::default(),
@@ -289,6 +292,10 @@ impl Inner {
                 let problem = "the replica that is meant is gone";
                 self.refuse(from, range, envelope.id, problem);
             }
+            // The replica could not respond before its next sync, and these would pile up in memory.
+            (None, false) if is_for_one(&body) && self.is_disk_stalled() => {
+                self.refuse(from, range, envelope.id, "the disk is stalled");
+            }
             (None, false) => self.dispatch(from, range, envelope.id, body),
         }
     }
@@ -417,6 +424,7 @@ impl Inner {
             // vote.
             let beat = Body::Beat(self.beat_for(from));
             let _ = self.calls.tell(from, Class::Consensus, 0, beat);
+            self.wake_for_candidate(&group, from);
         }
         let calls = self.calls.clone();
         tokio::spawn(async move {
@@ -568,6 +576,8 @@ impl Inner {
     fn take_beat(&self, from: NodeId, beat: &wire::NodeBeat) {
         let not_before = self.measure(from, beat);
         self.clock.hear(from, Timestamp(beat.clock), not_before);
+        let was_heard = self.inbound.heard_lately(from);
+        self.inbound.reports.record(from, beat);
         if self.inbound.take_beat_of(from) {
             tracing::info!(peer = %from, "heard again");
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())
@@ -601,6 +611,11 @@ impl Inner {
         let before = self.inbound.peers.lock().insert(from, state);
         if before.is_some_and(|b| b.started != beat.started) {
             self.wake_groups_with(from);
+        }
+        if !was_heard && self.peers().contains(&from) {
+            // The peer treats this node as unreachable until it learns that it is heard.
+            let beat = Body::Beat(self.beat_for(from));
+            let _ = self.calls.tell(from, Class::Consensus, 0, beat);
         }
         self.tell_if_removed(from, beat.catalog_epoch);
         let is_foreign = self.disks.fault_of_peer(from) == Some(DiskFault::OtherCluster);

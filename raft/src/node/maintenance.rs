@@ -17,10 +17,9 @@ use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, Expire, command, expire};
 use quorate_storage::log::GroupLog;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{NodeId, RangeId, Revision, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::consensus::types::log_id_term;
 use crate::group::{Group, pace};
 use crate::node::Inner;
 use crate::node::alarms::Subject;
@@ -67,6 +66,8 @@ impl Inner {
     pub(crate) fn start_tasks(self: &Arc<Self>, known: Arc<CatalogView>) {
         let mut tasks = self.tasks.lock();
         tasks.push(tokio::spawn(self.clone().beat()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().watch_disk()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().shed_leadership()).abort_handle());
         tasks.push(tokio::spawn(self.clone().upkeep()).abort_handle());
         tasks.push(tokio::spawn(self.clone().tend_leases()).abort_handle());
         tasks.push(tokio::spawn(self.clone().keep_met_disks()).abort_handle());
@@ -88,7 +89,10 @@ impl Inner {
                 let _ = self.calls.tell(peer, Class::Consensus, 0, Body::Beat(beat));
                 self.note_silence(peer, silent_beats.entry(peer).or_default());
             }
-            self.set_paces();
+            // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
+            let awake = self.groups_where(|_, group| !group.is_quiet());
+            self.set_paces(&awake);
+            self.check_health(&awake);
             self.follow_distances();
             if beats.is_multiple_of(BEATS_A_GAUGE) {
                 self.gauge_peers();
@@ -100,7 +104,7 @@ impl Inner {
 
     /// Counts the beats for which a peer has been silent, and does what follows from them.
     fn note_silence(&self, peer: NodeId, beats: &mut u64) {
-        if self.inbound.heard_lately(peer) {
+        if self.reaches(peer) {
             if std::mem::take(beats) >= BEATS_A_WARNING {
                 tracing::info!("node {peer} is in reach again");
             }
@@ -122,17 +126,18 @@ impl Inner {
     }
 
     /// Has each group follow the round trips to its voters, and how many others are awake.
-    fn set_paces(&self) {
+    fn set_paces(&self, awake: &[Arc<Group>]) {
         let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         let peers = self.peers().into_iter();
         let farthest = peers.filter_map(|peer| self.inbound.round_trip(peer)).max();
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
-        // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
-        let awake = self.groups_where(|_, group| !group.is_quiet());
         let crowd = awake.len();
         for group in awake {
-            let lives = |leader| leader == self.node || self.inbound.runs_on(leader);
+            let lives = |leader| {
+                leader == self.node
+                    || self.inbound.runs_on(leader) && self.keeps_quorum(group, leader)
+            };
             let is_led = group.leader().is_some_and(lives);
             group.pace.set_crowd(if is_led { crowd } else { 0 });
             let voters = group.raft.voter_ids().map(node_of);
@@ -175,7 +180,7 @@ impl Inner {
 
     fn gauge_peers(&self) {
         for peer in self.peers() {
-            let seen = self.inbound.look_at(peer);
+            let seen = self.liveness(peer);
             let set = |name: &'static str, value: f64| {
                 metrics::gauge!(name, "peer" => peer.to_string()).set(value);
             };
@@ -207,59 +212,6 @@ impl Inner {
         peers.dedup();
         peers.retain(|p| *p != self.node);
         peers
-    }
-
-    fn wake_groups_led_by(&self, peer: NodeId) {
-        for group in self.all_groups() {
-            if group.is_quiet() && group.leader() == Some(peer) {
-                group.start_ticks();
-            }
-        }
-    }
-
-    /// A replica rests only under the leader that told it to. An election that was under way then may have
-    /// deposed that one, and without ticks nobody would hold another.
-    fn wake_if_unled(&self, group: &Group) {
-        if !group.is_quiet() {
-            return;
-        }
-        let term = group.raft.metrics().borrow_watched().current_term;
-        let is_led = term == *group.quiet_term.lock()
-            && group.leader().is_some_and(|leader| self.reaches(leader));
-        if !is_led {
-            group.start_ticks();
-        }
-    }
-
-    /// A peer that restarted knows no leaders: the leaders here let themselves be heard.
-    pub(crate) fn wake_groups_with(&self, peer: NodeId) {
-        for group in self.all_groups() {
-            let holds = group.raft.voter_ids().any(|id| node_of(id) == peer);
-            if holds && group.is_quiet() && group.is_leader() {
-                group.start_ticks();
-            }
-        }
-    }
-
-    /// A leader says that its group goes quiet; this replica does too if it is as far.
-    pub(crate) fn take_quiesce(&self, from: NodeId, range: RangeId, quiesce: &wire::Quiesce) {
-        let Some(group) = self.group(range) else {
-            return;
-        };
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let last = quiesce.last.unwrap_or_default();
-        let same = metrics.current_leader.map(node_of) == Some(from)
-            && metrics.current_term == quiesce.term
-            && metrics.last_log_index == Some(last.index)
-            && metrics
-                .last_applied
-                .as_ref()
-                .is_some_and(|id| id.index == last.index);
-        drop(metrics);
-        if same {
-            group.stop_ticks(quiesce.term);
-        }
     }
 
     /// How many times less often all groups are looked at than on a node with few.
@@ -465,15 +417,18 @@ impl Inner {
     }
 
     fn propose_in_background(&self, group: &Arc<Group>, operation: command::Operation) {
-        let group = group.clone();
+        let (group, node) = (group.clone(), self.weak.clone());
         tokio::spawn(async move {
             let command = Command {
                 operation: Some(operation),
                 ..Command::default()
             };
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            if let Err(error) = group.propose(command, deadline).await {
-                tracing::debug!(range = %group.range, %error, "upkeep was not committed");
+            let error = group.propose(command, deadline).await.err();
+            if let Some(node) = node.upgrade() {
+                let error = error.filter(|_| group.is_leader() && !group.has_ended());
+                let error = error.map(|error| error.to_string());
+                node.record_task(Task::LogMaintenance, group.range, error);
             }
         });
     }
@@ -493,48 +448,6 @@ impl Inner {
             group.stop_ticks(quiesce.term);
             self.tell_quiesce(group, quiesce);
             seen.quiesce = Some(quiesce);
-        }
-    }
-
-    /// Where the ticks of a group may stop; none: its replicas are not equally far.
-    fn may_quiesce(&self, group: &Group) -> Option<wire::Quiesce> {
-        let metrics = group.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let (last, applied) = (metrics.last_log_index?, metrics.last_applied?);
-        let peers: Vec<u64> = group
-            .raft
-            .voter_ids()
-            .filter(|id| *id != group.id)
-            .collect();
-        let matched = |peer: &u64| {
-            let replication = metrics.replication.as_ref().and_then(|r| r.get(peer));
-            replication.is_some_and(|m| m.as_ref().is_some_and(|id| id.index == last))
-        };
-        let ready = applied.index == last
-            && peers
-                .iter()
-                .all(|p| matched(p) && self.inbound.heard_lately(node_of(*p)));
-        let term = metrics.current_term;
-        drop(metrics);
-        let last = wire::LogId {
-            term: log_id_term(&applied),
-            index: last,
-        };
-        ready.then_some(wire::Quiesce {
-            term,
-            last: Some(last),
-        })
-    }
-
-    fn tell_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
-        for peer in group.raft.voter_ids().filter(|id| *id != group.id) {
-            // A follower that misses it keeps its ticks, hears nothing, and is elected.
-            let _ = self.calls.tell(
-                node_of(peer),
-                Class::Consensus,
-                group.range.0,
-                Body::Quiesce(quiesce),
-            );
         }
     }
 }

@@ -6,13 +6,17 @@ pub(crate) mod auto_merge;
 pub(crate) mod auto_split;
 pub(crate) mod backlog;
 mod catalog_copies;
+mod connectivity;
+mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;
+mod health;
 pub(crate) mod load_split;
 pub(crate) mod maintenance;
 pub(crate) mod merges;
 pub(crate) mod moves;
+mod quiescence;
 mod range_costs;
 pub(crate) mod range_sizes;
 pub(crate) mod reconcile;
@@ -58,6 +62,7 @@ use crate::consensus::network::Factory;
 use crate::consensus::snapshot_nearby::Errands;
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
 use crate::group::claims::Claims;
+use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
@@ -72,8 +77,10 @@ use crate::node::alarms::{Alarms, Subject};
 use crate::node::auto_merge::Calm;
 use crate::node::auto_split::{Measured, NextMeasure};
 use crate::node::backlog::{Backlog, MemoryFull};
+use crate::node::disk_stall::DiskHealth;
 use crate::node::disks::Disks;
 use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
+use crate::node::health::TaskFailures;
 use crate::node::merges::MergeState;
 use crate::node::moves::MoveState;
 use crate::node::range_sizes::SizesAsked;
@@ -273,6 +280,8 @@ pub(crate) struct Inner {
     pub(crate) failed: watch::Sender<Option<Arc<group_failure::GroupFailed>>>,
     /// What is wrong although the node serves.
     pub(crate) alarms: Alarms,
+    disk_health: DiskHealth,
+    task_failures: TaskFailures,
 }
 
 impl std::fmt::Debug for RaftNode {
@@ -365,6 +374,8 @@ impl RaftNode {
                 tasks: Mutex::default(),
                 failed: watch::Sender::default(),
                 alarms: Alarms::default(),
+                disk_health: DiskHealth::default(),
+                task_failures: TaskFailures::default(),
                 options,
                 seams,
                 log,
@@ -518,14 +529,15 @@ impl RaftNode {
         &self.inner.distances
     }
 
-    /// Whether a peer is taken to live: its silence is not suspicious.
+    /// Whether heartbeats arrive in both directions between this node and `node`.
     pub fn peer_reachable(&self, node: NodeId) -> bool {
         self.inner.reaches(node)
     }
 
-    /// Whether it is, and has not come and gone of late.
+    /// Whether `node` is reachable, is not flapping, and has a disk that keeps up.
     pub fn peer_steady(&self, node: NodeId) -> bool {
-        node == self.inner.node || self.inner.inbound.is_steady(node)
+        self.inner.is_healthy(node)
+            && (node == self.inner.node || self.inner.inbound.is_steady(node))
     }
 
     /// Identifies this process among all processes that the node has run.
@@ -541,16 +553,11 @@ impl RaftNode {
 
     /// What is known of a peer's life.
     pub fn peer_liveness(&self, node: NodeId) -> PeerLiveness {
-        self.inner.inbound.look_at(node)
+        self.inner.liveness(node)
     }
 }
 
 impl Inner {
-    /// Whether a node is this one, or is taken to live.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
-        node == self.node || self.inbound.heard_lately(node)
-    }
-
     /// A shared handle; `None` while the node is being taken down.
     pub(crate) fn this(&self) -> Option<Arc<Inner>> {
         self.weak.upgrade()
@@ -645,6 +652,7 @@ impl Inner {
         machine.begin_heirs().await.map_err(restore)?;
         let shared = machine.shared();
         let acknowledged = Arc::default();
+        let voted = store.voted.clone();
         let factory = Factory {
             range,
             calls: self.calls.clone(),
@@ -668,6 +676,7 @@ impl Inner {
             range,
             id,
             pace.clone(),
+            Arc::clone(&acknowledged),
             self.clock.clone(),
         );
         let group = Arc::new(Group {
@@ -695,6 +704,9 @@ impl Inner {
             writers: Writers::default(),
             errands: Errands::default(),
             acknowledged,
+            leadership: Leadership::default(),
+            installing: tokio::sync::Mutex::default(),
+            voted,
             pace,
             quiet: AtomicBool::new(false),
             quiet_term: Mutex::new(0),

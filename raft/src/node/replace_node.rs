@@ -167,7 +167,7 @@ impl Inner {
     /// is asked, until it answers or its silence is noticed.
     async fn answers(&self, node: NodeId) -> bool {
         let deadline = Instant::now() + SILENCE_MAX;
-        while self.reaches(node) {
+        while node == self.node || self.inbound.heard_lately(node) {
             if self.ask_report(node, of_no_replica()).await.is_some() || Instant::now() >= deadline
             {
                 return true;

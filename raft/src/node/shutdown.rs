@@ -117,11 +117,17 @@ impl Inner {
         replication
             .iter()
             .filter(|(id, _)| **id != group.id && voters.contains(id))
-            .filter(|(id, _)| self.inbound.heard_lately(node_of(**id)))
+            .filter(|(id, _)| self.reaches(node_of(**id)))
             .filter_map(|(id, matched)| matched.as_ref().map(|m| (m.index, *id)))
             .max_by_key(|(index, id)| {
                 let is_near = self.distances.to(node_of(*id)).is_zero();
-                (is_near && index + NEARLY_ENTRIES >= last, *index, *id)
+                let has_fast_disk = !self.is_disk_slow(node_of(*id));
+                (
+                    has_fast_disk,
+                    is_near && index + NEARLY_ENTRIES >= last,
+                    *index,
+                    *id,
+                )
             })
             .map(|(_, id)| id)
     }

@@ -131,7 +131,9 @@ impl Inner {
             let wanted = wanted.filter(|it| !it.is_empty()).or(followed);
             let least_in = |region: &str| {
                 let fit = group.raft.voter_ids().map(node_of).filter(|node| {
-                    let lives = *node != self.node && self.inbound.has_stayed(*node);
+                    let lives = *node != self.node
+                        && self.inbound.has_stayed(*node)
+                        && self.is_healthy(*node);
                     let is_there = view.region_of(*node) == region;
                     lives && is_there && weight(*node) > 0.0 && group.has_nearly_all(*node)
                 });

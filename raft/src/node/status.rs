@@ -146,7 +146,7 @@ impl Inner {
         }
         let timeout = if request.hash {
             STATUS_HASH_TIMEOUT
-        } else if self.inbound.heard_lately(node) {
+        } else if self.reaches(node) {
             STATUS_TIMEOUT
         } else {
             // Others' answers do not wait for it.
@@ -258,7 +258,7 @@ impl Inner {
 
     fn peer_views(&self) -> Vec<PeerView> {
         let seen = |peer: NodeId| {
-            let seen = self.inbound.look_at(peer);
+            let seen = self.liveness(peer);
             PeerView {
                 node: peer.0,
                 phi: seen.phi,

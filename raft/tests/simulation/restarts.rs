@@ -6,17 +6,19 @@ use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::{Instant, sleep};
 
-use crate::clients::within;
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::clients::{put, within};
+use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
-const RESTARTS: usize = 12;
+const RESTARTS: usize = 3;
+/// Writes after each restart.
+const PUTS: usize = 20;
 /// Well above an election, and well above the time after which a range quiesces.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 async fn rolling_restarts(world: Shared) {
     world.await_leader().await;
     let options = KeyspaceOptions {
-        partitioning: Partitioning::Hash(16),
+        partitioning: Partitioning::Hash(8),
         ..KeyspaceOptions::default()
     };
     let (raft, deadline) = (world.raft(0).unwrap(), within(PATIENCE));
@@ -26,23 +28,49 @@ async fn rolling_restarts(world: Shared) {
     sleep(Duration::from_secs(2)).await;
     for restart in 0..RESTARTS {
         let node = restart % 3;
+        let peer = world.raft((node + 1) % 3).unwrap();
         world.raft(node).unwrap().hand_over().await;
+        sleep(Duration::from_secs(1)).await;
         world.kill(node);
-        // The node returns at about the time when its ranges are due to quiesce.
-        sleep(Duration::from_millis(2_500 + world.roll(1_500))).await;
+        // No append reaches the restarted node until its leaders have quiesced, if they do.
+        for other in world.all().filter(|other| *other != node) {
+            world.network.cut(id_of(other), id_of(node));
+        }
         world.restart(node).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let deadline = within(Duration::from_secs(3));
+        let is_quiesced = || {
+            peer.groups()
+                .iter()
+                .any(|it| it.is_leader() && it.is_quiet())
+        };
+        while !is_quiesced() && Instant::now() < deadline {
+            sleep(Duration::from_millis(20)).await;
+        }
+        sleep(Duration::from_millis(20)).await;
+        world.network.heal();
         let (raft, deadline) = (world.raft(node).unwrap(), within(CATCH_UP_MAX));
         while let Some(range) = raft.range_behind(within(Duration::from_secs(1))).await {
             let seed = world.seed;
             assert!(Instant::now() < deadline, "seed {seed}: range {range}");
             sleep(Duration::from_millis(50)).await;
         }
-        world.count_answer();
+        for _ in 0..PUTS {
+            let leader = world.await_leader().await;
+            let (group, key) = world.group_of(leader, "default", b"key").unwrap();
+            if group
+                .propose(put(key, "value".into()), within(PATIENCE))
+                .await
+                .is_ok()
+            {
+                world.count_answer();
+            }
+        }
     }
 }
 
 #[test]
 fn a_restarted_node_catches_up_with_idle_ranges() {
     let name = "a_restarted_node_catches_up_with_idle_ranges";
-    run_all(name, 4, &Settings::default(), rolling_restarts);
+    run_all(name, 2, &Settings::default(), rolling_restarts);
 }

@@ -38,6 +38,7 @@ pub use group::GroupLog;
 pub use inspect::{GroupReport, LogReport, SegmentReport, inspect};
 pub use node::{LogStats, NodeLog};
 pub use options::{LogIdentity, LogOptions};
+pub use queue::LogProgress;
 
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::commit::Committer;
 use super::group::{Group, GroupLog, GroupState};
 use super::live_records::LiveRecords;
-use super::queue::Queue;
+use super::queue::{LogProgress, Queue};
 use super::recover::Replay;
 use super::scan::{End, Position, walk};
 use super::segment::{Folder, Segment, Segments};
@@ -193,6 +193,16 @@ impl NodeLog {
     /// waits here first.
     pub async fn ready(&self) {
         self.inner.shared.queue.ready().await;
+    }
+
+    /// Whether the queue is within [`LogOptions::queue_bytes_max`].
+    pub fn is_ready(&self) -> bool {
+        self.inner.shared.queue.has_room()
+    }
+
+    /// Samples the commit worker's progress. Never waits for the disk.
+    pub fn progress(&self) -> LogProgress {
+        self.inner.shared.queue.progress()
     }
 
     /// The log's numbers.

@@ -65,6 +65,16 @@ impl Item {
     }
 }
 
+/// A sample of the commit worker's progress. Two equal samples with `is_waiting` set mean that no
+/// write was completed between them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogProgress {
+    /// Batches acknowledged since the log was opened.
+    pub completed: u64,
+    /// Whether any write is waiting for its sync.
+    pub is_waiting: bool,
+}
+
 /// The queue before the commit worker.
 pub(super) struct Queue {
     inner: Mutex<Inner>,
@@ -83,6 +93,8 @@ struct Inner {
     lazy_is_new: bool,
     /// Of all items that are not synced, taken ones included.
     bytes: u64,
+    /// Batches that were acknowledged.
+    completed: u64,
     closing: bool,
     failure: Option<Arc<LogError>>,
 }
@@ -174,10 +186,20 @@ impl Queue {
         self.inner.lock().bytes
     }
 
+    /// See [`LogProgress`].
+    pub(super) fn progress(&self) -> LogProgress {
+        let inner = self.inner.lock();
+        LogProgress {
+            completed: inner.completed,
+            is_waiting: inner.bytes > 0 || !inner.items.is_empty(),
+        }
+    }
+
     /// Takes note that so many bytes were synced.
     pub(super) fn release(&self, bytes: u64) {
         let mut inner = self.inner.lock();
         inner.bytes = inner.bytes.saturating_sub(bytes);
+        inner.completed += 1;
         let has_room = inner.bytes <= self.bytes_max;
         drop(inner);
         if has_room {
@@ -199,7 +221,8 @@ impl Queue {
         }
     }
 
-    fn has_room(&self) -> bool {
+    /// Whether [`Queue::ready`] would return at once.
+    pub(super) fn has_room(&self) -> bool {
         let inner = self.inner.lock();
         inner.bytes <= self.bytes_max || inner.failure.is_some()
     }

@@ -1,0 +1,182 @@
+//! Check-quorum, the timeout of a leadership transfer, and progress tracking for one Raft group.
+//!
+//! openraft never makes a leader step down by itself. A leader that has lost its quorum keeps sending
+//! heartbeats, which keeps every follower that receives them from voting. A leader whose transfer
+//! request was lost rejects all requests for the rest of its term. The checks here end both states.
+//! They affect liveness only. The node runs them once per node heartbeat on each active group.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use quorate_cluster::failure_detector::BEAT_INTERVAL;
+use quorate_cluster::replica_ids::node_of;
+use quorate_proto::internal as wire;
+use quorate_types::NodeId;
+use tokio::time::Instant;
+
+use crate::consensus::network::vote_request_from_wire;
+use crate::group::Group;
+
+/// State of the checks for one replica.
+#[derive(Debug, Default)]
+pub(crate) struct Leadership {
+    transfer: Mutex<Option<Transfer>>,
+    progress: Mutex<Progress>,
+}
+
+/// A leadership transfer that this replica has started.
+#[derive(Clone, Copy, Debug)]
+struct Transfer {
+    term: u64,
+    target: u64,
+    started: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// Index of the last applied entry at the previous check.
+    applied: Option<u64>,
+    /// Consecutive checks without progress. Counting checks instead of time keeps a pause of the
+    /// whole process from looking like a stall.
+    stalled_checks: u32,
+}
+
+impl Group {
+    /// How long this replica has had no leader, or has had log entries and applied none of them.
+    pub fn stalled_for(&self) -> Duration {
+        if self.is_quiet() {
+            return Duration::ZERO;
+        }
+        BEAT_INTERVAL * self.leadership.progress.lock().stalled_checks
+    }
+
+    /// Whether the nodes for which `counts` is true form a quorum of the voters, in both
+    /// configurations during a membership change.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let metrics = self.raft.server_metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let mut configs = membership.membership().get_joint_config().iter();
+        configs.all(|voters| {
+            voters.iter().filter(|id| counts(node_of(**id))).count() * 2 > voters.len()
+        })
+    }
+
+    /// Check-quorum (Ongaro's dissertation, 6.2): a leader sends no appends while it is not
+    /// connected to a quorum, so that its followers time out and elect another leader.
+    ///
+    /// The leader keeps its term. If the partition ends before an election, it simply resumes.
+    pub(crate) fn check_quorum(&self, is_connected: impl Fn(NodeId) -> bool) {
+        let is_muted = self.is_leader() && !self.is_quorum(is_connected) && !self.is_acknowledged();
+        if self.acknowledged.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
+            tracing::debug!(range = %self.range, is_muted, "check-quorum changed");
+        }
+    }
+
+    /// Whether a quorum has acknowledged an append within the election timeout.
+    fn is_acknowledged(&self) -> bool {
+        let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
+        acknowledged.is_some_and(|at| at.into_inner().0.elapsed() < self.election_timeout())
+    }
+
+    fn election_timeout(&self) -> Duration {
+        let configured = Duration::from_millis(self.raft.config().election_timeout_max);
+        self.pace.stretched(configured)
+    }
+
+    /// Starts the timeout of a leadership transfer to the member `target`. Further attempts in the
+    /// same term do not extend it.
+    pub(super) fn start_transfer(&self, target: u64) {
+        self.start_ticks();
+        let Some(term) = self.leads_in() else { return };
+        let mut transfer = self.leadership.transfer.lock();
+        let earlier = transfer.filter(|earlier| earlier.term == term);
+        let started = earlier.map_or_else(Instant::now, |earlier| earlier.started);
+        *transfer = Some(Transfer {
+            term,
+            target,
+            started,
+        });
+    }
+
+    /// Whether a leadership transfer from this replica is in progress.
+    pub(crate) fn is_transferring(&self) -> bool {
+        self.leadership.transfer.lock().is_some()
+    }
+
+    /// Steps down if a leadership transfer has not ended this leader's term in time.
+    pub(crate) fn check_transfer(&self) {
+        let mut transfer = self.leadership.transfer.lock();
+        let Some(started) = *transfer else { return };
+        if self.leads_in() != Some(started.term) {
+            *transfer = None;
+        } else if started.started.elapsed() >= self.election_timeout() + self.pace.patience() {
+            *transfer = None;
+            self.step_down(started);
+        }
+    }
+
+    /// openraft cannot cancel a transfer, so the leader records a vote for the target in the next
+    /// term and becomes a follower. The response is discarded: the target is granted the vote only
+    /// if it asks for it and passes the log comparison.
+    fn step_down(&self, transfer: Transfer) {
+        tracing::info!(range = %self.range, target = %node_of(transfer.target), "leadership transfer timed out, stepping down");
+        let request = vote_request_from_wire(&wire::VoteRequest {
+            vote: Some(wire::Vote {
+                term: transfer.term + 1,
+                node: transfer.target,
+                committed: false,
+            }),
+            last: Some(wire::LogId {
+                term: transfer.term,
+                index: u64::MAX,
+            }),
+            leadership_transfer: true,
+            pre_vote: false,
+        });
+        let raft = self.raft.clone();
+        tokio::spawn(async move {
+            // Fails only if the replica has stopped, which also ends its leadership.
+            let _ = raft.vote(request).await;
+        });
+    }
+
+    /// Updates [`Group::stalled_for`].
+    pub(crate) fn check_progress(&self) {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let applied = metrics.last_applied.map(|id| id.index);
+        let is_waiting = metrics.current_leader.is_none() || metrics.last_log_index > applied;
+        let is_voter = metrics
+            .membership_config
+            .voter_ids()
+            .any(|id| id == self.id);
+        drop(metrics);
+        let mut progress = self.leadership.progress.lock();
+        let is_stalled = is_voter && is_waiting && applied == progress.applied && !self.has_ended();
+        *progress = Progress {
+            applied,
+            stalled_checks: if is_stalled {
+                progress.stalled_checks.saturating_add(1)
+            } else {
+                0
+            },
+        };
+    }
+
+    /// Makes a quiesced follower verify that its leader still leads, and restart its election timer
+    /// if not. Called when a request has found no replica that serves it.
+    pub fn probe_leader(self: &Arc<Self>) {
+        if !self.is_quiet() {
+            return;
+        }
+        let group = self.clone();
+        tokio::spawn(async move {
+            if group.rounds.join().await.is_err() {
+                group.start_ticks();
+            }
+        });
+    }
+}

@@ -1,0 +1,112 @@
+//! Two-way connectivity between nodes.
+//!
+//! The failure detector knows which peers this node receives heartbeats from. Each heartbeat also
+//! lists the peers that its sender does not receive heartbeats from. A peer is *connected* only if
+//! messages arrive in both directions, because a request needs both.
+
+use std::collections::BTreeMap;
+
+use parking_lot::RwLock;
+use quorate_cluster::failure_detector::PeerLiveness;
+use quorate_cluster::version::CONNECTIVITY_VERSION;
+use quorate_proto::internal as wire;
+use quorate_types::NodeId;
+
+use crate::group::Group;
+use crate::node::{Inner, RaftNode};
+
+/// What the latest heartbeat of each peer reported about its health.
+#[derive(Debug, Default)]
+pub(crate) struct PeerReports(RwLock<BTreeMap<NodeId, PeerReport>>);
+
+#[derive(Debug)]
+struct PeerReport {
+    unheard: Vec<u64>,
+    is_disk_slow: bool,
+}
+
+impl PeerReports {
+    /// Records a heartbeat from `peer`.
+    pub(crate) fn record(&self, peer: NodeId, beat: &wire::NodeBeat) {
+        // Older versions report nothing, which must not be read as "hears everyone".
+        if beat.version < CONNECTIVITY_VERSION.0 {
+            self.0.write().remove(&peer);
+            return;
+        }
+        let report = PeerReport {
+            unheard: beat.unheard.clone(),
+            is_disk_slow: beat.is_disk_slow,
+        };
+        self.0.write().insert(peer, report);
+    }
+
+    /// Whether `peer` receives heartbeats from `sender`; `None` if `peer` does not report it.
+    fn hears(&self, peer: NodeId, sender: NodeId) -> Option<bool> {
+        let reports = self.0.read();
+        Some(!reports.get(&peer)?.unheard.contains(&sender.0))
+    }
+
+    /// Whether `peer` reports a slow or stalled disk.
+    pub(crate) fn is_disk_slow(&self, peer: NodeId) -> bool {
+        self.0.read().get(&peer).is_some_and(|it| it.is_disk_slow)
+    }
+}
+
+impl Inner {
+    /// Whether `node` is this node or is connected to it.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        node == self.node
+            || self.inbound.heard_lately(node)
+                && self.inbound.reports.hears(node, self.node) != Some(false)
+    }
+
+    /// Whether `node` is connected and its disk keeps up.
+    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
+        self.reaches(node) && !self.is_disk_slow(node)
+    }
+
+    /// Whether `leader`, a peer, is connected to this node and reports a quorum of `group`.
+    pub(crate) fn keeps_quorum(&self, group: &Group, leader: NodeId) -> bool {
+        let hears = |voter| self.inbound.reports.hears(leader, voter) != Some(false);
+        self.reaches(leader) && group.is_quorum(hears)
+    }
+
+    /// The failure detector's view of `peer`, which counts as reachable only if it is connected.
+    pub(crate) fn liveness(&self, peer: NodeId) -> PeerLiveness {
+        let (heard, reachable) = (self.inbound.look_at(peer), self.reaches(peer));
+        PeerLiveness {
+            reachable: heard.reachable && reachable,
+            steady: heard.steady && reachable,
+            ..heard
+        }
+    }
+
+    /// The peers that this node receives no heartbeats from.
+    pub(crate) fn unheard_peers(&self) -> Vec<u64> {
+        let peers = self.peers().into_iter();
+        let unheard = peers.filter(|peer| !self.inbound.heard_lately(*peer));
+        unheard.map(|peer| peer.0).collect()
+    }
+}
+
+impl RaftNode {
+    /// Which of `nodes` are connected to `peer`, according to the heartbeats that arrive here.
+    /// `None` if `peer` is not connected to this node, or is too old to report it.
+    pub fn connected_to(&self, peer: NodeId, nodes: &[NodeId]) -> Option<Vec<NodeId>> {
+        let inbound = &self.inner.inbound;
+        if !self.inner.reaches(peer) || inbound.reports.hears(peer, self.inner.node).is_none() {
+            return None;
+        }
+        let is_connected = |node: &NodeId| {
+            let is_deaf_to_peer =
+                inbound.heard_lately(*node) && inbound.reports.hears(*node, peer) == Some(false);
+            inbound.reports.hears(peer, *node) == Some(true) && !is_deaf_to_peer
+        };
+        Some(nodes.iter().copied().filter(is_connected).collect())
+    }
+
+    /// Whether `node` is connected and its disk keeps up.
+    pub fn is_healthy(&self, node: NodeId) -> bool {
+        self.inner.is_healthy(node)
+    }
+}

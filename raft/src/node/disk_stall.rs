@@ -1,0 +1,175 @@
+//! Detects a disk on which WAL syncs do not return, and moves leadership away from it.
+//!
+//! A *slow* disk only changes routing: requests prefer other nodes and still use this one if no other
+//! can serve them, so a cluster in which every disk is slow keeps working. A *stalled* disk also raises
+//! an alarm, fails the readiness check, and makes the node reject appends, which it would otherwise
+//! queue in memory without limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_cluster::failure_detector::BEAT_INTERVAL;
+use quorate_storage::log::LogProgress;
+use quorate_types::NodeId;
+use tokio::time::Instant;
+
+use crate::node::alarms::Subject;
+use crate::node::{Inner, RaftNode};
+
+/// A disk is slow once the WAL has completed no write for this long while writes were waiting.
+const SLOW_AFTER: Duration = Duration::from_millis(700);
+/// The same for a stalled disk.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// A slow disk counts as healthy again after this long without a slow write.
+const RECOVERED_AFTER: Duration = Duration::from_secs(2);
+/// Maximum time for one round of leadership transfers.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The latest result of the [`Detector`].
+#[derive(Debug, Default)]
+pub(crate) struct DiskHealth {
+    is_slow: AtomicBool,
+    is_stalled: AtomicBool,
+}
+
+/// Classifies a disk from samples of the WAL's progress, one per [`BEAT_INTERVAL`]. It counts samples
+/// instead of reading a clock, so a pause of the whole process is not taken for a stall.
+#[derive(Debug, Default)]
+struct Detector {
+    previous: LogProgress,
+    waited: Duration,
+    recovery_left: Duration,
+}
+
+impl Detector {
+    fn sample(&mut self, progress: LogProgress) {
+        if progress.is_waiting && progress == self.previous {
+            self.waited += BEAT_INTERVAL;
+        } else {
+            self.waited = Duration::ZERO;
+        }
+        self.previous = progress;
+        self.recovery_left = if self.waited >= SLOW_AFTER {
+            RECOVERED_AFTER
+        } else {
+            self.recovery_left.saturating_sub(BEAT_INTERVAL)
+        };
+    }
+
+    fn is_slow(&self) -> bool {
+        !self.recovery_left.is_zero()
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.waited >= STALLED_AFTER
+    }
+}
+
+impl Inner {
+    /// Samples the WAL until the node stops. Never waits for the disk.
+    pub(crate) async fn watch_disk(self: Arc<Self>) {
+        let mut detector = Detector::default();
+        loop {
+            tokio::time::sleep(BEAT_INTERVAL).await;
+            detector.sample(self.log.progress());
+            let (is_slow, is_stalled) = (detector.is_slow(), detector.is_stalled());
+            let health = &self.disk_health;
+            health.is_slow.store(is_slow, Ordering::Relaxed);
+            health.is_stalled.store(is_stalled, Ordering::Relaxed);
+            if is_stalled {
+                let text = format!(
+                    "the disk of node {} is stalled: a WAL sync has taken more than {} s",
+                    self.node,
+                    STALLED_AFTER.as_secs()
+                );
+                self.alarms.raise(Subject::DiskStalled, text);
+            } else if !is_slow {
+                self.alarms.clear(Subject::DiskStalled);
+            }
+        }
+    }
+
+    /// While the disk is stalled, transfers the leadership of active ranges to healthy nodes. Such a
+    /// leader still commits through its followers, but cannot flush and would run out of memory.
+    pub(crate) async fn shed_leadership(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(BEAT_INTERVAL).await;
+            if !self.is_disk_stalled() {
+                continue;
+            }
+            let mut led = self.all_groups();
+            led.retain(|group| {
+                !group.is_quiet()
+                    && group.is_leader()
+                    && group.is_quorum(|node| self.is_healthy(node))
+            });
+            let deadline = Instant::now() + TRANSFER_TIMEOUT;
+            let transfers = led.iter().map(|it| self.hand_over_group(it, deadline));
+            futures::future::join_all(transfers).await;
+        }
+    }
+
+    /// Whether the disk of `node`, which may be this node, is slow or stalled.
+    pub(crate) fn is_disk_slow(&self, node: NodeId) -> bool {
+        if node == self.node {
+            self.disk_health.is_slow.load(Ordering::Relaxed)
+        } else {
+            self.inbound.reports.is_disk_slow(node)
+        }
+    }
+
+    /// Whether this node's disk is stalled.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.disk_health.is_stalled.load(Ordering::Relaxed)
+    }
+}
+
+impl RaftNode {
+    /// Whether the disk of `node`, which may be this node, is slow or stalled. Requests should
+    /// prefer other nodes.
+    pub fn is_disk_slow(&self, node: NodeId) -> bool {
+        self.inner.is_disk_slow(node)
+    }
+
+    /// Whether this node's disk is stalled. Its replicas no longer follow their leaders.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.inner.is_disk_stalled()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(detector: &mut Detector, count: u32, completed: u64, is_waiting: bool) {
+        for _ in 0..count {
+            detector.sample(LogProgress {
+                completed,
+                is_waiting,
+            });
+        }
+    }
+
+    #[test]
+    fn idle_and_busy_disks_are_healthy() {
+        let mut detector = Detector::default();
+        sample(&mut detector, 100, 0, false);
+        assert!(!detector.is_slow());
+        (1..100).for_each(|completed| sample(&mut detector, 3, completed, true));
+        assert!(!detector.is_slow());
+    }
+
+    #[test]
+    fn a_disk_stays_slow_between_two_long_syncs() {
+        let mut detector = Detector::default();
+        sample(&mut detector, 8, 1, true);
+        assert!(detector.is_slow() && !detector.is_stalled());
+        sample(&mut detector, 23, 1, true);
+        assert!(detector.is_stalled());
+        sample(&mut detector, 7, 2, true);
+        assert!(detector.is_slow() && !detector.is_stalled());
+        sample(&mut detector, 13, 3, false);
+        assert!(!detector.is_slow());
+    }
+}

@@ -1,0 +1,147 @@
+//! Alarms that rest on observed progress: ranges that do not advance although a quorum is available,
+//! and background tasks that keep failing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_types::{RangeId, Task};
+use tokio::time::Instant;
+
+use crate::group::Group;
+use crate::node::alarms::Subject;
+use crate::node::{Inner, RaftNode};
+
+/// A range that has made no progress for this long raises an alarm.
+const RANGE_ALARM_AFTER: Duration = Duration::from_secs(10);
+/// A task that has failed on every attempt for this long raises an alarm.
+const TASK_ALARM_AFTER: Duration = Duration::from_secs(15);
+/// A failure is forgotten after this long without another attempt, for example after the range moved.
+const TASK_FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+
+/// The background tasks whose latest attempt failed.
+#[derive(Debug, Default)]
+pub(crate) struct TaskFailures(Mutex<BTreeMap<(Task, RangeId), Failure>>);
+
+#[derive(Debug)]
+struct Failure {
+    first: Instant,
+    latest: Instant,
+    error: String,
+}
+
+impl TaskFailures {
+    fn record(&self, task: Task, range: RangeId, error: Option<String>) {
+        let mut failures = self.0.lock();
+        let earlier = failures.remove(&(task, range));
+        if let Some(error) = error {
+            let latest = Instant::now();
+            let first = earlier.map_or(latest, |earlier| earlier.first);
+            let failure = Failure {
+                first,
+                latest,
+                error,
+            };
+            failures.insert((task, range), failure);
+        }
+    }
+
+    /// Describes the first task that keeps failing, and counts the others.
+    fn alarm(&self) -> Option<String> {
+        let mut failures = self.0.lock();
+        failures.retain(|_, failure| failure.latest.elapsed() < TASK_FORGOTTEN_AFTER);
+        let mut persistent = failures
+            .iter()
+            .filter(|(_, failure)| failure.latest - failure.first >= TASK_ALARM_AFTER);
+        let ((task, range), failure) = persistent.next()?;
+        let others = and_others(persistent.count());
+        Some(format!(
+            "{task} keeps failing in range {range}{others}: {}",
+            failure.error
+        ))
+    }
+}
+
+fn and_others(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    }
+}
+
+impl Inner {
+    /// Runs the liveness checks on the `active` groups, and updates the alarms of this module.
+    pub(crate) fn check_health(&self, active: &[Arc<Group>]) {
+        for group in active {
+            group.check_quorum(|node| self.reaches(node));
+            group.check_transfer();
+            group.check_progress();
+        }
+        // Unreachable nodes and stalled disks are already reported as such.
+        let mut stalled = active.iter().filter(|group| {
+            group.stalled_for() >= RANGE_ALARM_AFTER
+                && !self.is_disk_slow(self.node)
+                && group.is_quorum(|node| self.is_healthy(node))
+        });
+        let stalled = stalled.next().map(|first| {
+            format!(
+                "range {}{} makes no progress although a majority is reachable",
+                first.range,
+                and_others(stalled.count())
+            )
+        });
+        self.alarms.set(Subject::RangeStalled, stalled);
+        self.alarms
+            .set(Subject::TaskFailing, self.task_failures.alarm());
+    }
+
+    /// See [`RaftNode::record_task`].
+    pub(crate) fn record_task(&self, task: Task, range: RangeId, error: Option<String>) {
+        if let Some(error) = &error {
+            tracing::debug!(%range, %error, "{task} failed");
+        }
+        let lacks_quorum = || {
+            let group = self.group(range);
+            group.is_some_and(|group| !group.is_quorum(|node| self.is_healthy(node)))
+        };
+        let error = error.filter(|_| !lacks_quorum());
+        self.task_failures.record(task, range, error);
+    }
+}
+
+impl RaftNode {
+    /// Records one attempt of a background task in `range`; `error` is `None` on success.
+    ///
+    /// A task that fails on every attempt for 15 s raises the `task-failing` alarm. Failures while the
+    /// range has no majority are expected and do not count.
+    pub fn record_task(&self, task: Task, range: RangeId, error: Option<String>) {
+        self.inner.record_task(task, range, error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn fail_for(failures: &TaskFailures, seconds: u32) {
+        for _ in 0..seconds {
+            failures.record(Task::Absorption, RangeId(2), Some("too large".to_owned()));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_uninterrupted_failures_raise_an_alarm() {
+        let failures = TaskFailures::default();
+        fail_for(&failures, 10).await;
+        failures.record(Task::Absorption, RangeId(2), None);
+        fail_for(&failures, 10).await;
+        assert_eq!(failures.alarm(), None);
+        fail_for(&failures, 6).await;
+        let alarm = "absorption keeps failing in range 2: too large";
+        assert_eq!(failures.alarm().as_deref(), Some(alarm));
+        tokio::time::sleep(TASK_FORGOTTEN_AFTER).await;
+        assert_eq!(failures.alarm(), None);
+    }
+}

@@ -1,0 +1,41 @@
+//! The background tasks whose failures a node reports in its alarms.
+
+use std::fmt;
+
+use crate::NodeId;
+
+/// A task that a node repeats for each range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Task {
+    /// Commits eventual writes to the Raft log.
+    Absorption,
+    /// Merkle repair with one peer.
+    Repair(NodeId),
+    /// Delivers hints to their primaries.
+    HintedHandoff,
+    /// Flushes and trims the eventual store.
+    EventualMaintenance,
+    /// Removes expired values from the eventual store.
+    Expiry,
+    /// Proposes expiry, lease revocation and MVCC garbage collection.
+    LogMaintenance,
+    /// Evicts keys from a keyspace that exceeds its size.
+    Eviction,
+    /// Commits or aborts abandoned transactions.
+    TransactionRecovery,
+}
+
+impl fmt::Display for Task {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Task::Absorption => "absorption",
+            Task::Repair(peer) => return write!(formatter, "repair with node {peer}"),
+            Task::HintedHandoff => "hinted handoff",
+            Task::EventualMaintenance => "maintenance of the eventual store",
+            Task::Expiry => "expiry",
+            Task::LogMaintenance => "expiry or garbage collection",
+            Task::Eviction => "eviction",
+            Task::TransactionRecovery => "transaction recovery",
+        })
+    }
+}
