@@ -176,11 +176,10 @@ impl Inner {
             let given_up: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
             let failure = Err(PeerFailure::NotSent(name.to));
             self.tell(name, given_up, &failure).await;
-            if !batch.is_empty() {
+            if let Some(queued) = batch.iter().map(|waiting| waiting.since).min() {
+                self.copy_stats.sent(name.to, queued);
                 let taken = self.ask_to_store(name, &batch).await;
-                if let (Ok(_), Some(first)) = (&taken, batch.first()) {
-                    self.copy_latencies.answered(name.to, first.since.elapsed());
-                }
+                self.copy_stats.finished(name.to, queued, taken.is_ok());
                 self.tell(name, batch, &taken).await;
             }
         }

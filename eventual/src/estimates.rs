@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::node::Inner;
 use crate::quorum::Holders;
-use crate::staleness::visible_after;
+use crate::staleness::{from_latencies, with_unacknowledged};
 
 /// After this an estimate is made anew: an estimate costs as much as some twenty reads.
 const AGE_MAX: Duration = Duration::from_secs(1);
@@ -60,8 +60,9 @@ impl Estimates {
 
 impl Inner {
     /// An estimate: 999 of 1,000 reads of `reads` holders through this node see what was
-    /// acknowledged with one copy this long before they began. `None` as in [`visible_after`]: an
-    /// estimate is forgotten at once when a primary goes away.
+    /// acknowledged with one copy this long before they began. `None` as in
+    /// [`crate::staleness::visible_after`]. Unreachable primaries and unacknowledged copies are checked
+    /// on every call; only the part that depends on latencies is cached.
     pub(crate) fn visible_after(
         &self,
         range: RangeId,
@@ -72,8 +73,15 @@ impl Inner {
         if !holders.primaries.iter().all(is_there) {
             return None;
         }
-        let make = || visible_after(self.node, &self.outlook(holders), reads);
-        self.estimates.recall((range, reads), Instant::now(), make)
+        let make = || from_latencies(self.node, &self.outlook(holders), reads);
+        let estimate = self
+            .estimates
+            .recall((range, reads), Instant::now(), make)?;
+        let primaries = holders.primaries.iter();
+        with_unacknowledged(
+            estimate,
+            primaries.map(|node| self.copy_stats.unacknowledged(*node)),
+        )
     }
 }
 

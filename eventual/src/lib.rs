@@ -13,6 +13,7 @@
 mod absorb;
 mod batching;
 mod coordinator;
+mod copy_stats;
 mod dedup;
 mod draining;
 mod error;

@@ -29,6 +29,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::batching::Lanes;
+use crate::copy_stats::CopyStats;
 use crate::dedup::Names;
 use crate::error::EventualError;
 use crate::estimates::Estimates;
@@ -114,7 +115,7 @@ pub(crate) struct Inner {
     pub(crate) names: Mutex<Names>,
     pub(crate) latencies: Latencies,
     /// Of copies of writes, until they are acknowledged.
-    pub(crate) copy_latencies: Latencies,
+    pub(crate) copy_stats: CopyStats,
     pub(crate) estimates: Estimates,
     pub(crate) lanes: Lanes,
     pub(crate) fences: Fences,
@@ -211,7 +212,7 @@ impl EventualNode {
             moved: Moved::default(),
             names: Mutex::default(),
             latencies: Latencies::default(),
-            copy_latencies: Latencies::default(),
+            copy_stats: CopyStats::default(),
             estimates: Estimates::default(),
             lanes: Lanes::default(),
             fences: Fences::default(),
@@ -595,6 +596,8 @@ impl Inner {
         if !primary {
             return Err(EventualError::NoRange(replica.range));
         }
+        // Another coordinator failed to replicate these writes.
+        self.copy_stats.lost(self.node);
         let steps = hand_over.items.into_iter().map(|item| Step::Accept {
             key: item.key,
             deltas: vec![item.delta],

@@ -120,10 +120,9 @@ impl EventualNode {
         reading.gather(copies, request.deadline).await?;
         let missing = reading.catch_up(&request).await?;
         let done = reading.join()?;
-        let is_complete = !done.partial;
-        let visible_after = is_complete
-            .then(|| inner.visible_after(request.range, &place.holders, copies))
-            .flatten();
+        // A stand-in that responded in place of a primary does not receive other writes.
+        let primaries = done.tally.primaries.len().min(copies);
+        let visible_after = inner.visible_after(request.range, &place.holders, primaries);
         Ok(ReadDone {
             missing,
             visible_after,

@@ -85,6 +85,9 @@ pub(crate) struct Waiter {
 impl Replication {
     /// Sends a write to all who shall have it.
     pub(crate) fn begin(inner: &Arc<Inner>, stored: Stored, spread: Spread) -> Waiter {
+        for node in &spread.missing {
+            inner.copy_stats.lost(*node);
+        }
         let mut state = State {
             standing: usize::from(!stored.primary_here),
             stand_ins: spread.stand_ins.into_iter().rev().collect(),
@@ -162,6 +165,9 @@ impl Replication {
         node: NodeId,
         taken: Result<bool, &PeerFailure>,
     ) {
+        if taken.is_err() {
+            inner.copy_stats.lost(node);
+        }
         let mut state = self.state.lock();
         state.under_way -= 1;
         let mut instead = None;

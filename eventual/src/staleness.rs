@@ -3,20 +3,24 @@
 //! How stale an eventual read may be is estimated as in "Probabilistically Bounded Staleness for
 //! Practical Partial Quorums" (Bailis et al., VLDB 2012, section 5: the WARS model): writes and
 //! reads are drawn from the latencies that were measured, and it is counted how often a read is
-//! answered by nobody who has the write. Not here: what a level makes of it.
+//! answered by nobody who has the write. The model has no lost messages, so there is no estimate while
+//! replication fails or is overdue. Not here: what a level makes of it.
 
 use std::time::Duration;
 
 use quorate_types::{NodeId, RangeId};
 
+pub use crate::copy_stats::Unacknowledged;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::Holders;
 
 /// Writes that are drawn for one estimate.
 const DRAWS: u32 = 2_000;
-/// Measurements without which nothing is estimated.
+/// Measurements of each peer without which nothing is estimated.
 const SAMPLES_MIN: usize = 16;
+/// A write in flight is overdue once it is this much older than the estimate.
+const OVERDUE_AFTER: Duration = Duration::from_millis(20);
 
 /// What is known of one holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +35,8 @@ pub struct HolderOutlook {
     pub reads: Vec<Duration>,
     /// How long its last acknowledgements of copies took; none of this node.
     pub copies: Vec<Duration>,
+    /// The copies that it has not acknowledged.
+    pub unacknowledged: Unacknowledged,
 }
 
 impl EventualNode {
@@ -54,7 +60,8 @@ impl Inner {
             is_primary,
             reachable: node == self.node || self.peers.reachable(node),
             reads: self.latencies.recent(node),
-            copies: self.copy_latencies.recent(node),
+            copies: self.copy_stats.latencies(node),
+            unacknowledged: self.copy_stats.unacknowledged(node),
         });
         holders.collect()
     }
@@ -62,8 +69,35 @@ impl Inner {
 
 /// An estimate of how long after a write was acknowledged with one copy 999 of 1,000 reads of
 /// `reads` holders through `me` see it, whichever primary took it in. `None`: too little is known,
-/// or a primary is away that a read may be answered by later.
+/// or a primary is unreachable, has recently missed a write, or is overdue with one.
 pub fn visible_after(me: NodeId, holders: &[HolderOutlook], reads: usize) -> Option<Duration> {
+    let estimate = from_latencies(me, holders, reads)?;
+    let primaries = holders.iter().filter(|one| one.is_primary);
+    with_unacknowledged(estimate, primaries.map(|one| one.unacknowledged))
+}
+
+/// Corrects an estimate for the copies that primaries have not acknowledged. The latency of a lost or
+/// overdue copy is unknown, and so is the estimate then.
+pub(crate) fn with_unacknowledged(
+    estimate: Duration,
+    primaries: impl Iterator<Item = Unacknowledged>,
+) -> Option<Duration> {
+    let mut corrected = estimate;
+    for primary in primaries {
+        if primary.has_losses || primary.oldest_in_flight > estimate + OVERDUE_AFTER {
+            return None;
+        }
+        corrected = corrected.max(primary.oldest_in_flight);
+    }
+    Some(corrected)
+}
+
+/// The estimate that holds if all copies arrive as the acknowledged ones did.
+pub(crate) fn from_latencies(
+    me: NodeId,
+    holders: &[HolderOutlook],
+    reads: usize,
+) -> Option<Duration> {
     let primaries: Vec<&HolderOutlook> = holders.iter().filter(|one| one.is_primary).collect();
     if primaries.iter().any(|one| !one.reachable) || reads == 0 {
         return None;
@@ -77,11 +111,11 @@ pub fn visible_after(me: NodeId, holders: &[HolderOutlook], reads: usize) -> Opt
         .flat_map(|one| &one.copies)
         .copied()
         .collect();
-    let others = primaries.iter().filter(|one| one.node != me);
-    let is_known = others
-        .clone()
-        .all(|one| one.reads.len() >= SAMPLES_MIN || reads == 1);
-    if copies.len() < SAMPLES_MIN || !is_known {
+    let mut others = primaries.iter().filter(|one| one.node != me);
+    let is_known = others.all(|one| {
+        one.copies.len() >= SAMPLES_MIN && (one.reads.len() >= SAMPLES_MIN || reads == 1)
+    });
+    if !is_known {
         return None;
     }
     let mut draw = Draw(0x9e37_79b9_7f4a_7c15);
@@ -101,8 +135,8 @@ fn one_write(
     draw: &mut Draw,
 ) -> Duration {
     let writer = draw.below(primaries.len());
-    // Of each primary, when it answers a read, and when it had the write: half of what a message
-    // and its answer take, for either.
+    // For each primary, when it responds to a read and when it has the write. Either direction may
+    // account for a whole round trip, so the write arrives as late, and the read as early, as possible.
     let mut answers: Vec<(Duration, Duration)> = primaries
         .iter()
         .enumerate()
@@ -110,7 +144,7 @@ fn one_write(
             let arrived = if at == writer {
                 Duration::ZERO
             } else {
-                copies[draw.below(copies.len())] / 2
+                copies[draw.below(copies.len())]
             };
             let answered = if one.reads.is_empty() || one.node == me {
                 Duration::ZERO
@@ -122,8 +156,7 @@ fn one_write(
         .collect();
     answers.sort_unstable();
     let seen = answers.iter().take(reads);
-    let needed = seen.map(|(answered, arrived)| arrived.saturating_sub(*answered / 2));
-    needed.min().unwrap_or_default()
+    seen.map(|(_, arrived)| *arrived).min().unwrap_or_default()
 }
 
 /// Numbers that look drawn and are the same each time (xorshift, Marsaglia 2003).
@@ -151,6 +184,7 @@ mod tests {
             reachable: true,
             reads: vec![Duration::from_millis(1); if node == 1 { 0 } else { 20 }],
             copies: vec![Duration::from_millis(copies_millis); if node == 1 { 0 } else { 20 }],
+            unacknowledged: Unacknowledged::default(),
         };
         (1..=4).map(holder).collect()
     }
@@ -158,10 +192,14 @@ mod tests {
     #[test]
     fn a_read_of_one_waits_for_the_copy_and_a_read_of_all_for_nothing() {
         let late = visible_after(ME, &holders(40), 1);
-        assert_eq!(late, Some(Duration::from_millis(20)));
+        assert_eq!(late, Some(Duration::from_millis(40)));
         assert!(visible_after(ME, &holders(2), 1) < late);
-        // Of two, one is asked over the wire meanwhile.
-        assert!(visible_after(ME, &holders(40), 2) < late);
+        // One slow copy delays a read of one replica, but not a read of two.
+        let mut uneven = holders(2);
+        uneven[1].copies = vec![Duration::from_millis(2); 80];
+        uneven[1].copies[0] = Duration::from_millis(40);
+        assert_eq!(visible_after(ME, &uneven, 1), late);
+        assert!(visible_after(ME, &uneven, 2) < late);
         assert_eq!(visible_after(ME, &holders(40), 3), Some(Duration::ZERO));
     }
 
