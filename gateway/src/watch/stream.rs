@@ -331,8 +331,8 @@ impl Running {
             return Vec::new();
         }
         self.uncommitted.admit(*range, &mut page.events);
-        let committed = found.committed.as_ref();
-        committed.map_or(Vec::new(), |dots| self.uncommitted.settle(*range, dots))
+        let committed = found.committed.unwrap_or_default();
+        self.uncommitted.settle(*range, &committed)
     }
 
     /// A message that says how far the watch has come.

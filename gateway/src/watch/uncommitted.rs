@@ -16,6 +16,8 @@ const UNDECIDED_MAX: usize = 16_384;
 pub(super) struct Uncommitted {
     /// Told, and not committed as far as the client was told.
     waiting: BTreeSet<(RangeId, Dot)>,
+    /// Committed in one range, and not reported yet because another range has a write with the same dot.
+    withheld: BTreeSet<Dot>,
     /// Of ranges without a log.
     sources: BTreeMap<RangeId, Source>,
     /// Events left out since the client was told of any.
@@ -65,17 +67,21 @@ impl Uncommitted {
         });
     }
 
-    /// The writes that waited, of those that the log has committed by now.
+    /// The writes that waited, of those that the log has committed by now. The client gets dots without
+    /// their range, so a dot is reported only once no range of the watch has a write waiting under it.
     pub(super) fn settle(&mut self, range: RangeId, committed: &Dots) -> Vec<String> {
-        let mut settled = Vec::new();
         self.waiting.retain(|(of, dot)| {
             let is_settled = *of == range && committed.contains(*dot);
             if is_settled {
-                settled.push(dot.to_string());
+                self.withheld.insert(*dot);
             }
             !is_settled
         });
-        settled
+        let mut settled = std::mem::take(&mut self.withheld);
+        for (_, dot) in &self.waiting {
+            self.withheld.extend(settled.take(dot));
+        }
+        settled.iter().map(ToString::to_string).collect()
     }
 
     /// As `admit`, for a range without a log, where nothing is ever committed: who tells of it after
@@ -208,5 +214,17 @@ mod tests {
             ["1.1:3", "2.1:5"]
         );
         assert_eq!(told(ONE, &["1.1:3", "1.1:4"]), ["1.1:4"]);
+    }
+
+    #[test]
+    fn a_dot_that_two_ranges_issued_is_settled_when_both_have_committed_it() {
+        let mut uncommitted = Uncommitted::default();
+        let other = RangeId(RANGE.0 + 1);
+        for range in [RANGE, other] {
+            uncommitted.admit(range, &mut vec![event(State::Tentative, &["1.1:1"])]);
+        }
+        let committed = Dots::up_to(ONE, 1);
+        assert!(uncommitted.settle(RANGE, &committed).is_empty());
+        assert_eq!(uncommitted.settle(other, &committed), ["1.1:1"]);
     }
 }
