@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogKeyspace, CatalogRange, FormerRange, RangeMerge};
 use quorate_proto::options::from_wire;
+use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::{
     Api, KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Splitting,
 };
@@ -26,13 +27,10 @@ use crate::version::{ClusterVersion, all_know};
 pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
 /// And from this one on, of what the eventual store of a `mixed` range leaves to its heirs.
 pub const MIXED_SPLITS_VERSION: ClusterVersion = ClusterVersion(5);
-/// So many earlier ranges of its keys are remembered of a range. Who names an older one is told that
-/// it is gone.
-const BEFORE_MAX: usize = 32;
 
 /// The youngest of those that had a range's keys before it; the last one last.
 pub(crate) fn remembered(mut before: Vec<u64>) -> Vec<u64> {
-    before.drain(..before.len().saturating_sub(BEFORE_MAX));
+    before.drain(..before.len().saturating_sub(RANGE_ANCESTORS_MAX));
     before
 }
 

@@ -59,6 +59,8 @@ pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes enforce the limits that a change of an etcd keyspace carries.
 pub const ETCD_LIMITS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes accept contexts that record the range that issued them.
+pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.

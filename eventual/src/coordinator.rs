@@ -21,6 +21,7 @@ use crate::log_entry::Step;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Holders, Reach, Spread, Tally};
 use crate::read::{ReadRequest, Wanted};
+use crate::removal::Removal;
 use crate::replica::{Replica, Stamp, Written};
 use crate::replicate::{Progress, Replication, Stored, Waiter};
 use crate::seam::RangePlacement;
@@ -29,6 +30,9 @@ use crate::seam::RangePlacement;
 const STAND_IN_PATIENCE: Duration = Duration::from_millis(50);
 /// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
 const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
+/// Maximum time that a delete spends asking other replicas for the values that its session has seen.
+const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// One rung of an eventual write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteRung {
@@ -95,6 +99,10 @@ impl WriteRequest {
 /// What became of a write.
 #[derive(Clone, Debug)]
 pub struct WriteDone {
+    /// The range that issued the write's dots.
+    pub range: RangeId,
+    /// What a delete removed; `None` for other writes.
+    pub removal: Option<Removal>,
     /// Which rung was met: the strong ones first.
     pub rung: usize,
     /// Where the log has committed it, as which revision.
@@ -152,6 +160,7 @@ impl EventualNode {
         let Taken {
             written,
             beside,
+            removal,
             replayed,
         } = self.take_in((request, &known), &replica, &place, primary, holders_wanted)?;
         let memory = rungs.iter().all(|rung| rung.memory) && !written.folds;
@@ -202,6 +211,8 @@ impl EventualNode {
         let mut failed = strong.failed;
         failed.extend(unmet_above(rung, request, &rungs));
         Ok(WriteDone {
+            range: request.range,
+            removal,
             rung,
             committed: strong.met.map(|(_, revision)| revision),
             failed,
@@ -225,10 +236,11 @@ impl EventualNode {
         let whole = !place.policy.is_typed();
         let session = &request.session;
         let is_said = whole && !session.is_coarse;
-        if is_said || session.dots.is_empty() || request.seen.is_some() {
+        let is_needless = is_said && request.update != Update::Delete;
+        if is_needless || session.dots.is_empty() || request.seen.is_some() {
             return Ok(KeyState::default());
         }
-        let read = ReadRequest {
+        let mut read = ReadRequest {
             range: request.range,
             key: request.key.clone(),
             copies: Copies::One,
@@ -238,7 +250,16 @@ impl EventualNode {
             },
             deadline: request.first_deadline(),
         };
-        Ok(self.read(read).await?.state)
+        if !is_said {
+            return Ok(self.read(read).await?.state);
+        }
+        // The delete works without the values. It needs them only to report that the key existed.
+        let now = Instant::now();
+        let left = read.deadline.saturating_duration_since(now);
+        read.deadline = now + DELETE_LOOKUP_TIMEOUT.min(left / 4);
+        read.wanted.best_by = Some(read.deadline);
+        let found = self.read(read).await;
+        Ok(found.map(|found| found.state).unwrap_or_default())
     }
 
     /// Names a write and takes it in; a retry finds the name of its earlier attempt.
@@ -277,6 +298,7 @@ impl EventualNode {
             dot: taken.written.dot,
             deltas: taken.written.deltas.clone(),
             beside: taken.beside.clone(),
+            removal: taken.removal.clone(),
         });
         let name = (range, id);
         inner.names.lock().end(name, first_tried, remembered);
@@ -298,10 +320,14 @@ impl EventualNode {
             author: request.author,
         };
         let mut view = KeyState::default();
+        let mut removal = None;
         let make = |held: &KeyState, actor, last| {
             view = held.clone();
             view.join(known);
-            planned(request, place, &view, actor, last)
+            let planned = planned(request, place, &view, actor, last)?;
+            removal = (request.update == Update::Delete)
+                .then(|| Removal::of(place.policy, &view, &planned, request.timestamp));
+            Ok(planned)
         };
         let written = if primary {
             replica.write(&request.key, make, stamp)?
@@ -318,6 +344,7 @@ impl EventualNode {
         Ok(Taken {
             written,
             beside,
+            removal,
             replayed: false,
         })
     }
@@ -368,6 +395,8 @@ struct Taken {
     written: Written,
     /// Deltas that the log is to take in first.
     beside: Vec<Bytes>,
+    /// What a delete removed.
+    removal: Option<Removal>,
     /// By an earlier attempt.
     replayed: bool,
 }
@@ -382,6 +411,7 @@ fn take_in_again(
         dot,
         deltas,
         beside,
+        removal,
     }: Remembered,
 ) -> Result<Taken, EventualError> {
     let key = request.key.clone();
@@ -403,6 +433,7 @@ fn take_in_again(
     Ok(Taken {
         written,
         beside,
+        removal,
         replayed: true,
     })
 }
@@ -439,10 +470,12 @@ fn planned(
         None if is_held && later.is_empty() => Seen::Coordinator,
         // As if the coordinator had caught up with the session.
         None => {
-            Context::refuse_unwritten(&request.session.dots, actor, last)?;
             session = {
                 let mut seen = held.context().without(&later);
-                seen.union(&request.session.dots);
+                if !is_held {
+                    Context::refuse_unwritten(&request.session.dots, actor, last)?;
+                    seen.union(&request.session.dots);
+                }
                 seen
             };
             Seen::Client(&session)

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
+use crate::removal::Removal;
+
 /// Writes whose names a coordinator remembers for retries.
 const REMEMBERED_WRITES_MAX: usize = 65_536;
 
@@ -18,6 +20,8 @@ pub(crate) struct Remembered {
     pub(crate) deltas: Vec<Bytes>,
     /// As in `coordinator`.
     pub(crate) beside: Vec<Bytes>,
+    /// What a delete removed.
+    pub(crate) removal: Option<Removal>,
 }
 
 /// What a name of a client's is known for.
@@ -120,6 +124,7 @@ mod tests {
             dot: Dot::new(Actor { disk: 1, start: 1 }, 1),
             deltas: Vec::new(),
             beside: Vec::new(),
+            removal: None,
         };
         for sequence in 0..=REMEMBERED_WRITES_MAX as u64 {
             assert!(names.would_know(Timestamp(sequence)));

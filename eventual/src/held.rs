@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_types::RangeId;
+use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 
@@ -111,16 +112,12 @@ impl Inner {
         let has_log = place
             .as_ref()
             .map_or_else(|| self.places.was_dropped(range), |place| place.has_log);
-        let before = place.iter().flat_map(|place| &place.before);
-        let counter = before.chain([&range]).map(|one| {
-            let held = self.replicas.read().get(one).map(|held| held.counter());
-            held.unwrap_or(0).max(self.moved.counter(*one))
-        });
+        let before = place.as_ref().map_or(&[][..], |place| &place.before);
         let opening = Opening {
             range,
             actor: self.actor(),
             is_founder,
-            counter: counter.max().unwrap_or(0),
+            counter: self.last_counter(range, before),
             committed_state: has_log.then(|| self.committed_state.clone()),
         };
         let replica = Arc::new(Replica::open(opening, &self.log, &self.engine)?);
@@ -133,6 +130,27 @@ impl Inner {
         }
         self.replicas.write().insert(range, replica.clone());
         Ok(replica)
+    }
+
+    /// The highest counter that this incarnation may have issued for the keys of a range.
+    ///
+    /// A node that missed more splits than the catalog records cannot tell which of its ended ranges
+    /// was an ancestor. It continues above all of them, because a reused dot would be dropped as a
+    /// duplicate.
+    fn last_counter(&self, range: RangeId, ancestors: &[RangeId]) -> u64 {
+        let counter_of = |range: &RangeId| {
+            let held = self.replicas.read().get(range).map(|held| held.counter());
+            held.unwrap_or(0).max(self.moved.counter(*range))
+        };
+        let known = ancestors.iter().chain([&range]).map(counter_of).max();
+        let known = known.unwrap_or(0);
+        if known > 0 || ancestors.len() < RANGE_ANCESTORS_MAX {
+            return known;
+        }
+        let mut ranges = self.moved.counted_ranges();
+        ranges.extend(self.replicas.read().keys());
+        let ended = ranges.iter().filter(|one| self.places.was_dropped(**one));
+        ended.map(counter_of).max().unwrap_or(0)
     }
 
     /// All replicas, those of ranges that have ended too.

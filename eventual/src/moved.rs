@@ -71,6 +71,11 @@ impl Moved {
         self.counters.lock().get(&range).copied().unwrap_or(0)
     }
 
+    /// The ranges for which [`Moved::counter`] has a value.
+    pub(crate) fn counted_ranges(&self) -> Vec<RangeId> {
+        self.counters.lock().keys().copied().collect()
+    }
+
     /// Who has taken over what was here of a range that has ended.
     pub(crate) fn given(&self, range: RangeId) -> Option<Vec<RangeId>> {
         self.given.lock().get(&range).cloned()

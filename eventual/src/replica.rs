@@ -661,6 +661,7 @@ impl Replica {
     ) -> Result<Written, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
+        self.check_not_over(state)?;
         let mut held = self.hinted(state, key)?.unwrap_or_default();
         let (deltas, folds) = self.named(state, |last| make(&held, self.actor, last), stamp)?;
         let encoded: Vec<(Dot, Bytes)> = deltas

@@ -218,7 +218,7 @@ impl Gateway {
                 }
                 let context = self.with_digest(&request, context);
                 match self.may_change(&request, &context) {
-                    Ok(()) => self.execute_through_splits(request, context).await,
+                    Ok(()) => self.execute_with_known_ranges(request, context).await,
                     Err(refused) => Err(refused),
                 }
             }

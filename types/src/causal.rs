@@ -44,7 +44,7 @@ use crate::error::ParseError;
 
 pub use clock::Clock;
 pub use committed::{Committed, Stored, log_dot};
-pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError};
+pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError, ContextSource};
 pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;

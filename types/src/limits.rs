@@ -77,6 +77,9 @@ pub const KEEP_ALIVES_MAX: usize = 4096;
 /// Most partitions of a keyspace with `hash(n)`.
 pub const PARTITIONS_MAX: u16 = 4096;
 
+/// Most ancestors of a range (earlier ranges that had its keys) that the catalog records.
+pub const RANGE_ANCESTORS_MAX: usize = 32;
+
 /// Most schemas of one keyspace: the catalog, which all nodes hold, keeps them.
 pub const SCHEMAS_MAX: usize = 64;
 

@@ -62,6 +62,11 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let awaited = self.awaited(keyspace, &request)?;
         if let Some(forwarded) = context.forwarded {
+            let range = forwarded.range;
+            // The sender's catalog differs from this node's, which has nothing to check under that ID.
+            if !keyspace.ranges.iter().any(|known| known.id == range) {
+                return Err(GatewayError::RangeMoved { range });
+            }
             let named = awaited.named.iter();
             let named = named.filter(|named| named.range.id == forwarded.range);
             let revision = self.all_here(&awaited, named, context.deadline).await?;
@@ -83,6 +88,11 @@ impl Gateway {
                 Ok(one) => held.push(one),
                 Err(lack) => lacking.push(lack),
             }
+        }
+        let catalog = self.node().catalog();
+        if let Some(lack) = lacking.iter().find(|lack| catalog.has_ended(lack.range)) {
+            let (range, handle) = (lack.range, None);
+            return Err(GatewayError::RangeEnded { range, handle });
         }
         if !lacking.is_empty() {
             lacking.sort_by_key(|lack| (lack.range, lack.node));
@@ -109,16 +119,14 @@ impl Gateway {
         let session = self.session(keyspace, Some(&wished))?;
         let named = match (session.is_some(), request.context.is_empty()) {
             (true, true) => {
-                let of_range = |(id, seen): (RangeId, &Seen)| {
-                    // A range that is no more was dropped with all that it held.
-                    let range = keyspace.ranges.iter().find(|range| range.id == id)?;
-                    Some(Named {
-                        range,
-                        seen: seen.clone(),
-                        key: None,
-                    })
+                let ranges = keyspace.ranges.iter();
+                let seen = ranges.filter(|range| session.has_seen(range.id));
+                let of_range = |range: &'a RangeView| Named {
+                    range,
+                    seen: session.wanted(range.id),
+                    key: None,
                 };
-                session.ranges().filter_map(of_range).collect()
+                seen.map(of_range).collect()
             }
             (false, false) => vec![self.named_by_context(keyspace, request)?],
             (true, false) | (false, true) => {
@@ -205,7 +213,9 @@ impl Gateway {
             let again = Instant::now() + ASK_PAUSE;
             match told {
                 Ok(revision) => return Ok((node, range, revision)),
-                Err(why) if again >= deadline => return Err(Lack { node, range, why }),
+                Err(why) if again >= deadline || self.node().catalog().has_ended(range) => {
+                    return Err(Lack { node, range, why });
+                }
                 Err(_) => tokio::time::sleep_until(again).await,
             }
         }
@@ -226,6 +236,9 @@ impl Gateway {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),
         })?;
+        if answer.has_ended {
+            self.node().note_ended(range);
+        }
         match answer.response.and_then(|answer| answer.response) {
             Some(Response::AwaitConverged(done)) => {
                 let receipt = done.receipt.unwrap_or_default();
@@ -245,19 +258,20 @@ impl Gateway {
     ) -> Result<Revision, GatewayError> {
         let mut revision = Revision::ZERO;
         for one in named {
-            revision = revision.max(self.is_here(awaited.keyspace, one, deadline).await?);
+            revision = revision.max(self.is_here(awaited, one, deadline).await?);
         }
         Ok(revision)
     }
 
     async fn is_here(
         &self,
-        keyspace: &KeyspaceView,
+        awaited: &Awaited<'_>,
         named: &Named<'_>,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
+        self.advance_for_session(&awaited.session, named.range.id);
         loop {
-            let (missing, revision) = self.lacks(keyspace, named)?;
+            let (missing, revision) = self.lacks(awaited.keyspace, named)?;
             if missing.is_empty() {
                 return Ok(revision);
             }

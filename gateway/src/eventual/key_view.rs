@@ -5,13 +5,16 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::version::CONTEXT_SOURCE_VERSION;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::live_values;
 use quorate_storage::engine::Version;
-use quorate_types::causal::{Actor, Binding, Context as Seen, Dots, Intervals, KeyState};
-use quorate_types::{Mode, Timestamp};
+use quorate_types::causal::{
+    Actor, Binding, Context as Seen, ContextSource, Dot, Dots, Intervals, KeyState, Value,
+};
+use quorate_types::{Mode, RangeId, Timestamp};
 
 use crate::eventual::typed;
 use crate::gateway::Gateway;
@@ -137,7 +140,7 @@ impl Gateway {
     ) -> Result<Bytes, GatewayError> {
         let is_mixed = keyspace.options.mode == Mode::Mixed;
         let Some(sealed) = sealed else {
-            let wanted = write.session.wanted(write.range.id);
+            let wanted = write.session.proven(write.range.id);
             let mut seen = wanted.dots;
             if is_mixed {
                 // So that what the session had not seen is counted.
@@ -177,13 +180,40 @@ impl Gateway {
         let (version, seen) = group
             .version_and_seen(&place.key)
             .map_err(crate::request::errors::range::stored)?;
-        let context = place.with_binding(self.node().cluster(), |binding| {
-            Seen::seal(&seen, binding).0
-        });
+        let live = live_values(&place.key, version.clone())
+            .map_err(crate::request::errors::range::stored)?;
+        let source = self.context_source(group.range_id(), live.iter());
         let mut shown = self.shown_version(place, version)?;
-        shown.context = context;
+        shown.context = self.seal_context(place, &seen, source);
         shown.seen = Some(seen);
         Ok(shown)
+    }
+
+    /// The source of a context that `range` issues for a key with these live values.
+    pub(crate) fn context_source<'a>(
+        &self,
+        range: RangeId,
+        mut live: impl Iterator<Item = &'a (Dot, Value)>,
+    ) -> ContextSource {
+        let now = self.node().now();
+        let shown = live.find(|(_, value)| value.is_visible(now));
+        ContextSource {
+            range,
+            shown: shown.map(|(dot, _)| *dot),
+        }
+    }
+
+    /// The context of a key for a client. It records its source once all nodes can decode that.
+    pub(crate) fn seal_context(
+        &self,
+        place: &KeyRef<'_>,
+        seen: &Dots,
+        source: ContextSource,
+    ) -> Bytes {
+        let is_understood = self.node().catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
+        place.with_binding(self.node().cluster(), |binding| {
+            Seen::seal_with_source(seen, binding, is_understood.then_some(source)).0
+        })
     }
 
     /// What clients are told of a version of a key.

@@ -5,13 +5,21 @@ use bytes::Bytes;
 use quorate_eventual::{ReadRequest, Wanted};
 use quorate_proto::v1;
 use quorate_types::Copies;
-use quorate_types::causal::{Dots, Update};
+use quorate_types::causal::{Dot, Dots, Update};
 use tokio::time::Instant;
 
 use crate::eventual::EventualWrite;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
+
+/// What a node that does not hold a key has found out about it.
+pub(crate) struct Found {
+    /// The dots that a write replaces.
+    pub(crate) dots: Dots,
+    /// The dot of one current value, if the key has any.
+    pub(crate) shown: Option<Dot>,
+}
 
 impl Gateway {
     /// Whether this node climbs a ladder itself though it does not hold the range: a holder that
@@ -47,7 +55,7 @@ impl Gateway {
         &self,
         write: &EventualWrite<'_>,
         context: &Context,
-    ) -> Result<Dots, GatewayError> {
+    ) -> Result<Found, GatewayError> {
         let place = &write.place;
         let now = Instant::now();
         let budget = write.plan.strong.first().copied().flatten();
@@ -80,14 +88,23 @@ impl Gateway {
             tokio::time::timeout_at(half, shown)
         );
         let mut seen = write.session.seen_before(place.range.id).dots;
+        let mut value = None;
         if let Ok(Ok(got)) = committed {
             let sealed = got.receipt.map(|receipt| receipt.context);
+            value = sealed.as_ref().and_then(|sealed| self.shown_in(sealed));
             let known = self.seen(place, sealed.as_ref().filter(|sealed| !sealed.is_empty()))?;
             seen.union(&known.unwrap_or_default());
         }
         if let Ok(Ok(read)) = shown {
             seen.union(read.state.context());
+            // The view is newer than the log for the values that it knows.
+            let unknown = value.filter(|dot| !read.state.context().contains(*dot));
+            let source = self.context_source(place.range.id, read.state.live());
+            value = source.shown.or(unknown);
         }
-        Ok(seen)
+        Ok(Found {
+            dots: seen,
+            shown: value,
+        })
     }
 }

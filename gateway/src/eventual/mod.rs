@@ -17,9 +17,10 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::{EventualError, ReadDone, ReadRequest, WriteDone, WriteRequest, WriteRung};
 use quorate_proto::changes;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::{Context as Seen, Dots, KeyState, Update};
+use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
 use quorate_types::{
-    Copies, Effect, Mode, NodeId, Operation, RangeId, ReadLevel, Revision, Timestamp,
+    ConflictPolicy, Copies, Effect, Mode, NodeId, Operation, RangeId, ReadLevel, Revision,
+    Timestamp,
 };
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, keyspace, range_of};
-use crate::request::receipt::as_micros;
+use crate::request::receipt::{self, as_micros};
 use crate::request::request_ids::{WriteName, wire_name};
 use crate::request::response::{Answer, detached, effect_of_batch, is_get};
 use crate::request::session_token::Seen as SessionSeen;
@@ -78,6 +79,8 @@ type Asked<R> = (Option<v1::Consistency>, R);
 pub(crate) struct EventualWritten {
     pub(crate) dot: String,
     pub(crate) state: KeyState,
+    /// The write was a delete of a key that existed, and the key is gone.
+    pub(crate) has_deleted_key: bool,
     pub(crate) receipt: v1::Receipt,
 }
 
@@ -117,6 +120,12 @@ impl Gateway {
             Seen(sealed.clone()).open(binding)
         });
         Ok(Some(seen.map_err(EventualError::from)?))
+    }
+
+    /// The dot of a value that the reader of a context was shown, if the context records one.
+    pub(crate) fn shown_in(&self, sealed: &Bytes) -> Option<Dot> {
+        let source = Seen(sealed.clone()).source(self.node().cluster().as_bytes());
+        source?.shown
     }
 
     /// Why a range did not serve a read. Where it has ended meanwhile, others have its keys, and the
@@ -210,9 +219,12 @@ impl Gateway {
             return Ok(done);
         }
         let mut seen = self.seen(place, write.context)?;
+        let mut shown = write.context.and_then(|sealed| self.shown_in(sealed));
         if is_here && seen.is_none() {
-            seen = Some(self.look_around(&write, context).await?);
+            let found = self.look_around(&write, context).await?;
+            (seen, shown) = (Some(found.dots), found.shown);
         }
+        self.advance_for_session(&write.session, place.range.id);
         let now = self.node().clock();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
         let mut deadline = context.arrived;
@@ -248,7 +260,7 @@ impl Gateway {
         };
         self.hold_eventual_writer(&request, context).await?;
         let done = self.write_through_splits(request, context).await?;
-        answer(self.written(&write, &done, context)?)
+        answer(self.written(&write, &done, shown, context)?)
     }
 
     /// Holds a write back while this node's disk is behind. One of a `mixed` keyspace that the log may
@@ -305,10 +317,12 @@ impl Gateway {
         }
     }
 
+    /// The result of a write. `shown` is the dot of a value that its context covers.
     fn written(
         &self,
         write: &EventualWrite<'_>,
         done: &WriteDone,
+        shown: Option<Dot>,
         context: &Context,
     ) -> Result<EventualWritten, GatewayError> {
         let place = &write.place;
@@ -316,33 +330,48 @@ impl Gateway {
         let rung = rung.ok_or_else(|| GatewayError::internal("a rung that was not asked for"))?;
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
+        // After a split or merge this is a successor of `place.range`, with dots of its own.
+        receipt.range = done.range.0;
         receipt.revision = done.committed.map_or(0, |revision| revision.0);
         receipt.failed = done.failed.iter().map(|why| (*why).to_owned()).collect();
         receipt.rung = u32::try_from(done.rung).unwrap_or(u32::MAX);
         receipt.replayed = done.replayed;
         receipt.tentative = place.keyspace.options.mode == Mode::Mixed && done.committed.is_none();
-        let siblings = done.state.live().len().saturating_sub(1);
+        let siblings = self.siblings_of(place.keyspace, &done.state);
         receipt.siblings = u32::try_from(siblings).unwrap_or(u32::MAX);
         if !place.keyspace.options.conflict.is_typed() && siblings > 0 {
             metrics::conflict_made(place.keyspace);
         }
-        receipt.context = place.with_binding(self.node().cluster(), |binding| {
-            Seen::seal(&planted_bugs::context(&done.state), binding).0
-        });
-        let group = self.node().group(place.range.id);
+        let source = self.context_source(done.range, done.state.live());
+        receipt.context = self.seal_context(place, &planted_bugs::context(&done.state), source);
+        let group = self.node().group(done.range);
         if let Some(group) = &group {
             group.count_request(Some(&place.key));
         }
         let seen = seen_by_writer(&write.update, done);
-        receipt.session_token = write.session.after(place.range.id, &seen, group.as_deref());
+        receipt.session_token = write.session.after(done.range, &seen, group.as_deref());
         if let Some(micros) = &mut receipt.micros {
             micros.disk = as_micros(done.stored_after);
         }
+        let removal = done.removal.as_ref();
         Ok(EventualWritten {
+            has_deleted_key: removal.is_some_and(|removal| removal.has_deleted_key(shown)),
             dot: done.dot.to_string(),
             state: done.state.clone(),
             receipt,
         })
+    }
+
+    /// The number of siblings that a read reports. Elements of a set, amounts of a counter and expired
+    /// values are not siblings.
+    fn siblings_of(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
+        let policy = keyspace.options.conflict;
+        let is_conflict_free = matches!(policy, ConflictPolicy::Counter | ConflictPolicy::Set);
+        if is_conflict_free || state.live().len() <= 1 {
+            return 0;
+        }
+        let reading = quorate_types::causal::evaluate(policy, state, self.node().now());
+        reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
     }
 
     fn eventual_place<'a>(
@@ -424,7 +453,8 @@ impl Gateway {
         };
         let answer = |written: EventualWritten| {
             Ok(v1::DeleteResponse {
-                deleted: u64::from(written.state.live().len() == 0),
+                deleted: u64::from(written.has_deleted_key),
+                revision: written.receipt.revision,
                 receipt: Some(written.receipt),
                 dot: written.dot,
                 ..v1::DeleteResponse::default()
@@ -521,6 +551,7 @@ impl Gateway {
         {
             return Ok(got);
         }
+        self.advance_for_session(views.session, place.range.id);
         let request = ReadRequest {
             range: place.range.id,
             key: place.key.clone(),
@@ -543,9 +574,8 @@ impl Gateway {
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
         let mut shown = self.shown(place, &done.state)?;
-        shown.context = place.with_binding(self.node().cluster(), |binding| {
-            Seen::seal(&planted_bugs::context(&done.state), binding).0
-        });
+        let source = self.context_source(place.range.id, done.state.live());
+        shown.context = self.seal_context(place, &planted_bugs::context(&done.state), source);
         let rung = consistency::read_rung_to_wire(views.level);
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
@@ -632,10 +662,13 @@ impl Gateway {
         budget.check_load(effect_of_batch(&results, is_read_only))?;
         let tokens = receipts.iter().map(|receipt| &receipt.session_token);
         let token = session.joined(tokens);
-        let receipt = receipts.into_iter().next().map(|receipt| v1::Receipt {
-            session_token: token,
-            ..receipt
-        });
+        let receipt = receipts
+            .into_iter()
+            .reduce(receipt::joined)
+            .map(|receipt| v1::Receipt {
+                session_token: token,
+                ..receipt
+            });
         Ok(v1::BatchResponse { results, receipt })
     }
 
@@ -672,7 +705,11 @@ impl Gateway {
                     lease: put.lease,
                 };
                 let done: v1::PutResponse = self.one_of_many(Request::Put(put), context).await?;
-                Ok((v1::OperationResult::default(), done.receipt))
+                let result = v1::OperationResult {
+                    revision: done.revision,
+                    ..v1::OperationResult::default()
+                };
+                Ok((result, done.receipt))
             }
             Some(Op::Delete(delete)) => {
                 let delete = v1::DeleteRequest {
@@ -684,7 +721,12 @@ impl Gateway {
                 };
                 let delete = Request::Delete(delete);
                 let done: v1::DeleteResponse = self.one_of_many(delete, context).await?;
-                Ok((v1::OperationResult::default(), done.receipt))
+                let result = v1::OperationResult {
+                    found: done.deleted > 0,
+                    revision: done.revision,
+                    ..v1::OperationResult::default()
+                };
+                Ok((result, done.receipt))
             }
             Some(Op::Get(get)) => {
                 let get = v1::GetRequest {

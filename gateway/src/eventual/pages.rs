@@ -28,6 +28,7 @@ impl Gateway {
         limit: PageLimit,
     ) -> Result<v1::ScanResponse, GatewayError> {
         let mut keys = scan.interval(range, bounds);
+        self.advance_for_session(scan.session, range.id);
         loop {
             let page = quorate_eventual::ScanRequest {
                 reverse: bounds.reverse,

@@ -16,5 +16,6 @@ pub(crate) mod receipt;
 pub(crate) mod request_ids;
 pub(crate) mod response;
 pub(crate) mod schema;
+pub(crate) mod session_lineage;
 pub(crate) mod session_token;
 pub(crate) mod validate;

@@ -51,8 +51,8 @@ pub struct Seen {
     pub revision: Revision,
     /// Of writes that the log may not have committed yet.
     pub dots: Dots,
-    /// Whether the dots are not those that were seen: some were left to the revision, or gaps were
-    /// filled. Then they say what a replica must have, and not what a write may replace.
+    /// Whether the dots are not those that were seen: some were left to the revision, gaps were filled,
+    /// or they come from a range that had only some of the keys. Then they say what a replica must have, and not what a write may replace.
     pub is_coarse: bool,
 }
 
@@ -199,12 +199,31 @@ impl SessionToken {
         }))
     }
 
+    /// The ranges that a token of any keyspace of `cluster` names; none if it cannot be decoded.
+    pub fn ranges_in(cluster: ClusterTag, sealed: &Bytes) -> Vec<RangeId> {
+        if sealed.len() > TOKEN_MAX_BYTES {
+            return Vec::new();
+        }
+        let body = opaque::open(Kind::Session, cluster, sealed).ok();
+        let decoded = body.and_then(Self::decode_body);
+        decoded.map_or_else(Vec::new, |(_, token)| token.ranges.into_keys().collect())
+    }
+
     /// What a replica of this range must have to serve the session.
     pub fn wanted(&self, range: RangeId) -> Seen {
-        self.ranges.get(&range).cloned().unwrap_or_else(|| Seen {
+        let mut wanted = self.ranges.get(&range).cloned().unwrap_or_else(|| Seen {
             revision: self.floor,
             ..Seen::default()
-        })
+        });
+        // The floor is a revision of another range: it does not identify writes of this one.
+        wanted.is_coarse |= self.is_at_floor(range);
+        wanted
+    }
+
+    /// Whether the revision that is wanted of a range comes from the floor.
+    pub fn is_at_floor(&self, range: RangeId) -> bool {
+        let known = self.ranges.get(&range);
+        self.floor > Revision::ZERO && known.is_none_or(|known| known.revision <= self.floor)
     }
 
     /// The ranges that it names.
@@ -225,14 +244,6 @@ impl SessionToken {
     /// Forgets a range: what was seen there is named of others.
     pub fn leave(&mut self, range: RangeId) {
         self.ranges.remove(&range);
-    }
-
-    /// Takes note that any range may hold what was seen up to a revision.
-    pub fn saw_anywhere(&mut self, revision: Revision) {
-        self.floor = self.floor.max(revision);
-        for known in self.ranges.values_mut() {
-            known.revision = known.revision.max(revision);
-        }
     }
 
     /// Forgets dots of a range but for those left: as of the revision the log has committed the
@@ -368,6 +379,11 @@ mod tests {
         }
         token.saw(RangeId(1), &dots(&[7]));
         assert_eq!(token.ranges.len(), TOKEN_RANGES_MAX);
+        assert!(
+            token.wanted(RangeId(2)).is_coarse,
+            "the floor replaces nothing"
+        );
+        assert!(!token.wanted(RangeId(ranges)).is_coarse);
         for range in 1..=ranges {
             let wanted = token.wanted(RangeId(range));
             assert!(wanted.revision >= Revision(range * 10), "range {range}");

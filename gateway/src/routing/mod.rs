@@ -4,6 +4,7 @@ pub(crate) mod attempt;
 pub(crate) mod coordinator;
 pub(crate) mod heirs;
 pub(crate) mod leader;
+pub(crate) mod newer_ranges;
 pub(crate) mod newest_catalog;
 pub(crate) mod peer;
 pub(crate) mod replica_order;

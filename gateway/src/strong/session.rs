@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::catalog::KeyspaceView;
 use quorate_eventual::{SeenBefore, Wanted};
 use quorate_proto::v1;
 use quorate_raft::Group;
@@ -24,6 +24,7 @@ use crate::request::errors::GatewayError;
 use crate::request::errors::text::shortened;
 use crate::request::key::identity_of;
 use crate::request::receipt::Spent;
+use crate::request::session_lineage::{self, Unproven};
 use crate::request::session_token::{
     Binding, KeyspaceTag, RANGE_INTERVALS_KEPT, Seen, SessionToken,
 };
@@ -52,6 +53,7 @@ pub(crate) enum Saw<'a> {
 pub(crate) struct Session {
     binding: Binding,
     token: Option<SessionToken>,
+    unproven: Unproven,
     /// As the client sent it.
     sealed: Bytes,
     /// Whether less than what was seen is better than an error.
@@ -66,6 +68,7 @@ impl Session {
         Session {
             binding,
             token: None,
+            unproven: Unproven::new(),
             sealed: Bytes::new(),
             best_available: false,
             is_mixed: false,
@@ -93,43 +96,11 @@ impl Session {
         Ok(Session {
             binding,
             token,
+            unproven: Unproven::new(),
             sealed,
             best_available: consistency.best_available,
             is_mixed: false,
         })
-    }
-
-    /// The same for a node that may know ranges later than others do. What was seen in a range that does
-    /// not serve here yet is asked of the one that has its keys.
-    fn for_catalog(mut self, catalog: &CatalogView, keyspace: &KeyspaceView) -> Session {
-        let Some(token) = &mut self.token else {
-            return self;
-        };
-        let others = token.ranges().filter(|(range, _)| !catalog.serves(*range));
-        let others: Vec<(RangeId, Seen)> = others.map(|(id, seen)| (id, seen.clone())).collect();
-        for (range, seen) in others {
-            // A replica of theirs may still wait for its first state, and what waited beside the log is
-            // not in it.
-            for heir in keyspace.heirs_of(range) {
-                token.saw(heir.id, &seen);
-                token.leave(range);
-            }
-            match catalog.range(range) {
-                Some((_, heir)) => {
-                    for parent in &heir.lineage.parents {
-                        token.saw(*parent, &seen);
-                    }
-                }
-                // Younger than this catalog: whose keys it has cannot be told.
-                None if range.0 >= catalog.wire().next_range => {
-                    token.saw_anywhere(seen.revision);
-                    let any = keyspace.ranges.iter().filter(|_| !seen.dots.is_empty());
-                    any.for_each(|range| token.saw(range.id, &seen));
-                }
-                None => {}
-            }
-        }
-        self
     }
 
     /// On the wire, with these rungs.
@@ -157,9 +128,21 @@ impl Session {
         self.token.is_some()
     }
 
-    /// The ranges of which it has seen something.
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = (RangeId, &Seen)> {
-        self.token.iter().flat_map(SessionToken::ranges)
+    /// Whether it has seen something of a range, or of a range that may be its ancestor.
+    pub(crate) fn has_seen(&self, range: RangeId) -> bool {
+        let mut named = self.token.iter().flat_map(SessionToken::ranges);
+        named.any(|(id, _)| id == range) || self.is_inferred(range)
+    }
+
+    /// Whether some of what it wants of a range may have been seen in an unrelated one.
+    fn is_inferred(&self, range: RangeId) -> bool {
+        let token = self.token.as_ref();
+        self.has_unproven(range) || token.is_some_and(|token| token.is_at_floor(range))
+    }
+
+    /// Whether it wants dots of a range that no write may replace, see [`Unproven`].
+    pub(crate) fn has_unproven(&self, range: RangeId) -> bool {
+        self.unproven.contains_key(&range)
     }
 
     /// Its token, once the logs of ranges have committed as of these revisions all that it has seen
@@ -175,8 +158,17 @@ impl Session {
         token.encode(self.binding)
     }
 
-    /// What it has seen; nothing if there is no session.
+    /// What a replica of a range must have; nothing if there is no session.
     pub(crate) fn wanted(&self, range: RangeId) -> Seen {
+        let mut wanted = self.proven(range);
+        if let Some(unproven) = self.unproven.get(&range) {
+            wanted.join(unproven);
+        }
+        wanted
+    }
+
+    /// The part of it that is known to belong to the range.
+    pub(crate) fn proven(&self, range: RangeId) -> Seen {
         let token = self.token.as_ref();
         token.map_or_else(Seen::default, |token| token.wanted(range))
     }
@@ -293,11 +285,27 @@ impl Gateway {
         if is_planted(Bug::IgnoreTokens) {
             return Ok(Session::none(self.binding(keyspace)));
         }
-        let session = Session {
+        let mut session = Session {
             is_mixed: keyspace.options.mode == Mode::Mixed,
             ..session
         };
-        Ok(session.for_catalog(&self.node().catalog(), keyspace))
+        if let Some(token) = &mut session.token {
+            let catalog = self.node().catalog();
+            session.unproven = session_lineage::translate(token, &catalog, keyspace);
+        }
+        Ok(session)
+    }
+
+    /// Advances the log of a range to a revision that a session may have seen in another range. The
+    /// views of an idle range would never reach it otherwise.
+    pub(crate) fn advance_for_session(&self, session: &Session, range: RangeId) {
+        if session.is_inferred(range)
+            && let Some(group) = self.node().group(range)
+            && let revision = session.wanted(range).revision
+            && group.closed() < revision
+        {
+            group.close_in_background(revision, CATCH_UP_MAX);
+        }
     }
 
     /// What tokens of a keyspace are bound to.

@@ -134,12 +134,14 @@ impl Gateway {
         let context = Self::write_context(keyspace, operation, consistency.as_ref(), context)?;
         let session = self.session(keyspace, consistency.as_ref())?;
         let (range, key) = range_of(keyspace, key, &context)?;
+        // A write replaces unproven dots only by waiting until the log has committed them.
+        let looks = operation != Operation::Write || session.has_unproven(range.id);
         Ok(Write {
             range,
             key,
             name: self.name_of(id)?,
             session,
-            looks: operation != Operation::Write,
+            looks,
             leases: Vec::new(),
             context,
         })

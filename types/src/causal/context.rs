@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use super::encoding::{DecodeError, Reader, Writer};
 use super::{Actor, Dot, Dots};
+use crate::ids::RangeId;
 use crate::stable_hash::stable_hash;
 
 const VERSION: u8 = 1;
@@ -37,6 +38,16 @@ pub struct Binding<'a> {
     pub keyspace: &'a [u8],
     /// The key.
     pub key: &'a [u8],
+}
+
+/// Where a context was issued, and what its reader was shown. Contexts issued before cluster
+/// version 9 do not record it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ContextSource {
+    /// The range that issued the context. Its dots are valid there and in that range's successors.
+    pub range: RangeId,
+    /// The dot of one value that the reader was shown; `None` if the key was absent.
+    pub shown: Option<Dot>,
 }
 
 /// Why a context is refused. Nothing was stored, and a retry with it fails again: read the
@@ -87,11 +98,26 @@ impl Context {
     /// Seals what a reader of a key has seen: version byte, length of all that follows,
     /// CRC-32 of all that follows it, short hashes of cluster, keyspace and key, dots.
     pub fn seal(seen: &Dots, binding: &Binding<'_>) -> Self {
+        Self::seal_with_source(seen, binding, None)
+    }
+
+    /// As [`Context::seal`]. The source follows the dots: the range, then the dot, if there is one.
+    pub fn seal_with_source(
+        seen: &Dots,
+        binding: &Binding<'_>,
+        source: Option<ContextSource>,
+    ) -> Self {
         let mut body = Writer::default();
         body.raw(&short_hash(binding.cluster));
         body.raw(&short_hash(binding.keyspace));
         body.raw(&stable_hash(binding.key).to_be_bytes());
         seen.encode(&mut body);
+        if let Some(source) = source {
+            body.number(source.range.0);
+            if let Some(dot) = source.shown {
+                body.dot(dot);
+            }
+        }
         let body = body.finish_vec();
         let mut sealed = Writer::versioned(VERSION);
         sealed.count(CHECKSUM_BYTES + body.len());
@@ -123,8 +149,21 @@ impl Context {
             return Err(ContextError::OtherKey);
         }
         let seen = Dots::decode(&mut from).map_err(ContextError::Malformed)?;
-        from.finish().map_err(ContextError::Malformed)?;
+        decode_source(from).map_err(ContextError::Malformed)?;
         Ok(seen)
+    }
+
+    /// The source of a context of any keyspace and key of `cluster`. Returns `None` if the context
+    /// records none, is corrupt, or belongs to another cluster.
+    pub fn source(&self, cluster: &[u8]) -> Option<ContextSource> {
+        let mut from = self.unsealed().ok()?;
+        if from.raw("context", SHORT_HASH_BYTES).ok()? != short_hash(cluster)[..] {
+            return None;
+        }
+        from.raw("context", SHORT_HASH_BYTES + KEY_HASH_BYTES)
+            .ok()?;
+        Dots::decode(&mut from).ok()?;
+        decode_source(from).ok()?
     }
 
     /// The body, after length, version and checksum were looked at.
@@ -178,6 +217,17 @@ impl Context {
         }
         Ok(())
     }
+}
+
+/// Decodes the bytes that follow the dots.
+fn decode_source(mut from: Reader) -> Result<Option<ContextSource>, DecodeError> {
+    if from.is_at_end() {
+        return Ok(None);
+    }
+    let range = RangeId(from.number("range")?);
+    let shown = (!from.is_at_end()).then(|| from.dot()).transpose()?;
+    from.finish()?;
+    Ok(Some(ContextSource { range, shown }))
 }
 
 fn short_hash(bytes: &[u8]) -> [u8; SHORT_HASH_BYTES] {

@@ -220,6 +220,10 @@ impl Reader {
         }
     }
 
+    pub(super) fn is_at_end(&self) -> bool {
+        self.rest.is_empty()
+    }
+
     /// All that is left.
     pub(super) fn rest(self) -> Bytes {
         self.rest

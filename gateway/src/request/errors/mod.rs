@@ -189,6 +189,11 @@ pub enum GatewayError {
     /// This node does not hold the range, though another thought so. No effect.
     #[error("this node has no replica of range {range}")]
     RangeMoved { range: RangeId },
+    /// A session token or a context was issued by a range that is newer than this node's catalog. No effect.
+    #[error(
+        "the session token or context refers to range {range}, which this node does not know to be serving yet; retry, or use another node"
+    )]
+    RangeUnknown { range: RangeId },
     /// The range ended while the request was under way: others have its keys. No effect, unless there
     /// is a handle: then an earlier attempt may have had one.
     #[error(
@@ -459,6 +464,7 @@ impl GatewayError {
             | Self::NoMajority { .. }
             | Self::RangeMoved { .. }
             | Self::RangeEnded { .. }
+            | Self::RangeUnknown { .. }
             | Self::NotCaughtUp { .. }
             | Self::SessionBehind { .. }
             | Self::StalenessExceeded { .. }
@@ -499,7 +505,9 @@ impl GatewayError {
             Self::CatalogUnknown | Self::Restoring(_) | Self::NoLeader { .. } => Reason::NoLeader,
             Self::NoMajority { .. } => Reason::NoMajority,
             Self::RangeMoved { .. } | Self::RangeEnded { .. } => Reason::RangeMoved,
-            Self::NotCaughtUp { .. } | Self::SessionBehind { .. } => Reason::NotCaughtUp,
+            Self::NotCaughtUp { .. } | Self::SessionBehind { .. } | Self::RangeUnknown { .. } => {
+                Reason::NotCaughtUp
+            }
             Self::NotConverged { .. } => Reason::NotConverged,
             Self::StalenessExceeded { .. } => Reason::StalenessExceeded,
             Self::TimedOut
@@ -565,6 +573,7 @@ impl GatewayError {
             | Self::NoMajority { .. }
             | Self::RangeMoved { .. }
             | Self::RangeEnded { handle: None, .. }
+            | Self::RangeUnknown { .. }
             | Self::NotCaughtUp { .. }
             | Self::SessionBehind { .. }
             | Self::NotConverged { .. }
@@ -643,7 +652,9 @@ impl GatewayError {
                 put("missing", named(missing));
                 put("levels", "stale, bounded".to_owned());
             }
-            Self::RangeMoved { range } => put("range", range.to_string()),
+            Self::RangeMoved { range } | Self::RangeUnknown { range } => {
+                put("range", range.to_string())
+            }
             Self::RangeEnded { range, handle } => {
                 put("range", range.to_string());
                 if let Some(handle) = handle {

@@ -1,0 +1,191 @@
+//! Requests whose session token or context was issued by a range that does not serve in this node's
+//! catalog yet, because the node has missed a split, a merge or a new keyspace.
+//!
+//! The dots of such a range mean other writes, or none, in the ranges that the node knows. The request
+//! waits until the node has caught up, and is otherwise refused with a retryable error.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use quorate_cluster::catalog::CatalogView;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::RangeId;
+use quorate_types::causal::Context as CausalContext;
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::response::receipt_in;
+use crate::request::session_token::SessionToken;
+
+/// Maximum time that a request waits for this node to learn of a range, among near nodes.
+const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause between two attempts to learn of it.
+const LEARN_PAUSE: Duration = Duration::from_millis(20);
+
+/// The parts of a request that contain dots.
+struct CausalFields<'a> {
+    token: Option<&'a Bytes>,
+    context: Option<&'a Bytes>,
+    best_available: bool,
+}
+
+impl<'a> CausalFields<'a> {
+    fn of(request: &'a Request) -> CausalFields<'a> {
+        let (consistency, context) = match request {
+            Request::Put(v1::PutRequest {
+                consistency,
+                context,
+                ..
+            })
+            | Request::Delete(v1::DeleteRequest {
+                consistency,
+                context,
+                ..
+            })
+            | Request::Update(v1::UpdateRequest {
+                consistency,
+                context,
+                ..
+            }) => (consistency.as_ref(), context.as_ref()),
+            Request::Get(v1::GetRequest { consistency, .. })
+            | Request::Scan(v1::ScanRequest { consistency, .. })
+            | Request::Query(v1::QueryRequest { consistency, .. })
+            | Request::Aggregate(v1::AggregateRequest { consistency, .. })
+            | Request::Batch(v1::BatchRequest { consistency, .. })
+            | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
+            | Request::Txn(v1::TxnRequest { consistency, .. })
+            | Request::History(v1::HistoryRequest { consistency, .. }) => {
+                (consistency.as_ref(), None)
+            }
+            Request::AwaitConverged(awaited) => {
+                return CausalFields {
+                    token: Some(&awaited.session_token),
+                    context: Some(&awaited.context),
+                    best_available: false,
+                };
+            }
+            Request::Outcome(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseShow(_) => (None, None),
+        };
+        CausalFields {
+            token: consistency.map(|consistency| &consistency.session_token),
+            context,
+            best_available: consistency.is_some_and(|consistency| consistency.best_available),
+        }
+    }
+}
+
+/// Whether a range is unknown to a catalog, or still waits there for its parents to end.
+fn is_newer(catalog: &CatalogView, range: RangeId) -> bool {
+    match catalog.range(range) {
+        Some((_, known)) => !known.lineage.parents.is_empty() && !catalog.serves(range),
+        None => range.0 >= catalog.wire().next_range,
+    }
+}
+
+impl Gateway {
+    /// Serves a request once this node knows the ranges that issued its session token and its context.
+    ///
+    /// # Errors
+    ///
+    /// `NOT_CAUGHT_UP` if the node fails to learn of one of them in time. With `best_available`, the
+    /// token's entry for that range is skipped instead, and the receipt reports it.
+    pub(crate) async fn execute_with_known_ranges(
+        &self,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError> {
+        let fields = CausalFields::of(&request);
+        let token = fields.token.filter(|token| !token.is_empty());
+        let mut ranges = token.map_or_else(Vec::new, |token| {
+            SessionToken::ranges_in(self.cluster(), token)
+        });
+        let source = fields.context.and_then(|sealed| {
+            CausalContext(sealed.clone()).source(self.node().cluster().as_bytes())
+        });
+        // First, so that it is the one reported: a context cannot be skipped.
+        let issuer = source.map(|source| source.range);
+        ranges.splice(..0, issuer);
+        let mut skipped = self.first_newer(&ranges);
+        if skipped.is_some() {
+            Box::pin(self.learn_ranges(&ranges, context.deadline)).await;
+            skipped = self.first_newer(&ranges);
+        }
+        if let Some(range) = skipped
+            && (!fields.best_available || skipped == issuer)
+        {
+            return Err(GatewayError::RangeUnknown { range });
+        }
+        let mut response = self.execute_through_splits(request, context).await?;
+        if let Some(range) = skipped
+            && let Some(receipt) = receipt_in(&mut response)
+        {
+            let missing = format!("writes of range {range} {}", receipt.session_missing);
+            missing.trim_end().clone_into(&mut receipt.session_missing);
+        }
+        Ok(response)
+    }
+
+    fn first_newer(&self, ranges: &[RangeId]) -> Option<RangeId> {
+        if ranges.is_empty() {
+            return None;
+        }
+        let catalog = self.node().catalog();
+        ranges.iter().copied().find(|id| is_newer(&catalog, *id))
+    }
+
+    /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
+    async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = self.node().time_for(LEARN_TIMEOUT).min(left / 2);
+        let mut catalogs = self.node().watch_catalog();
+        let learned = catalogs.wait_for(|catalog| !ranges.iter().any(|id| is_newer(catalog, *id)));
+        let learned = async { drop(learned.await) };
+        let asking = async {
+            while let Some(range) = self.first_newer(ranges) {
+                // On failure the loop asks again.
+                let _ = self.learn_range(range).await;
+                self.ask_whether_parent_ended(range, timeout).await;
+                tokio::time::sleep(LEARN_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = learned => {}
+            () = tokio::time::sleep(timeout) => {}
+            () = asking => {}
+        }
+    }
+
+    /// Asks the replicas of a range's parent whether the parent has ended. A token does not prove it,
+    /// because any client can construct one.
+    async fn ask_whether_parent_ended(&self, range: RangeId, timeout: Duration) {
+        let catalog = self.node().catalog();
+        let pending = catalog.range(range).filter(|_| !catalog.serves(range));
+        let Some(&parent) = pending.and_then(|(_, range)| range.lineage.parents.first()) else {
+            return;
+        };
+        let context = Context::new(Instant::now(), Instant::now() + timeout);
+        // An empty request is refused at once, and every refusal reports whether the range has ended.
+        let ask = |node| {
+            let request = Request::Get(v1::GetRequest::default());
+            self.forward(node, parent, request, &context, timeout)
+        };
+        let replicas = catalog.replicas(parent).iter().copied();
+        let peers = replicas.filter(|node| *node != self.node_id());
+        let mut responses: FuturesUnordered<_> = peers.map(ask).collect();
+        while let Some(response) = responses.next().await {
+            if response.is_ok_and(|response| response.has_ended) {
+                self.node().note_ended(parent);
+                return;
+            }
+        }
+    }
+}
