@@ -3,11 +3,8 @@
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::text::{TextError, place_after, text_of};
-use crate::tree::{DocumentError, Form, Kind, Map, Node, Scalar};
+use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_DEEP};
 use crate::{number, parse as parse_document};
-
-/// Deepest nesting, as the library has it.
-const DEPTH_MAX: usize = 127;
 
 /// Why a file is no JSON of a type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,7 +66,7 @@ impl<'a> Walk<'a> {
     fn node(&mut self, depth: usize) -> Result<Node, DocumentError> {
         let first = self.peek();
         if depth > DEPTH_MAX {
-            return Err(self.wrong(self.at, "it is nested too deep"));
+            return Err(self.wrong(self.at, TOO_DEEP));
         }
         Ok(match first {
             b'{' => Node::Map(self.map(depth)?),

@@ -1,6 +1,10 @@
 //! Numbers as texts: what each form takes for one, and the same number as JSON writes it. Nothing is
 //! rounded, however many digits there are.
 
+/// Maximum number of hexadecimal, octal or binary digits that are converted to decimal. The
+/// conversion takes quadratic time; a longer number has no JSON form.
+const RADIX_DIGITS_MAX: usize = 1024;
+
 /// Whether JSON takes a text for a number.
 pub fn is_json(text: &str) -> bool {
     let rest = text.strip_prefix('-').unwrap_or(text);
@@ -79,23 +83,32 @@ pub fn to_json(text: &str) -> Option<String> {
     Some(format!("{sign}{whole}{rest}")).filter(|text| is_json(text))
 }
 
-/// Digits of another radix as decimal ones.
+/// Converts digits of another radix to decimal. Returns `None` above [`RADIX_DIGITS_MAX`] digits.
 fn decimal(digits: &str, radix: u32) -> Option<String> {
-    // The smallest digit first.
-    let mut decimal: Vec<u32> = vec![0];
-    for digit in digits.chars() {
-        let mut carry = digit.to_digit(radix)?;
-        for place in &mut decimal {
-            let value = *place * radix + carry;
-            (*place, carry) = (value % 10, value / 10);
+    /// A limb holds nine decimal digits, so a limb times seven hexadecimal digits fits 64 bits.
+    const LIMB: u64 = 1_000_000_000;
+    if digits.len() > RADIX_DIGITS_MAX {
+        return None;
+    }
+    // The least significant limb comes first.
+    let mut limbs: Vec<u64> = vec![0];
+    for chunk in digits.as_bytes().chunks(7) {
+        let (mut factor, mut carry) = (1, 0);
+        for digit in chunk {
+            factor *= u64::from(radix);
+            carry = carry * u64::from(radix) + u64::from(char::from(*digit).to_digit(radix)?);
         }
-        while carry > 0 {
-            decimal.push(carry % 10);
-            carry /= 10;
+        for limb in &mut limbs {
+            let value = *limb * factor + carry;
+            (*limb, carry) = (value % LIMB, value / LIMB);
+        }
+        if carry > 0 {
+            limbs.push(carry);
         }
     }
-    let digits = decimal.into_iter().rev();
-    digits.map(|digit| char::from_digit(digit, 10)).collect()
+    let highest = limbs.pop()?.to_string();
+    let lower = limbs.iter().rev().map(|limb| format!("{limb:09}"));
+    Some(std::iter::once(highest).chain(lower).collect())
 }
 
 #[cfg(test)]
@@ -119,6 +132,8 @@ mod tests {
             ("1.e3", Some("1.0e3")),
             ("0x1F", Some("31")),
             ("0xffffffffffffffffffff", Some("1208925819614629174706175")),
+            ("0x3b9aca00", Some("1000000000")),
+            ("0x000000000", Some("0")),
             ("0o17", Some("15")),
             (".inf", None),
             ("-.inf", None),

@@ -12,47 +12,40 @@ use crate::yaml::other_reading;
 pub struct Readings {
     /// The document; numbers that have no 64 bits for it are rounded.
     pub value: Value,
-    /// Other values by place, as a JSON Pointer (RFC 6901).
-    pub others: Vec<(String, Value)>,
+    /// The same document with the other reading of every ambiguous scalar, if it has any.
+    pub other: Option<Value>,
 }
 
 impl Readings {
     /// Of a document. Tags of its own are passed over.
     pub fn of(document: &Node) -> Readings {
-        let mut others = Vec::new();
-        let value = value(document, &mut String::new(), &mut others);
-        Readings { value, others }
+        let other_or_usual = |scalar: &Scalar| other(scalar).unwrap_or_else(|| usual(scalar));
+        Readings {
+            value: value(document, usual),
+            other: is_ambiguous(document).then(|| value(document, other_or_usual)),
+        }
     }
 }
 
-fn value(node: &Node, path: &mut String, others: &mut Vec<(String, Value)>) -> Value {
-    let mut part = |name: &str, node: &Node| {
-        let end = path.len();
-        path.push('/');
-        path.push_str(&name.replace('~', "~0").replace('/', "~1"));
-        let value = value(node, path, others);
-        path.truncate(end);
-        value
-    };
+fn value(node: &Node, read: fn(&Scalar) -> Value) -> Value {
     match node {
-        Node::Tagged(tagged) => value(&tagged.node, path, others),
-        Node::List(list) => {
-            let values = list.iter().enumerate();
-            let values = values.map(|(at, node)| part(&at.to_string(), node));
-            values.collect()
-        }
+        Node::Tagged(tagged) => value(&tagged.node, read),
+        Node::List(list) => list.iter().map(|node| value(node, read)).collect(),
         Node::Map(map) => {
-            let entries = map
-                .iter()
-                .map(|(name, node)| (name.clone(), part(name, node)));
+            let entries = map.iter();
+            let entries = entries.map(|(name, node)| (name.clone(), value(node, read)));
             Value::Object(entries.collect())
         }
-        Node::Scalar(scalar) => {
-            if let Some(other) = other(scalar) {
-                others.push((path.clone(), other));
-            }
-            usual(scalar)
-        }
+        Node::Scalar(scalar) => read(scalar),
+    }
+}
+
+fn is_ambiguous(node: &Node) -> bool {
+    match node {
+        Node::Tagged(tagged) => is_ambiguous(&tagged.node),
+        Node::List(list) => list.iter().any(is_ambiguous),
+        Node::Map(map) => map.values().any(is_ambiguous),
+        Node::Scalar(scalar) => other(scalar).is_some(),
     }
 }
 

@@ -6,19 +6,66 @@ use toml::de::{DeTable, DeValue};
 use crate::json;
 use crate::number;
 use crate::text::place_after;
-use crate::tree::{DocumentError, Form, Kind, Map, Node, Scalar};
+use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_DEEP};
+
+/// Maximum size of a written document. Each table header repeats the names of all its parents.
+const WRITTEN_MAX_BYTES: usize = 64 << 20;
 
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
-    let table = DeTable::parse(text).map_err(|error| {
-        let at = error.span().map_or(0, |span| span.start).min(text.len());
-        let (line, column) = place_after(text.get(..at).unwrap_or_default());
+    let syntax_error = |offset: usize, problem: &str| {
+        let (line, column) = place_after(text.get(..offset.min(text.len())).unwrap_or_default());
         DocumentError::Syntax {
             line,
             column,
-            problem: error.message().to_owned(),
+            problem: problem.to_owned(),
         }
-    })?;
-    Ok(Node::Map(map(table.into_inner(), text)))
+    };
+    // Unlike `parse`, this also returns an invalid document, so that it can be dropped safely.
+    let (table, errors) = DeTable::parse_recoverable(text);
+    let table = table.into_inner();
+    let error = match errors.first() {
+        Some(error) => {
+            let offset = error.span().map_or(0, |span| span.start);
+            Some(syntax_error(offset, error.message()))
+        }
+        None => find_too_deep(&table).map(|offset| syntax_error(offset, TOO_DEEP)),
+    };
+    match error {
+        Some(error) => {
+            drop_iteratively(table);
+            Err(error)
+        }
+        None => Ok(Node::Map(map(table, text))),
+    }
+}
+
+/// Returns the byte offset of a value below [`DEPTH_MAX`] levels. The parser limits dotted keys and
+/// inline tables separately, so their combination can be thousands of levels deep.
+fn find_too_deep(table: &DeTable<'_>) -> Option<usize> {
+    let mut pending: Vec<_> = table.values().map(|value| (value, 1)).collect();
+    while let Some((value, depth)) = pending.pop() {
+        match value.get_ref() {
+            _ if depth > DEPTH_MAX => return Some(value.span().start),
+            DeValue::Array(list) => pending.extend(list.iter().map(|item| (item, depth + 1))),
+            DeValue::Table(table) => pending.extend(table.values().map(|item| (item, depth + 1))),
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Drops a table of any depth without recursion.
+fn drop_iteratively(table: DeTable<'_>) {
+    let mut pending = vec![DeValue::Table(table)];
+    while let Some(value) = pending.pop() {
+        match value {
+            DeValue::Array(list) => pending.extend(list.into_iter().map(Spanned::into_inner)),
+            DeValue::Table(table) => {
+                pending.extend(table.into_iter().map(|(_, item)| item.into_inner()));
+            }
+            _ => {}
+        }
+    }
 }
 
 fn map(table: DeTable<'_>, source: &str) -> Map {
@@ -67,6 +114,9 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
 
 /// What stands under a heading: first what fits into a line, then tables of their own.
 fn table(map: &Map, path: &str, text: &mut String) -> Result<(), String> {
+    if text.len() > WRITTEN_MAX_BYTES {
+        return Err(format!("it exceeds {WRITTEN_MAX_BYTES} bytes"));
+    }
     let is_table = |value: &Node| match value {
         Node::Map(_) => true,
         Node::List(list) => !list.is_empty() && list.iter().all(|one| one.as_map().is_some()),

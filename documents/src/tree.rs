@@ -6,6 +6,12 @@
 use indexmap::IndexMap;
 use thiserror::Error;
 
+/// Maximum nesting depth of a parsed document, after YAML aliases and TOML dotted keys are expanded.
+/// Cloning, comparing, writing and dropping a [`Node`] recurse once per level.
+pub(crate) const DEPTH_MAX: usize = 127;
+/// The error message for a document that exceeds [`DEPTH_MAX`].
+pub(crate) const TOO_DEEP: &str = "it is nested too deep";
+
 /// How a document is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {

@@ -8,12 +8,15 @@ use base64::engine::general_purpose::STANDARD;
 use granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, StructureStyle, Tag};
 
 use crate::number;
-use crate::tree::{DocumentError, Kind, Map, Node, Scalar, Tagged};
+use crate::tree::{DEPTH_MAX, DocumentError, Kind, Map, Node, Scalar, TOO_DEEP, Tagged};
 
-/// Deepest nesting, as JSON's.
-const DEPTH_MAX: usize = 127;
 /// Most that aliases may add to a document, bytes: a few lines of them can stand for all memory.
 const ALIASES_MAX_BYTES: usize = 64 << 20;
+/// Below that maximum, the aliases of a text may add this much, plus an amount per byte of the text.
+const ALIASES_BASE_BYTES: usize = 8 << 20;
+const ALIASES_BYTES_PER_TEXT_BYTE: usize = 256;
+/// Maximum length of the prefix that a `%TAG` directive defines. The parser copies it for each use.
+const TAG_PREFIX_MAX_BYTES: usize = 256;
 /// What a node takes beside its texts, bytes.
 const NODE_BYTES: usize = 64;
 
@@ -105,11 +108,18 @@ pub(crate) fn lines_of_entries(text: &str) -> Option<Vec<(String, &str)>> {
     )
 }
 
+/// The node that an anchor names.
+struct Anchored {
+    node: Node,
+    size_bytes: usize,
+    /// Levels of nesting below the node.
+    height: usize,
+}
+
 struct Reader<'a> {
     text: &'a str,
     events: Parser<'a, granit_parser::StrInput<'a>>,
-    /// What anchors stand for, and its size.
-    anchors: HashMap<usize, (Node, usize)>,
+    anchors: HashMap<usize, Anchored>,
     /// What was copied for anchors and aliases, bytes.
     copied: usize,
     /// Where the last document began.
@@ -130,7 +140,13 @@ impl<'a> Reader<'a> {
 
     fn next(&mut self) -> Result<(Event<'a>, Span), DocumentError> {
         match self.events.next_event() {
-            Some(Ok(next)) => Ok(next),
+            Some(Ok((event, span))) => match event.tag() {
+                Some(tag) if tag.handle().len() > TAG_PREFIX_MAX_BYTES => {
+                    let problem = format!("a tag prefix exceeds {TAG_PREFIX_MAX_BYTES} bytes");
+                    Err(wrong(&span, problem))
+                }
+                Some(_) | None => Ok((event, span)),
+            },
             Some(Err(error)) => Err(scan_error(&error)),
             None => Ok((Event::StreamEnd, Span::default())),
         }
@@ -158,10 +174,10 @@ impl<'a> Reader<'a> {
         depth: usize,
     ) -> Result<Node, DocumentError> {
         if depth > DEPTH_MAX {
-            return Err(wrong(&span, "it is nested too deep"));
+            return Err(wrong(&span, TOO_DEEP));
         }
         let (anchor, tag, node) = match event {
-            Event::Alias(anchor) => return self.alias(anchor, &span),
+            Event::Alias(anchor) => return self.alias(anchor, depth, &span),
             Event::Scalar(text, style, anchor, tag) => {
                 let written = span.slice(self.text).filter(|written| {
                     let one_line = !matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
@@ -184,27 +200,38 @@ impl<'a> Reader<'a> {
             Some(_) | None => node,
         };
         if anchor > 0 {
-            let size = size(&node);
-            self.copy(size, &span)?;
-            self.anchors.insert(anchor, (node.clone(), size));
+            let size_bytes = size(&node);
+            self.copy(size_bytes, &span)?;
+            let anchored = Anchored {
+                node: node.clone(),
+                size_bytes,
+                height: height(&node),
+            };
+            self.anchors.insert(anchor, anchored);
         }
         Ok(node)
     }
 
     fn copy(&mut self, size: usize, span: &Span) -> Result<(), DocumentError> {
         self.copied += size;
-        if self.copied > ALIASES_MAX_BYTES {
+        let proportional = self.text.len().saturating_mul(ALIASES_BYTES_PER_TEXT_BYTE);
+        if self.copied > ALIASES_MAX_BYTES.min(proportional.saturating_add(ALIASES_BASE_BYTES)) {
             Err(wrong(span, "its aliases stand for too much"))
         } else {
             Ok(())
         }
     }
 
-    fn alias(&mut self, anchor: usize, span: &Span) -> Result<Node, DocumentError> {
-        let size = self.anchors.get(&anchor).map(|(_, size)| *size);
-        self.copy(size.unwrap_or_default(), span)?;
-        let found = self.anchors.get(&anchor).map(|(node, _)| node.clone());
-        found.ok_or_else(|| wrong(span, "an alias within what it stands for"))
+    /// Copies an anchored node to a position at `depth`.
+    fn alias(&mut self, anchor: usize, depth: usize, span: &Span) -> Result<Node, DocumentError> {
+        let Some(anchored) = self.anchors.get(&anchor) else {
+            return Err(wrong(span, "an alias within what it stands for"));
+        };
+        if depth + anchored.height > DEPTH_MAX {
+            return Err(wrong(span, TOO_DEEP));
+        }
+        self.copy(anchored.size_bytes, span)?;
+        Ok(self.anchors[&anchor].node.clone())
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, DocumentError> {
@@ -234,7 +261,7 @@ impl<'a> Reader<'a> {
                     continue;
                 }
                 Event::Scalar(text, ..) => text.into_owned(),
-                Event::Alias(anchor) => match self.alias(anchor, &span)? {
+                Event::Alias(anchor) => match self.alias(anchor, depth, &span)? {
                     Node::Scalar(scalar) => scalar.text,
                     _ => return Err(wrong(&span, "a name is a text")),
                 },
@@ -277,7 +304,9 @@ fn maps_of(value: Node) -> Option<Vec<Map>> {
 fn size(node: &Node) -> usize {
     NODE_BYTES
         + match node {
-            Node::Scalar(scalar) => 2 * scalar.text.len(),
+            Node::Scalar(scalar) => {
+                scalar.text.len() + scalar.written.as_deref().map_or(0, str::len)
+            }
             Node::List(list) => list.iter().map(size).sum(),
             Node::Map(map) => map
                 .iter()
@@ -285,6 +314,17 @@ fn size(node: &Node) -> usize {
                 .sum(),
             Node::Tagged(tagged) => tagged.tag.len() + size(&tagged.node),
         }
+}
+
+/// The number of levels of nesting below a node.
+fn height(node: &Node) -> usize {
+    let highest_child = match node {
+        Node::Scalar(_) => None,
+        Node::List(list) => list.iter().map(height).max(),
+        Node::Map(map) => map.values().map(height).max(),
+        Node::Tagged(tagged) => return height(&tagged.node),
+    };
+    highest_child.map_or(0, |height| height + 1)
 }
 
 /// Whether a tag is the document's own, and no word of YAML itself.

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
-use quorate_documents::{Form, Readings, line, parse, parse_all_yaml, write, write_like};
+use quorate_documents::{
+    DocumentError, Form, Node, Readings, line, parse, parse_all_yaml, write, write_like,
+};
 use serde_json::json;
 
 #[track_caller]
@@ -63,7 +65,7 @@ fn anchors_and_merge_keys_are_followed() {
         let uses = vec![format!("*{of}"); 9].join(",");
         bomb.push_str(&format!("{name}: &{name} [{uses}]\n"));
     }
-    check(&bomb, Form::Yaml, Err("line 6"));
+    check(&bomb, Form::Yaml, Err("line 5"));
 }
 
 #[test]
@@ -188,13 +190,71 @@ fn schemas_see_both_readings() {
         readings.value,
         json!({"a": ["NO", "0080", 12e7, 1.5], "b/c": "0"})
     );
-    let others = [
-        ("/a/0", json!(false)),
-        ("/a/1", json!(80)),
-        ("/a/2", json!("12e7")),
-    ];
-    let others = others.map(|(path, value)| (path.to_owned(), value));
-    assert_eq!(readings.others, others);
+    let other = json!({"a": [false, 80, "12e7", 1.5], "b/c": "0"});
+    assert_eq!(readings.other, Some(other));
+    assert_eq!(Readings::of(&Node::text("NO")).other, None);
+}
+
+fn problem_of(text: &str, form: Form) -> Option<String> {
+    match parse(text, form) {
+        Ok(_) => None,
+        Err(DocumentError::Syntax { problem, .. }) => Some(problem),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+#[test]
+fn depth_is_limited_after_aliases_and_merge_keys_are_expanded() {
+    let nested = |depth, inner| format!("{}{inner}{}", "[".repeat(depth), "]".repeat(depth));
+    let aliased = |depth| format!("a: &a {}\nb: {}\n", nested(100, "1"), nested(depth, "*a"));
+    assert_eq!(problem_of(&aliased(26), Form::Yaml), None);
+    let merged = format!(
+        "a: &a {{x: !tag {}}}\nb: {}\n",
+        nested(100, "1"),
+        nested(26, "{<<: *a}")
+    );
+    for text in [aliased(27), merged] {
+        let problem = problem_of(&text, Form::Yaml);
+        assert_eq!(problem.as_deref(), Some("it is nested too deep"));
+    }
+}
+
+#[test]
+fn expansion_of_aliases_is_proportional_to_the_text() {
+    let copies = |count| {
+        let (list, aliases) = ("1,".repeat(1000), "*a,".repeat(count));
+        format!("a: &a [{list}]\nb: [{aliases}]\n")
+    };
+    assert_eq!(problem_of(&copies(100), Form::Yaml), None);
+    let problem = problem_of(&copies(200), Form::Yaml);
+    assert_eq!(problem.as_deref(), Some("its aliases stand for too much"));
+    let tagged = format!("%TAG !e! tag:{}\n--- !e!a 1", "x".repeat(300));
+    let problem = problem_of(&tagged, Form::Yaml);
+    assert_eq!(problem.as_deref(), Some("a tag prefix exceeds 256 bytes"));
+}
+
+#[test]
+fn depth_of_toml_counts_dotted_keys_within_inline_tables() {
+    let nested = |tables| {
+        let key = ["a"; 70].join(".");
+        let open = format!("{key} = {{").repeat(tables);
+        format!("{open}b = 1{}\n", "}".repeat(tables))
+    };
+    assert_eq!(problem_of(&nested(1), Form::Toml), None);
+    for tables in [2, 78] {
+        let problem = problem_of(&nested(tables), Form::Toml);
+        assert_eq!(problem.as_deref(), Some("it is nested too deep"));
+        // A later error must not drop the deep table recursively either.
+        assert!(problem_of(&(nested(tables) + "a = 2"), Form::Toml).is_some());
+    }
+}
+
+#[test]
+fn a_very_long_hexadecimal_number_is_read_as_text() {
+    let read = |text: &str| Readings::of(&parse(text, Form::Yaml).unwrap()).value;
+    assert_eq!(read(&format!("0x{}", "f".repeat(1024))), json!(f64::MAX));
+    let long = format!("0x{}", "f".repeat(1025));
+    assert_eq!(read(&long), json!(long));
 }
 
 proptest! {

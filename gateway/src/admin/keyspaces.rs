@@ -51,7 +51,7 @@ impl Gateway {
             .as_ref()
             .and_then(|it| it.survive().parse().ok());
         let options = from_wire(&wire, defaults(&catalog, survive)).map_err(bad_options)?;
-        self.schemas().check_all(&options)?;
+        self.schemas().check_new(&options, None, deadline).await?;
         let name = request.name.as_str();
         let splitting = splitting(&request.split)?;
         let catalog = self
@@ -102,7 +102,9 @@ impl Gateway {
         let wire = request.options.unwrap_or_default();
         let next = from_wire(&wire, present.options.clone()).map_err(bad_options)?;
         unchangeable(&present.options, &next)?;
-        self.schemas().check_all(&next)?;
+        self.schemas()
+            .check_new(&next, Some(&present.options), deadline)
+            .await?;
         let name = request.name.as_str();
         let splitting = splitting(&request.split)?;
         let catalog = self

@@ -76,7 +76,8 @@ impl EtcdStore {
     ) -> Result<PutResponse, Status> {
         validate::put(&request)?;
         validate::size(&request)?;
-        self.fits(|schemas, options| schemas::put(schemas, &request, options))?;
+        self.fits(deadline, |checker| schemas::put(checker, &request))
+            .await?;
         match self.change(Change::Put(request), deadline).await? {
             (Some(Done::ResponsePut(response)), _) => Ok(response),
             _ => Err(unexpected_outcome()),
@@ -113,7 +114,8 @@ impl EtcdStore {
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request)?;
         validate::size(&request)?;
-        self.fits(|schemas, options| schemas::txn(schemas, &request, options))?;
+        self.fits(deadline, |checker| schemas::txn(checker, &request))
+            .await?;
         match self.change(Change::Txn(request), deadline).await? {
             (Some(Done::ResponseTxn(response)), _) => Ok(response),
             _ => Err(unexpected_outcome()),

@@ -3,12 +3,12 @@
 
 use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::{PutRequest, TxnRequest};
-use quorate_types::KeyspaceOptions;
+use tokio::time::Instant;
 use tonic::Status;
 
-use super::{EtcdStore, find};
+use super::{EtcdStore, errors, find};
 use crate::request::errors::GatewayError;
-use crate::request::schema::Schemas;
+use crate::request::schema::Checker;
 use crate::request::validate::within;
 
 impl EtcdStore {
@@ -17,42 +17,35 @@ impl EtcdStore {
     /// # Errors
     ///
     /// `INVALID_ARGUMENT`, with the place in the request and in the value.
-    pub(super) fn fits(
+    pub(super) async fn fits(
         &self,
-        check: impl FnOnce(&Schemas, &KeyspaceOptions) -> Result<(), GatewayError>,
+        deadline: Instant,
+        check: impl Fn(&mut Checker<'_>) -> Result<(), GatewayError> + Sync,
     ) -> Result<(), Status> {
         let catalog = self.gateway.node().catalog();
         let options = &find(&catalog, &self.keyspace)?.0.options;
-        if options.schemas.is_empty() {
-            return Ok(());
-        }
-        let checked = check(self.gateway.schemas(), options);
-        checked.map_err(|error| Status::invalid_argument(format!("etcdserver: {error}")))
+        let checked = self.gateway.schemas().check(options, deadline, check).await;
+        checked.map_err(|error| match error {
+            GatewayError::TimedOut => errors::timed_out(),
+            error => Status::new(error.code(), format!("etcdserver: {error}")),
+        })
     }
 }
 
-pub(super) fn put(
-    schemas: &Schemas,
-    put: &PutRequest,
-    options: &KeyspaceOptions,
-) -> Result<(), GatewayError> {
+pub(super) fn put(checker: &mut Checker<'_>, put: &PutRequest) -> Result<(), GatewayError> {
     // The value that is there was held against them when it was put.
     if put.ignore_value {
         return Ok(());
     }
-    schemas.check("value", (&put.key, &put.value), options)
+    checker.value("value", &put.key, &put.value)
 }
 
-pub(super) fn txn(
-    schemas: &Schemas,
-    request: &TxnRequest,
-    options: &KeyspaceOptions,
-) -> Result<(), GatewayError> {
+pub(super) fn txn(checker: &mut Checker<'_>, request: &TxnRequest) -> Result<(), GatewayError> {
     for (list, operations) in [("success", &request.success), ("failure", &request.failure)] {
         for (at, operation) in operations.iter().enumerate() {
             let checked = match &operation.request {
-                Some(Request::RequestPut(one)) => put(schemas, one, options),
-                Some(Request::RequestTxn(inner)) => txn(schemas, inner, options),
+                Some(Request::RequestPut(one)) => put(checker, one),
+                Some(Request::RequestTxn(inner)) => txn(checker, inner),
                 Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => Ok(()),
             };
             within(list, at, checked)?;
@@ -67,7 +60,18 @@ mod tests {
 
     use quorate_proto::etcd::etcdserverpb::RequestOp;
 
+    use quorate_types::KeyspaceOptions;
+
     use super::*;
+    use crate::request::schema::Schemas;
+
+    async fn check(
+        work: impl Fn(&mut Checker<'_>) -> Result<(), GatewayError> + Sync,
+    ) -> Result<(), GatewayError> {
+        Schemas::default()
+            .check(&options(), Instant::now(), work)
+            .await
+    }
 
     fn options() -> KeyspaceOptions {
         let schema = r#"{"type":"integer"}"#.to_owned();
@@ -91,9 +95,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_value_that_does_not_fit_is_named_by_its_place_in_the_transaction() {
-        let (schemas, options) = (Schemas::default(), options());
+    #[tokio::test]
+    async fn a_value_that_does_not_fit_is_named_by_its_place_in_the_transaction() {
         let inner = TxnRequest {
             failure: vec![
                 operation(Request::RequestPut(put_of("ports/web", "80"))),
@@ -105,15 +108,22 @@ mod tests {
             success: vec![operation(Request::RequestTxn(inner))],
             ..TxnRequest::default()
         };
-        let error = txn(&schemas, &outer, &options).unwrap_err().to_string();
+        let error = check(|checker| txn(checker, &outer))
+            .await
+            .unwrap_err()
+            .to_string();
         let place = "success[0].failure[1].value: does not fit the schema of `ports/`: /: ";
         assert!(error.starts_with(place), "{error}");
-        put(&schemas, &put_of("other", "eighty"), &options).unwrap();
+        check(|checker| put(checker, &put_of("other", "eighty")))
+            .await
+            .unwrap();
         let kept = PutRequest {
             ignore_value: true,
             ..put_of("ports/web", "")
         };
-        put(&schemas, &kept, &options).unwrap();
-        put(&schemas, &put_of("ports/web", ""), &options).unwrap_err();
+        check(|checker| put(checker, &kept)).await.unwrap();
+        check(|checker| put(checker, &put_of("ports/web", "")))
+            .await
+            .unwrap_err();
     }
 }

@@ -65,7 +65,10 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         validate::batch(&request.operations, &keyspace.options)?;
         self.schemas()
-            .check_operations("operations", &request.operations, &keyspace.options)?;
+            .check(&keyspace.options, context.deadline, |checker| {
+                checker.operations("operations", &request.operations)
+            })
+            .await?;
         let (mode, leveled) = (keyspace.options.mode, request.consistency.as_ref());
         if consistency::is_eventual(mode, leveled) {
             return self.eventual_batch(keyspace, &request, context).await;

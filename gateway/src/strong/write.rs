@@ -326,7 +326,10 @@ impl Gateway {
         validate::value("value", &request.value, options)?;
         takes_puts(&request.key, options)?;
         self.schemas()
-            .check("value", (&request.key, &request.value), options)?;
+            .check(options, context.deadline, |checker| {
+                checker.value("value", &request.key, &request.value)
+            })
+            .await?;
         let ttl = validate::ttl("ttl_ms", request.ttl_ms, options)?;
         self.fence(keyspace, &request.key, leveled.1.as_ref(), &context)
             .await?;
@@ -459,7 +462,10 @@ impl Gateway {
         validate::value("value", &request.value, options)?;
         takes_puts(&request.key, options)?;
         self.schemas()
-            .check("value", (&request.key, &request.value), options)?;
+            .check(options, context.deadline, |checker| {
+                checker.value("value", &request.key, &request.value)
+            })
+            .await?;
         validate::expect("expect", request.expect.as_ref())?;
         let ttl = validate::ttl("ttl_ms", request.ttl_ms, options)?;
         let fence = request.consistency.as_ref();

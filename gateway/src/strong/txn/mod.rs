@@ -55,9 +55,13 @@ impl Gateway {
         validate::transaction(&request, &keyspace.options)?;
         for (list, operations) in [("then", &request.then), ("otherwise", &request.otherwise)] {
             take_puts(list, operations, &keyspace.options)?;
-            self.schemas()
-                .check_operations(list, operations, &keyspace.options)?;
         }
+        self.schemas()
+            .check(&keyspace.options, context.deadline, |checker| {
+                checker.operations("then", &request.then)?;
+                checker.operations("otherwise", &request.otherwise)
+            })
+            .await?;
         let consistency = request.consistency.as_ref();
         let context = Self::write_context(keyspace, Operation::Transaction, consistency, context)?;
         let session = self.session(keyspace, consistency)?;

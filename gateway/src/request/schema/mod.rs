@@ -1,0 +1,285 @@
+//! JSON Schemas of prefixes: whether a value may be written. Schemas are options of a keyspace, so
+//! each gateway knows them from the catalog; compiled ones are kept.
+//!
+//! A value is taken as JSON, or, if it is none, as a text: so `5432` is a number, `web` a text. That of
+//! a key that ends in `.yaml` or `.yml` must be a document of YAML.
+//! Schemas that name others by address are refused: no gateway fetches anything.
+//!
+//! The work of a check is bounded. `structure` and `compiled` limit a schema when it is compiled;
+//! `budget` limits the validation of a request's values, which `instance` and `pattern` charge to it.
+//! A check first runs on the caller's thread with a small budget. If that is not enough, it runs again
+//! on a thread of its own.
+
+mod budget;
+mod compiled;
+mod instance;
+mod pattern;
+mod structure;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_documents::{DocumentError, Form, Node, Readings, parse, text_of};
+use quorate_proto::v1;
+use quorate_types::{KeyspaceOptions, RESERVED_PREFIX, Reason};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use self::budget::{Exceeded, Mode};
+use self::compiled::{Compiled, shortened};
+use self::instance::{STEP_BYTES, memory_bytes};
+use crate::request::errors::GatewayError;
+use crate::request::validate::within;
+
+/// Maximum number of cached schemas, and their maximum estimated memory. A full cache is cleared.
+const CACHED_MAX: usize = 1024;
+const CACHED_MAX_BYTES: usize = 512 << 20;
+/// The number of full checks that run at a time: half the CPU cores, within these limits.
+const FULL_CHECKS_MIN: usize = 2;
+const FULL_CHECKS_MAX: usize = 8;
+
+/// A compiled schema, or why it cannot be compiled.
+type Compilation = Result<Arc<Compiled>, String>;
+
+#[derive(Default)]
+struct Cache {
+    by_text: HashMap<String, Compilation>,
+    size_bytes: usize,
+}
+
+/// Runs the schema checks of a node and caches compiled schemas.
+pub(crate) struct Schemas {
+    cache: Mutex<Cache>,
+    full_checks: Semaphore,
+}
+
+impl Default for Schemas {
+    fn default() -> Schemas {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Schemas {
+            cache: Mutex::default(),
+            full_checks: Semaphore::new((cores / 2).clamp(FULL_CHECKS_MIN, FULL_CHECKS_MAX)),
+        }
+    }
+}
+
+impl Schemas {
+    /// Checks that the schemas in `options` compile, except those that `previous` already has.
+    ///
+    /// # Errors
+    ///
+    /// `FIELD_INVALID` for an invalid or too expensive schema; `TIMED_OUT`.
+    pub(crate) async fn check_new(
+        &self,
+        options: &KeyspaceOptions,
+        previous: Option<&KeyspaceOptions>,
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
+        for (prefix, text) in &options.schemas {
+            if previous.is_some_and(|previous| previous.schemas.get(prefix) == Some(text)) {
+                continue;
+            }
+            let compile = |_: &mut Checker<'_>| {
+                let compiled = budget::attempt(|| self.compile(text));
+                let compiled = compiled.unwrap_or_else(|exceeded| Err(compile_failure(exceeded)));
+                compiled.map(drop).map_err(|problem| {
+                    GatewayError::field("options.schemas", format!("that of `{prefix}`: {problem}"))
+                })
+            };
+            self.check(options, deadline, compile).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the values of one request, which share a budget. `work` may run twice.
+    ///
+    /// # Errors
+    ///
+    /// The error of `work`; `TIMED_OUT` if `deadline` passes first.
+    pub(crate) async fn check(
+        &self,
+        options: &KeyspaceOptions,
+        deadline: Instant,
+        work: impl Fn(&mut Checker<'_>) -> Result<(), GatewayError> + Sync,
+    ) -> Result<(), GatewayError> {
+        if options.schemas.is_empty() {
+            return Ok(());
+        }
+        let run = |mode| {
+            budget::start(mode);
+            work(&mut Checker {
+                schemas: self,
+                options,
+                compiled: HashMap::new(),
+            })
+        };
+        let quick = run(Mode::Quick);
+        if !budget::was_exceeded() {
+            return quick;
+        }
+        // A simulation has one thread and a paused clock.
+        if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+            return on_large_stack(|| run(Mode::Untimed));
+        }
+        let permit = timeout_at(deadline, self.full_checks.acquire()).await;
+        let _permit = permit.map_err(|_| GatewayError::TimedOut)?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let full = tokio::task::block_in_place(|| on_large_stack(|| run(Mode::Full { remaining })));
+        match full {
+            Err(_) if Instant::now() >= deadline => Err(GatewayError::TimedOut),
+            full => full,
+        }
+    }
+
+    /// Returns a schema from the cache, or compiles it. Must run inside [`budget::attempt`].
+    fn compile(&self, text: &str) -> Compilation {
+        if let Some(cached) = self.cache.lock().by_text.get(text) {
+            return cached.clone();
+        }
+        let compilation = match budget::attempt(|| Compiled::new(text)) {
+            Ok(compiled) => compiled.map(Arc::new),
+            Err(exceeded @ Exceeded::Compilation) => Err(compile_failure(exceeded)),
+            // Another request may have more of its budget left.
+            Err(exceeded) => budget::stop(exceeded),
+        };
+        let compiled_bytes = compilation.as_ref().map_or(0, |schema| schema.size_bytes);
+        let size_bytes = text.len() + compiled_bytes;
+        let mut cache = self.cache.lock();
+        let is_full =
+            cache.by_text.len() >= CACHED_MAX || cache.size_bytes + size_bytes > CACHED_MAX_BYTES;
+        let evicted = is_full.then(|| std::mem::take(&mut *cache));
+        cache.by_text.insert(text.to_owned(), compilation.clone());
+        cache.size_bytes += size_bytes;
+        // Freeing the evicted schemas takes time, so release the lock first.
+        drop(cache);
+        drop(evicted);
+        compilation
+    }
+}
+
+fn compile_failure(exceeded: Exceeded) -> String {
+    format!("failed to compile it: {exceeded}")
+}
+
+/// Runs `work` on a new thread with [`budget::STACK_BYTES`] of stack, and waits for it.
+fn on_large_stack(
+    work: impl FnOnce() -> Result<(), GatewayError> + Send,
+) -> Result<(), GatewayError> {
+    std::thread::scope(|scope| {
+        let builder = std::thread::Builder::new().name("schema-check".to_owned());
+        let thread = builder
+            .stack_size(budget::STACK_BYTES)
+            .spawn_scoped(scope, work);
+        let failed = |problem: String| GatewayError::Internal {
+            what: format!("failed to check a schema: {problem}"),
+            effect: quorate_types::Effect::None,
+        };
+        let thread = thread.map_err(|error| failed(error.to_string()))?;
+        thread
+            .join()
+            .map_err(|_| failed("the validator panicked".to_owned()))?
+    })
+}
+
+/// Checks values against the schemas of one keyspace, within one request's budget.
+pub(crate) struct Checker<'a> {
+    schemas: &'a Schemas,
+    options: &'a KeyspaceOptions,
+    /// The schemas that this request has used, by prefix.
+    compiled: HashMap<&'a str, Compilation>,
+}
+
+impl Checker<'_> {
+    /// Checks a value against all schemas of its key.
+    ///
+    /// # Errors
+    ///
+    /// `SCHEMA_VIOLATED` if the value is invalid, or too expensive to check.
+    pub(crate) fn value(
+        &mut self,
+        field: &'static str,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), GatewayError> {
+        if key.starts_with(RESERVED_PREFIX.as_bytes()) {
+            return Ok(());
+        }
+        let schemas = self.options.schemas.iter();
+        let schemas = schemas.filter(|(prefix, _)| key.starts_with(prefix.as_bytes()));
+        let mut parsed = None;
+        for (prefix, text) in schemas {
+            let checked = budget::attempt(|| {
+                let schema = self.compiled.entry(prefix);
+                let schema = schema.or_insert_with(|| self.schemas.compile(text));
+                let readings = parsed.get_or_insert_with(|| {
+                    budget::add_value(value.len());
+                    typed(key, value)
+                });
+                match (schema, readings) {
+                    (Ok(schema), Ok(readings)) => schema.violations(readings),
+                    (Ok(_), Err(problem)) => Some(shortened(problem.clone())),
+                    // It was checked before it became an option: another version's, then.
+                    (Err(problem), _) => Some(format!("the schema cannot be used: {problem}")),
+                }
+            });
+            let problem = match checked {
+                Ok(None) => continue,
+                Ok(Some(problem)) => format!("does not fit the schema of `{prefix}`: {problem}"),
+                Err(exceeded) => {
+                    format!("failed to check it against the schema of `{prefix}`: {exceeded}")
+                }
+            };
+            return Err(GatewayError::Field {
+                field: field.into(),
+                problem,
+                reason: Reason::SchemaViolated,
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks the values that operations put.
+    ///
+    /// # Errors
+    ///
+    /// As [`Checker::value`], with the operation's index in `list`.
+    pub(crate) fn operations(
+        &mut self,
+        list: &'static str,
+        operations: &[v1::Operation],
+    ) -> Result<(), GatewayError> {
+        for (at, operation) in operations.iter().enumerate() {
+            if let Some(v1::operation::Operation::Put(put)) = &operation.operation {
+                within(list, at, self.value("put.value", &put.key, &put.value))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A value as schemas see it, or why it is no document.
+fn typed(key: &[u8], value: &[u8]) -> Result<Readings, String> {
+    let is_yaml = Form::of_name(key) == Some(Form::Yaml);
+    let form = if is_yaml { Form::Yaml } else { Form::Json };
+    if is_yaml && value.contains(&b'*') {
+        // Aliases can expand to megabytes.
+        budget::require_full();
+    }
+    let document = match text_of(value) {
+        Ok(text) => match parse(&text, form) {
+            Err(error) if is_yaml => return Err(format!("no YAML: {error}")),
+            Err(error @ DocumentError::Twice { .. }) => return Err(error.to_string()),
+            Err(_) => Node::text(text),
+            Ok(document) => document,
+        },
+        Err(error) if is_yaml => return Err(format!("no YAML: {error}")),
+        Err(_) => Node::text(String::from_utf8_lossy(value)),
+    };
+    let readings = Readings::of(&document);
+    budget::charge(memory_bytes(&readings.value) / STEP_BYTES);
+    Ok(readings)
+}
