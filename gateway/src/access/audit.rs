@@ -153,7 +153,7 @@ pub(super) struct Notes {
     pub(super) needs: Vec<Need<'static>>,
     /// What it changes, where its needs do not say that.
     pub(super) about: Option<String>,
-    /// It is of requests that are told one by one.
+    /// The call's line is written, or its requests are logged one by one. Nothing more is noted.
     pub(super) is_told: bool,
     /// Why it was refused, where etcd's clients are told another code.
     pub(super) refusal: Option<Code>,
@@ -190,10 +190,10 @@ impl Gateway {
 
     /// Adds the line of a call whose needs were found out on its way.
     pub(super) fn tell_noted(&self, asker: &Asker, call: &str, (began, code): (Instant, Code)) {
-        let Some(notes) = asker.noted.as_ref().map(|noted| noted.lock()) else {
+        let Some(mut notes) = asker.noted.as_ref().map(|noted| noted.lock()) else {
             return;
         };
-        if notes.is_told {
+        if std::mem::replace(&mut notes.is_told, true) {
             return;
         }
         let (needs, about) = (&*notes.needs, notes.about.as_deref());

@@ -23,10 +23,12 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::Asker;
+use super::held::HeldNeeds;
 use super::metered::{serve_stranger, serve_user, small_body};
 use super::rules::{Rule, is_metered, lasts, rule, rule_of_others};
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
+use crate::request::list_limit;
 
 /// How often a stream is looked at whose token may have ended, while the catalog stays the same.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +61,9 @@ impl Door {
                 Need::Keys((&*self.etcd_keyspace).into(), Keys::ALL, permission)
             }
         };
-        asker.hold(need.clone().into_owned())?;
+        asker
+            .hold(vec![need.clone().into_owned()])
+            .until_stream_ends();
         if need != Need::User {
             asker.note(need.clone().into_owned());
         }
@@ -135,13 +139,20 @@ async fn enter(State(door): State<Door>, call: Request, next: Next) -> Response 
         // There is no such service: what serves the port says so.
         return next.run(call).await;
     };
+    let path = door
+        .gateway
+        .audit()
+        .map(|_| path.trim_start_matches('/').to_owned());
+    let call = match rpc {
+        Some(rpc) => call.map(|body| list_limit::limited(body, rpc, door.refused)),
+        None => call,
+    };
     let mut asker = Asker::of(call.extensions().get::<Caller>(), call.headers());
-    if door.gateway.audit().is_none() {
+    let Some(path) = path else {
         return let_in(door, asker, (rpc, rule), call, next).await;
-    }
+    };
     asker.noted = Some(Arc::default());
     let (began, told, gateway) = (Instant::now(), asker.clone(), door.gateway.clone());
-    let path = path.trim_start_matches('/').to_owned();
     let answer = let_in(door, asker, (rpc, rule), call, next).await;
     // Of a stream: whether it has begun.
     let status = Status::from_header_map(answer.headers());
@@ -164,7 +175,7 @@ async fn let_in(
         call.extensions_mut().insert(asker.clone());
         return door.pass(&asker, (rpc, rule), call, next).await;
     }
-    asker.held = Some(Arc::default());
+    asker.held = Some(HeldNeeds::default());
     // From before the first check on: no change is missed.
     let catalogs = door.gateway.node().watch_catalog();
     if let Err(error) = door.admit(&asker, rule) {

@@ -12,6 +12,7 @@
 mod audit;
 mod demands;
 pub(crate) mod door;
+mod held;
 pub(crate) mod jwt;
 mod leases;
 pub(crate) mod limits;
@@ -35,10 +36,10 @@ use crate::request::errors::GatewayError;
 
 pub(crate) use self::audit::Audit;
 pub use self::audit::{AuditPolicy, AuditSink};
+use self::held::HeldNeeds;
+pub(crate) use self::held::Hold;
 pub use self::jwt::{JwtKeys, JwtKeysError, JwtOptions};
 
-/// Rights that one stream rests on; a client that asks for more opens another.
-const HELD_MAX: usize = 4096;
 /// What stands before a token in its header.
 const BEARER: &str = "bearer ";
 /// The header in which etcd's clients show theirs.
@@ -60,7 +61,7 @@ pub(crate) struct Asker {
     /// It came in without a certificate where others need one, since rights were checked then.
     is_unproved: bool,
     /// What its stream needs for as long as it lasts.
-    held: Option<Arc<Mutex<Vec<Need<'static>>>>>,
+    held: Option<HeldNeeds>,
     /// Its address, where it comes from elsewhere.
     from: Option<SocketAddr>,
     /// For the audit log; none where it has no line of its own.
@@ -147,9 +148,9 @@ impl Asker {
     /// Takes note of what a call needs, for its line in the audit log.
     fn note(&self, need: Need<'static>) {
         if let Some(noted) = &self.noted {
-            let needs = &mut noted.lock().needs;
-            if needs.last() != Some(&need) {
-                needs.push(need);
+            let mut notes = noted.lock();
+            if !notes.is_told && notes.needs.last() != Some(&need) {
+                notes.needs.push(need);
             }
         }
     }
@@ -189,23 +190,10 @@ impl Asker {
         }
     }
 
-    fn hold(&self, need: Need<'static>) -> Result<(), GatewayError> {
-        let Some(held) = &self.held else {
-            return Ok(());
-        };
-        let mut held = held.lock();
-        if held.contains(&need) {
-            return Ok(());
-        }
-        if held.len() >= HELD_MAX {
-            return Err(GatewayError::Overloaded {
-                what: "the number of different keys that one stream asks for",
-                limit: HELD_MAX.to_string().into(),
-                effect: quorate_types::Effect::None,
-            });
-        }
-        held.push(need);
-        Ok(())
+    /// Registers permissions with the caller's stream, if the call is one.
+    fn hold(&self, needs: Vec<Need<'static>>) -> Hold {
+        let held = self.held.as_ref();
+        held.map_or_else(Hold::default, |held| held.hold(needs))
     }
 }
 
@@ -220,6 +208,21 @@ impl Gateway {
         asker: &Asker,
         message: &(impl Demands + ?Sized),
     ) -> Result<(), GatewayError> {
+        let hold = self.permit_while_held(asker, message);
+        hold.map(Hold::until_stream_ends)
+    }
+
+    /// Checks one of many messages of a stream. Revoking the permission ends the stream only until
+    /// the returned guard is dropped.
+    ///
+    /// # Errors
+    ///
+    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
+    pub(crate) fn permit_while_held(
+        &self,
+        asker: &Asker,
+        message: &(impl Demands + ?Sized),
+    ) -> Result<Hold, GatewayError> {
         if asker.noted.is_some() {
             // What is asked here refuses nothing.
             let _ = message.demand(&mut |need| {
@@ -230,16 +233,16 @@ impl Gateway {
         let check = || self.ask_rights(asker, |user| message.demand(&mut |need| user(&need)));
         check()?;
         if asker.held.is_none() {
-            return Ok(());
+            return Ok(Hold::default());
         }
         let mut needs = Vec::new();
         message.demand(&mut |need| {
             needs.push(need.into_owned());
             Ok(())
         })?;
-        needs.into_iter().try_for_each(|need| asker.hold(need))?;
+        let hold = asker.hold(needs);
         // Whatever changed before it was held, nobody else looks at again.
-        check()
+        check().map(|()| hold)
     }
 
     /// Has `judged` ask for what it needs, where rights are checked.
@@ -316,7 +319,7 @@ impl Gateway {
 
     /// Checks again what a stream rests on.
     fn still_permits(&self, asker: &Asker) -> Result<(), GatewayError> {
-        let held = asker.held.as_ref().map(|held| held.lock().clone());
+        let held = asker.held.as_ref().map(HeldNeeds::all);
         let held = held.unwrap_or_default();
         self.ask_rights(asker, |user| {
             user(&Need::User)?;

@@ -16,6 +16,9 @@ use super::keys::{next_of, scan};
 use super::question::{Question, answer, answer_or_why, failed, overtaken};
 use super::shown::{bytes_shown, receipt_shown};
 
+/// Maximum size of a flag that the page shows. Parsing takes about a hundred times as much memory.
+const FLAG_SHOWN_MAX_BYTES: usize = 256 << 10;
+
 /// A page of the flags under a prefix.
 pub(super) async fn flags(question: Question) -> Response {
     answer_or_why(scan(&question).await.map(|page| {
@@ -29,6 +32,11 @@ pub(super) async fn flags(question: Question) -> Response {
 
 fn shown(entry: &v1::KeyValue) -> Value {
     let mut shown = json!({"key": bytes_shown(&entry.key, usize::MAX), "revision": entry.revision});
+    if entry.value.len() > FLAG_SHOWN_MAX_BYTES {
+        shown["problem"] =
+            format!("the console shows flags of up to {FLAG_SHOWN_MAX_BYTES} bytes").into();
+        return shown;
+    }
     match Flag::parse(&entry.value) {
         Ok(flag) => shown["flag"] = json!(flag),
         Err(error) => shown["problem"] = error.to_string().into(),

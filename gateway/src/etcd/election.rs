@@ -11,8 +11,10 @@ use quorate_types::prefix_end;
 use tonic::{Request, Response, Status};
 
 use super::EtcdStore;
+use super::edge::refused;
 use super::lock_queue::{Waiting, made_at, operation, prefix_of, step};
 use super::streams::{Answers, Sender, sent_by};
+use crate::server::secure::address_of;
 
 /// The service.
 #[derive(Clone, Debug)]
@@ -133,10 +135,17 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         self.0.permit(&request)?;
+        let opened = self
+            .0
+            .gateway
+            .watches()
+            .open(address_of(request.extensions()));
+        let opened = opened.map_err(refused)?;
         let name = request.into_inner().name;
         let store = self.0.clone();
-        Ok(Response::new(sent_by(move |told| {
-            store.observe(name, told)
+        Ok(Response::new(sent_by(move |told| async move {
+            let _opened = opened;
+            store.observe(name, told).await
         })))
     }
 

@@ -1,5 +1,7 @@
 //! `etcdserverpb.Maintenance`: how the store is, its hash, a copy of it.
 
+use std::sync::Arc;
+
 use prost::Message;
 use quorate_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
 use quorate_proto::etcd::etcdserverpb::{
@@ -10,6 +12,7 @@ use quorate_proto::etcd::etcdserverpb::{
 };
 use quorate_proto::internal::EtcdLook;
 use quorate_types::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status};
 
 use super::pages::Pages;
@@ -21,10 +24,25 @@ use super::{EtcdStore, deadline_of, errors, find};
 /// The etcd whose API this is.
 pub(super) const ETCD_VERSION: &str = "3.6.0";
 pub(super) const STORAGE_VERSION: &str = "3.6.0";
+/// Maximum number of snapshots and hashes in progress on a node. A snapshot takes a thread and twice
+/// the keyspace's size on disk until its client has read it.
+const FULL_READS_MAX: usize = 8;
 
 /// The service.
 #[derive(Clone, Debug)]
-pub(super) struct MaintenanceService(pub(super) EtcdStore);
+pub(super) struct MaintenanceService(EtcdStore, Arc<Semaphore>);
+
+impl MaintenanceService {
+    pub(super) fn new(store: EtcdStore) -> MaintenanceService {
+        MaintenanceService(store, Arc::new(Semaphore::new(FULL_READS_MAX)))
+    }
+
+    /// Admits a call that reads the whole keyspace, until the permit is dropped.
+    fn admit_full_read(&self) -> Result<OwnedSemaphorePermit, Status> {
+        let permit = Arc::clone(&self.1).try_acquire_owned();
+        permit.map_err(|_| errors::too_many_requests())
+    }
+}
 
 impl EtcdStore {
     /// The hash of all rows as of a revision (0: the newest), and which one that was.
@@ -111,6 +129,7 @@ impl Maintenance for MaintenanceService {
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let steps = Steps::of(request.metadata())?;
+        let _permit = self.admit_full_read()?;
         let (hash, revision) = self.0.hash(0, steps).await?;
         Ok(Response::new(HashResponse {
             header: Some(self.0.header(revision, 0)),
@@ -124,6 +143,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<HashKvResponse>, Status> {
         let steps = Steps::of(request.metadata())?;
         let asked = request.into_inner().revision;
+        let _permit = self.admit_full_read()?;
         let (hash, hash_revision) = self.0.hash(asked, steps).await?;
         let (answered, looked) = self.0.look(EtcdLook::default(), steps.next()).await?;
         Ok(Response::new(HashKvResponse {
@@ -142,8 +162,10 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let steps = Steps::of(request.metadata())?;
         let store = self.0.clone();
-        Ok(Response::new(sent_by(move |parts| {
-            store.snapshot(steps, parts)
+        let permit = self.admit_full_read()?;
+        Ok(Response::new(sent_by(move |parts| async move {
+            let _permit = permit;
+            store.snapshot(steps, parts).await
         })))
     }
 

@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 use super::EtcdStore;
 use super::edge::refused;
 use super::lock_queue::prefix_of;
-use crate::access::{Asker, Demand, Demands};
+use crate::access::{Asker, Demand, Demands, Hold};
 
 /// Takes keys of the keyspace that etcd's clients see, and the permission that they need.
 type Wanted<'a> = &'a mut dyn FnMut(Keys, Permission) -> Result<(), Refusal>;
@@ -83,6 +83,17 @@ impl EtcdStore {
     ) -> Result<(), Status> {
         let message = InKeyspace(&self.keyspace, message);
         self.gateway.permit(asker, &message).map_err(refused)
+    }
+
+    /// Checks a new watch. Its stream depends on the permission until the guard is dropped.
+    pub(super) fn permit_watch(
+        &self,
+        asker: &Asker,
+        create: &WatchCreateRequest,
+    ) -> Result<Hold, Status> {
+        let message = InKeyspace(&self.keyspace, create);
+        let hold = self.gateway.permit_while_held(asker, &message);
+        hold.map_err(refused)
     }
 
     /// Checks the keys of a lease: those who end it delete them.

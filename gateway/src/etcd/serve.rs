@@ -100,7 +100,9 @@ async fn serve(
         .add_service(LockServer::new(LockService(store.clone())))
         .add_service(ElectionServer::new(ElectionService(store.clone())))
         .add_service(ClusterServer::new(ClusterService(store.clone())))
-        .add_service(MaintenanceServer::new(MaintenanceService(store.clone())))
+        .add_service(MaintenanceServer::new(MaintenanceService::new(
+            store.clone(),
+        )))
         .add_service(AuthServer::new(AuthService(store.clone())))
         .add_service(health);
     let door = Door {

@@ -21,18 +21,19 @@ use quorate_proto::internal::EtcdLook;
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
 use quorate_raft::machine::etcd::Span;
+use quorate_types::limits::KEY_MAX_BYTES;
 use quorate_types::{RangeId, Reason, Revision};
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::AbortHandle;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::streams::{Answers, Sender, received};
 use super::{EtcdStore, TIMEOUT_DEFAULT, errors, find};
-use crate::access::Asker;
+use crate::access::{Asker, Hold};
 use crate::request::errors::GatewayError;
 use crate::server::secure::address_of;
-use crate::watch::limits::Opened;
+use crate::watch::limits::{Opened, WATCHES_PER_CONNECTION_MAX};
 use crate::watch::{Asked, MESSAGE_BYTES_MAX, Page, Watched};
 
 /// Messages of all watches of one stream that wait for its client.
@@ -43,6 +44,11 @@ const NO_WATCH: i64 = -1;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A response is cut at about so many bytes, where the client takes fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
+/// Maximum number of watch IDs that a stream remembers. A watch that the server ended keeps its ID
+/// until the client cancels it, or until the stream reaches this limit.
+const WATCH_IDS_MAX: usize = 2 * WATCHES_PER_CONNECTION_MAX;
+/// Maximum size of a watch's `key` and `range_end` together. The watch keeps them while it runs.
+const WATCHED_KEYS_MAX_BYTES: usize = 4 * KEY_MAX_BYTES;
 /// The client's wish to be told when there is no leader.
 const REQUIRE_LEADER: &str = "hasleader";
 
@@ -80,7 +86,7 @@ impl Watch for WatchService {
 
 /// One watch as its stream knows it. Ends when dropped.
 struct Running {
-    task: AbortHandle,
+    task: JoinHandle<()>,
     nudge: Arc<Notify>,
     /// Everything up to it has gone out.
     told: watch::Receiver<Revision>,
@@ -170,10 +176,18 @@ impl Session {
             create.key.clone()
         };
         let span = Span::of(&key, &create.range_end);
-        if let Err(status) = self.store.permit_message(&self.asker, &create) {
-            // As Go prints a status: etcd's clients compare it to know when to log in again.
-            let (code, words) = (status.code(), status.message());
-            let response = refuse(&format!("rpc error: code = {code:?} desc = {words}"));
+        let hold = match self.store.permit_watch(&self.asker, &create) {
+            Ok(hold) => hold,
+            Err(status) => {
+                // As Go prints a status: etcd's clients compare it to know when to log in again.
+                let (code, words) = (status.code(), status.message());
+                let response = refuse(&format!("rpc error: code = {code:?} desc = {words}"));
+                self.answer(response).await;
+                return Ok(());
+            }
+        };
+        if create.key.len() + create.range_end.len() > WATCHED_KEYS_MAX_BYTES {
+            let response = refuse(errors::request_too_large().message());
             self.answer(response).await;
             return Ok(());
         }
@@ -224,7 +238,10 @@ impl Session {
             }
             _ => EventPosition::behind(Revision(looked.moment)),
         };
-        let running = self.start(id, &create, span, place, opened)?;
+        let running = self.start(id, &create, span, place, opened, hold)?;
+        if self.watches.len() >= WATCH_IDS_MAX {
+            self.watches.retain(|_, watch| !watch.task.is_finished());
+        }
         self.watches.insert(id, running);
         Ok(())
     }
@@ -244,6 +261,7 @@ impl Session {
         span: Span,
         place: EventPosition,
         opened: Opened,
+        hold: Hold,
     ) -> Result<Running, Status> {
         let catalog = self.store.gateway.node().catalog();
         let (keyspace, range) = find(&catalog, &self.store.keyspace)?;
@@ -271,6 +289,8 @@ impl Session {
             asked,
             place,
             held: Vec::new(),
+            held_bytes: 0,
+            opened,
             told,
             nudge: nudge.clone(),
             answers: self.answers.clone(),
@@ -280,20 +300,23 @@ impl Session {
             said_at: Instant::now(),
         };
         let task = tokio::spawn(async move {
-            let _opened = opened;
+            let _hold = hold;
             one.run().await;
         });
         Ok(Running {
-            task: task.abort_handle(),
+            task,
             nudge,
             told: receiver,
         })
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
-        if self.watches.remove(&id).is_none() {
+        let Some(mut running) = self.watches.remove(&id) else {
             return Ok(());
-        }
+        };
+        running.task.abort();
+        // Once the task has ended, the watch counts against no limit and sends no more events.
+        let _ = (&mut running.task).await;
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let (answered, _) = self.store.look(EtcdLook::default(), deadline).await?;
         self.answer(WatchResponse {
@@ -346,6 +369,9 @@ struct One {
     place: EventPosition,
     /// Events whose revision may have more.
     held: Vec<Event>,
+    /// The approximate memory of `held`.
+    held_bytes: usize,
+    opened: Opened,
     told: watch::Sender<Revision>,
     nudge: Arc<Notify>,
     answers: Sender<WatchResponse>,
@@ -380,7 +406,10 @@ impl One {
                 Ok(page) if page.is_cut_off && self.requires_leader && page.events.is_empty() => {
                     Some(Err(errors::no_leader()))
                 }
-                Ok(page) => self.take(page).await.err().map(Err),
+                Ok(page) => match self.take(page).await {
+                    Ok(()) => self.reserve_held().err().map(|last| Ok(*last)),
+                    Err(status) => Some(Err(status)),
+                },
                 Err(error) => self.missed(error).await,
             };
             if let Some(last) = over {
@@ -391,17 +420,32 @@ impl One {
         }
     }
 
+    /// Counts the events of an incomplete revision against the node's limit. Returns the response that
+    /// cancels the watch if they do not fit.
+    fn reserve_held(&mut self) -> Result<(), Box<WatchResponse>> {
+        self.opened.buffer(self.held_bytes).map_err(|error| {
+            Box::new(WatchResponse {
+                header: Some(self.store.header(0, 0)),
+                watch_id: self.id,
+                canceled: true,
+                cancel_reason: format!("etcdserver: {error}"),
+                ..WatchResponse::default()
+            })
+        })
+    }
+
     /// Sends what a page brings, and moves on behind it.
     async fn take(&mut self, page: Page) -> Result<(), Status> {
         for event in page.events {
             let event = told(event)?;
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             if revision >= self.from {
+                self.held_bytes += memory_bytes(&event);
                 self.held.push(event);
             }
         }
         self.place = page.place;
-        let events = match self.place.key {
+        let events: Vec<Event> = match self.place.key {
             None => std::mem::take(&mut self.held),
             // The revision goes on in the next page.
             Some(_) => {
@@ -410,6 +454,7 @@ impl One {
                 self.held.drain(..whole).collect()
             }
         };
+        self.held_bytes -= events.iter().map(memory_bytes).sum::<usize>();
         let is_due = self
             .notifies
             .is_some_and(|interval| self.said_at.elapsed() >= interval);
@@ -501,6 +546,10 @@ impl One {
 async fn stops(stopping: &mut watch::Receiver<bool>) {
     // An error means that it is gone.
     let _ = stopping.wait_for(|stop| *stop).await;
+}
+
+fn memory_bytes(event: &Event) -> usize {
+    size_of::<Event>() + event.encoded_len()
 }
 
 fn revision_of(event: &Event) -> i64 {

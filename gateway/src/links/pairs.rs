@@ -14,7 +14,7 @@ use quorate_types::causal::{Actor, Dot, Dots, KeyState, Origin, Value};
 use quorate_types::{Timestamp, stable_hash};
 
 /// Values that one side takes of a key at a time.
-const ADDS_MAX: usize = 256;
+pub(super) const ADDS_MAX: usize = 256;
 
 /// The names of one value: here, and there.
 pub(super) type Pair = [Dot; 2];

@@ -23,6 +23,7 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
+use super::pairs::ADDS_MAX;
 use super::pairs::{dot_to_wire, hash_of, hash_of_values};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -360,6 +361,10 @@ fn fits(
     validate::key("key", &user_key, options)?;
     let is_typed = options.conflict.is_typed();
     let max_bytes = options.value_max_bytes as usize + if is_typed { PART_BYTES_MAX } else { 0 };
+    if change.adds.len() > ADDS_MAX {
+        let problem = format!("one change adds at most {ADDS_MAX} values");
+        return Err(GatewayError::field("adds", problem));
+    }
     for v1::LinkValue { payload, .. } in &change.adds {
         if payload.len() > max_bytes {
             let problem = format!(

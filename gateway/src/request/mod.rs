@@ -10,6 +10,7 @@ pub(crate) mod digest;
 pub(crate) mod errors;
 pub(crate) mod key;
 pub(crate) mod lease;
+pub(crate) mod list_limit;
 pub(crate) mod opaque;
 pub(crate) mod page_token;
 pub(crate) mod receipt;

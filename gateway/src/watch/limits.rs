@@ -16,6 +16,25 @@ pub const WATCHES_PER_CONNECTION_MAX: usize = 1024;
 /// Open watches on one node.
 pub const WATCHES_MAX: usize = 16_384;
 
+/// Maximum number of ranges that all watches of a node follow together. A watch has one pending
+/// request for each of its ranges.
+const WATCHED_RANGES_MAX: usize = 131_072;
+
+/// An etcd watch buffers the events of a revision until it has all of them. It may always buffer
+/// this much, which exceeds the events of any put or transaction of puts.
+const BUFFER_FREE_BYTES: usize = 4 << 20;
+
+/// Maximum size of what all watches of a node buffer beyond [`BUFFER_FREE_BYTES`] each.
+const BUFFERED_MAX_BYTES: usize = 512 << 20;
+
+fn refused(what: &'static str, limit: String) -> GatewayError {
+    GatewayError::Overloaded {
+        what,
+        limit: limit.into(),
+        effect: Effect::None,
+    }
+}
+
 /// What all watches of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
@@ -30,11 +49,6 @@ impl Watches {
     ///
     /// `OVERLOADED`: there are too many, here or on the connection.
     pub(crate) fn open(&self, connection: Option<SocketAddr>) -> Result<Opened, GatewayError> {
-        let refused = |what, limit: String| GatewayError::Overloaded {
-            what,
-            limit: limit.into(),
-            effect: Effect::None,
-        };
         let mut open = self.open.lock();
         if open.all >= WATCHES_MAX {
             let limit = format!("{WATCHES_MAX} watches");
@@ -51,6 +65,8 @@ impl Watches {
         Ok(Opened {
             open: Arc::clone(&self.open),
             connection,
+            ranges: 0,
+            buffered_bytes: 0,
         })
     }
 }
@@ -59,6 +75,8 @@ impl Watches {
 #[derive(Debug, Default)]
 pub(crate) struct Open {
     all: usize,
+    ranges: usize,
+    buffered_bytes: usize,
     on: HashMap<Option<SocketAddr>, usize>,
 }
 
@@ -67,12 +85,55 @@ pub(crate) struct Open {
 pub(crate) struct Opened {
     open: Arc<Mutex<Open>>,
     connection: Option<SocketAddr>,
+    ranges: usize,
+    buffered_bytes: usize,
+}
+
+impl Opened {
+    /// Counts the ranges that this watch follows.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED` if the node's watches would follow too many ranges.
+    pub(super) fn follow(&mut self, ranges: usize) -> Result<(), GatewayError> {
+        let mut open = self.open.lock();
+        if open.ranges + ranges > WATCHED_RANGES_MAX {
+            let what = "the number of ranges that watches follow on this node";
+            return Err(refused(what, WATCHED_RANGES_MAX.to_string()));
+        }
+        open.ranges += ranges;
+        self.ranges += ranges;
+        Ok(())
+    }
+
+    /// Sets the size of the events that this watch buffers.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED` if the node's watches would buffer too much.
+    pub(crate) fn buffer(&mut self, size_bytes: usize) -> Result<(), GatewayError> {
+        let counted_bytes = size_bytes.saturating_sub(BUFFER_FREE_BYTES);
+        if counted_bytes == self.buffered_bytes {
+            return Ok(());
+        }
+        let mut open = self.open.lock();
+        let total_bytes = open.buffered_bytes - self.buffered_bytes + counted_bytes;
+        if total_bytes > BUFFERED_MAX_BYTES {
+            let what = "the size of the revisions that watches buffer on this node";
+            return Err(refused(what, format!("{BUFFERED_MAX_BYTES} bytes")));
+        }
+        open.buffered_bytes = total_bytes;
+        self.buffered_bytes = counted_bytes;
+        Ok(())
+    }
 }
 
 impl Drop for Opened {
     fn drop(&mut self) {
         let mut open = self.open.lock();
         open.all -= 1;
+        open.ranges -= self.ranges;
+        open.buffered_bytes -= self.buffered_bytes;
         metrics::gauge!("quorate_watches").set(open.all as f64);
         if let Some(on) = open.on.get_mut(&self.connection) {
             *on -= 1;
@@ -80,5 +141,30 @@ impl Drop for Opened {
                 open.on.remove(&self.connection);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_and_buffers_are_limited_per_node_and_released() {
+        let watches = Watches::default();
+        let (mut first, mut second) = (watches.open(None).unwrap(), watches.open(None).unwrap());
+        first.follow(WATCHED_RANGES_MAX).unwrap();
+        first
+            .buffer(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
+            .unwrap();
+        assert!(second.follow(1).is_err());
+        assert!(second.buffer(BUFFER_FREE_BYTES + 1).is_err());
+        second.buffer(BUFFER_FREE_BYTES).unwrap();
+        drop(first);
+        second.follow(WATCHED_RANGES_MAX).unwrap();
+        second
+            .buffer(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
+            .unwrap();
+        second.buffer(0).unwrap();
+        assert_eq!(watches.open.lock().buffered_bytes, 0);
     }
 }

@@ -26,6 +26,7 @@ mod stream;
 mod tentative;
 mod uncommitted;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,6 +48,9 @@ pub use self::stream::WatchService;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// The same for what a watch of many ranges asks of each.
 const SHARE_BYTES_MIN: usize = 4 << 10;
+
+/// Maximum number of positions in a request: more than a cluster has ranges.
+const POSITIONS_MAX: usize = 32_768;
 
 /// What a watch is of, as long as it lasts.
 #[derive(Clone, Debug)]
@@ -215,13 +219,17 @@ fn begins_of(
     keyspace: &KeyspaceView,
     watched: &Watched,
 ) -> Result<Begins, GatewayError> {
+    if request.positions.len() > POSITIONS_MAX {
+        let problem = format!("at most {POSITIONS_MAX} are allowed; send the latest of each range");
+        return Err(GatewayError::field("positions", problem));
+    }
     let of_all = (request.from_revision > 0)
         .then(|| EventPosition::behind(Revision(request.from_revision - 1)));
     let mut told: Vec<(RangeId, EventPosition)> = Vec::with_capacity(request.positions.len());
-    let mut unknown = None;
+    let (mut named, mut unknown) = (BTreeSet::new(), None);
     for position in &request.positions {
         let range = RangeId(position.range);
-        if told.iter().any(|(known, _)| *known == range) {
+        if !named.insert(range) {
             let problem = format!("range {range} is named twice; show the latest position alone");
             return Err(GatewayError::field("positions", problem));
         }

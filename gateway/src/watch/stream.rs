@@ -95,7 +95,7 @@ impl Gateway {
     pub(crate) fn watch(
         &self,
         request: v1::WatchRequest,
-        opened: Opened,
+        mut opened: Opened,
     ) -> Result<Messages, GatewayError> {
         if self.is_stopping() {
             return Err(GatewayError::Stopping);
@@ -104,6 +104,7 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let interval = progress_interval(request.progress_interval_ms)?;
         let (watched, mut begins) = Watched::of(&request, keyspace, interval)?;
+        opened.follow(begins.len())?;
         if is_planted(Bug::WatchForgetsPlaces) && !request.positions.is_empty() {
             let forget = |source: &mut Source| *source = Source::new(source.range, None);
             begins.iter_mut().for_each(forget);

@@ -8,6 +8,8 @@ use crate::value::{Cell, Kind};
 
 /// Longest operand of `::`, in tokens. Each cast moves its operand once.
 const OPERAND_MAX_TOKENS: usize = 10_000;
+/// Maximum size of a statement's parameters as literals. A parameter counts once for each use.
+const PARAMETERS_MAX_BYTES: usize = 64 << 20;
 /// Words before a parenthesis, or before an operand, that are not part of it.
 const KEYWORDS: [&str; 21] = [
     "select", "distinct", "all", "where", "and", "or", "not", "on", "when", "then", "else", "case",
@@ -33,10 +35,20 @@ pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, S
         out: Vec::with_capacity(tokens.len()),
         arrays: Vec::new(),
     };
+    let mut parameters_bytes = 0;
     while let Some((token, rest)) = rewriter.rest.split_first() {
         rewriter.rest = rest;
         match token.class {
-            Class::Parameter => rewriter.put(Class::Literal, parameter(token, parameters)?),
+            Class::Parameter => {
+                let literal = parameter(token, parameters)?;
+                parameters_bytes += literal.len();
+                if parameters_bytes > PARAMETERS_MAX_BYTES {
+                    return Err(SqlError::Invalid(format!(
+                        "the parameters exceed {PARAMETERS_MAX_BYTES} bytes, counting each use"
+                    )));
+                }
+                rewriter.put(Class::Literal, literal);
+            }
             Class::Literal if token.text.starts_with(['e', 'E']) => {
                 rewriter.put(Class::Literal, Cell::Text(unescaped(token)?).literal());
             }
@@ -275,6 +287,19 @@ mod tests {
         check("2 -$1, $2", "2 - (-1) , 'it''s'");
         check("$3", "there is no parameter $3");
         check("$0", "there is no parameter $0");
+    }
+
+    #[test]
+    fn a_parameter_counts_against_the_limit_for_each_use() {
+        let parameters = [Cell::Text("x".repeat(1 << 20))];
+        let uses = |count| rewrite(&tokens(&"$1,".repeat(count)).unwrap(), &parameters).map(drop);
+        uses(63).unwrap();
+        assert!(
+            uses(64)
+                .unwrap_err()
+                .to_string()
+                .contains("parameters exceed")
+        );
     }
 
     #[test]
