@@ -48,6 +48,8 @@ const STEP: PageLimit = PageLimit {
 };
 /// Longest term that travels, bytes.
 const TERM_MAX_BYTES: usize = 4 << 10;
+/// Above this size, the expressions for a value are evaluated one at a time.
+const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 /// What is asked of each key.
 struct Question {
@@ -74,6 +76,36 @@ impl Question {
     fn reads_values(&self) -> bool {
         let mut all = self.group_by.iter().chain(&self.summarize);
         all.any(Expression::reads_values)
+    }
+
+    /// Evaluates all expressions for a large value. One expression can make hundreds of passes over
+    /// the value, so other tasks run and the deadline is checked in between.
+    async fn terms_of_large(
+        &self,
+        row: &v1::KeyValue,
+        deadline: Instant,
+    ) -> Result<Vec<Option<Term>>, GatewayError> {
+        let mut terms = Vec::new();
+        for expression in self.group_by.iter().chain(&self.summarize) {
+            if Instant::now() >= deadline {
+                return Err(GatewayError::TimedOut);
+            }
+            terms.push(term_of(expression, &Row::new(&row.key, &row.value))?);
+            tokio::task::yield_now().await;
+        }
+        Ok(terms)
+    }
+}
+
+fn term_of(expression: &Expression, row: &Row<'_>) -> Result<Option<Term>, GatewayError> {
+    match expression.term(row) {
+        Some(term) if term.size() > TERM_MAX_BYTES => Err(GatewayError::field(
+            "terms",
+            format!(
+                "`{expression}` gives more than {TERM_MAX_BYTES} bytes for a key; take a part of it"
+            ),
+        )),
+        term => Ok(term),
     }
 }
 
@@ -120,20 +152,16 @@ impl Groups {
         self.all.get_mut(&self.name).expect("it was just made")
     }
 
-    fn add(&mut self, question: &Question, row: &Row<'_>) -> Result<(), GatewayError> {
-        let term = |expression: &Expression| match expression.term(row) {
-            Some(term) if term.size() > TERM_MAX_BYTES => Err(GatewayError::field(
-                "terms",
-                format!(
-                    "`{expression}` gives more than {TERM_MAX_BYTES} bytes for a key; take a part of it"
-                ),
-            )),
-            term => Ok(term),
-        };
+    /// Adds a row. `term` is called for each expression of the question, in order.
+    fn add(
+        &mut self,
+        question: &Question,
+        mut term: impl FnMut(&Expression) -> Result<Option<Term>, GatewayError>,
+    ) -> Result<(), GatewayError> {
         let terms = question
             .group_by
             .iter()
-            .map(term)
+            .map(&mut term)
             .collect::<Result<_, _>>()?;
         let alike = self.of(terms, question.summarize.len());
         alike.keys += 1;
@@ -389,8 +417,16 @@ impl Gateway {
             // One step can yield many times its size in terms, so it may be used only in part.
             while let Some(row) = page.entries.get(added)
                 && groups.bytes < PIECE_MAX_BYTES
+                && (added == 0 || Instant::now() < until)
             {
-                groups.add(question, &Row::new(&row.key, &row.value))?;
+                if row.value.len() > LARGE_VALUE_BYTES {
+                    let terms = question.terms_of_large(row, context.deadline).await?;
+                    let mut terms = terms.into_iter();
+                    groups.add(question, |_| Ok(terms.next().flatten()))?;
+                } else {
+                    let row = Row::new(&row.key, &row.value);
+                    groups.add(question, |expression| term_of(expression, &row))?;
+                }
                 answer.keys_with_siblings += u64::from(row.siblings > 0);
                 added += 1;
             }

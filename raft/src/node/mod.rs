@@ -252,6 +252,8 @@ pub(crate) struct Inner {
     pub(crate) groups: RwLock<BTreeMap<RangeId, Arc<Group>>>,
     /// Taken by whoever opens groups, or closes them.
     pub(crate) opening: tokio::sync::Mutex<()>,
+    /// Held while a replica is hashed for a status request, which reads all of it.
+    pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) catalog: watch::Sender<Arc<CatalogView>>,
     /// Ranges that have ended, of which the catalog may not know it yet.
     pub(crate) ended: Mutex<BTreeSet<RangeId>>,
@@ -355,6 +357,7 @@ impl RaftNode {
                 config,
                 groups: RwLock::default(),
                 opening: tokio::sync::Mutex::default(),
+                hashing: Arc::default(),
                 catalog: watch::Sender::default(),
                 ended: Mutex::default(),
                 next_measure: NextMeasure::default(),

@@ -181,7 +181,7 @@ impl Inner {
                 continue;
             }
             if request.hash {
-                add_hash(&group, &mut report).await;
+                add_hash(&group, &self.hashing, &mut report).await;
                 self.add_eventual(&group, &mut report).await;
             }
             replicas.push(report);
@@ -350,9 +350,19 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
     }
 }
 
-async fn add_hash(group: &Arc<Group>, report: &mut wire::ReplicaReport) {
+async fn add_hash(
+    group: &Arc<Group>,
+    hashing: &Arc<tokio::sync::Mutex<()>>,
+    report: &mut wire::ReplicaReport,
+) {
+    let guard = Arc::clone(hashing).lock_owned().await;
     let table = group.shared.table.clone();
-    let hashed = tokio::task::spawn_blocking(move || table.hash()).await;
+    // The thread keeps the lock, because it continues when the request is cancelled.
+    let hash = move || {
+        let _guard = guard;
+        table.hash()
+    };
+    let hashed = tokio::task::spawn_blocking(hash).await;
     if let (Ok(Ok((position, hash))), Some(replica)) = (hashed, &mut report.replica) {
         replica.hash = hash.iter().map(|byte| format!("{byte:02x}")).collect();
         replica.hash_applied = position.index;
