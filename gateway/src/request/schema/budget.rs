@@ -43,7 +43,7 @@ pub(super) enum Exceeded {
     Stack,
     #[error("it produces too many errors")]
     Errors,
-    #[error("matching a pattern against one of its strings is too expensive")]
+    #[error("a regular expression is too expensive for one of its strings")]
     Pattern,
     #[error("the compiled schema is too large")]
     Compilation,

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::budget::{self, Exceeded};
 use super::instance::{Instance, Metered, Surcharges};
-use super::pattern::Pattern;
+use super::pattern::{Pattern, is_regex};
 use super::structure::{self, Structure};
 
 /// Maximum estimated memory of a compiled schema, without its patterns.
@@ -155,6 +155,7 @@ impl Compiled {
 fn options() -> ValidationOptions<'static, Arc<dyn jsonschema::Retrieve>, Metered> {
     let patterns = Mutex::new(HashMap::<String, Pattern>::new());
     let options = jsonschema::options_for::<Metered>().with_pattern_cache(PatternCache::new());
+    let options = options.with_format("regex", is_regex);
     options.with_keyword("pattern", move |_, source, _| {
         let mut patterns = patterns.lock();
         let key = source.to_string();

@@ -3,7 +3,7 @@
 
 use std::iter::Peekable;
 use std::str::Chars;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use jsonschema::error::ValidationErrorKind;
 use jsonschema::{Keyword, PatternOptions, ValidationError, Validator};
@@ -24,6 +24,11 @@ const BACKTRACKING_WORK_MAX: usize = 1 << 30;
 const DEFAULT_BACKTRACKING_MAX_BYTES: usize = 1 << 10;
 /// Maximum string length for a pattern that may scan the rest of the string at every character.
 const QUADRATIC_MAX_BYTES: usize = 32 << 10;
+
+/// Maximum length of a string with `"format": "regex"`. Checking its syntax takes quadratic time.
+const REGEX_FORMAT_MAX_BYTES: usize = 32 << 10;
+/// The same for a quick check.
+const QUICK_REGEX_FORMAT_MAX_BYTES: usize = 1 << 10;
 
 /// Estimated memory of a compiled pattern: a fixed part with the engine's caches, and per position.
 const PATTERN_BYTES: usize = 64 << 10;
@@ -196,6 +201,21 @@ impl PatternCost {
             self.string_max_bytes()
         }
     }
+}
+
+/// The `regex` format: the crate's own implementation behind a check of the length.
+pub(super) fn is_regex(text: &str) -> bool {
+    static FORMAT: LazyLock<Validator> = LazyLock::new(|| {
+        jsonschema::draft7::new(&json!({ "format": "regex" })).expect("the schema is valid")
+    });
+    if text.len() > QUICK_REGEX_FORMAT_MAX_BYTES {
+        budget::require_full();
+        budget::check_clock();
+    }
+    if text.len() > REGEX_FORMAT_MAX_BYTES {
+        budget::stop(Exceeded::Pattern);
+    }
+    FORMAT.is_valid(&Value::from(text))
 }
 
 /// The `pattern` keyword: the crate's own implementation behind a check of the cost. Cheap to clone.

@@ -186,6 +186,16 @@ fn patterns_match_long_strings_unless_that_is_too_expensive() {
 }
 
 #[test]
+fn the_regex_format_is_checked_only_where_the_draft_asserts_it() {
+    let draft7 = r#"{"$schema":"http://json-schema.org/draft-07/schema#","format":"regex"}"#;
+    let options = options(&[("old", draft7), ("new", r#"{"format":"regex"}"#)]);
+    check(&options, "old", "(a)", Ok(()));
+    check(&options, "old", "(a", Err(r#"is not a "regex""#));
+    check(&options, "old", &"a".repeat(40_000), Err("too expensive"));
+    check(&options, "new", "(a", Ok(()));
+}
+
+#[test]
 fn a_stored_schema_does_not_block_other_changes_of_its_keyspace() {
     let (schemas, options) = (Schemas::default(), options(&[("", r#"{"type":5}"#)]));
     block_on(schemas.check_new(&options, Some(&options), Instant::now())).unwrap();
