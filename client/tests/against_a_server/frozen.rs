@@ -63,7 +63,8 @@ async fn a_first_connection_to_a_frozen_endpoint_is_abandoned() {
     client().put("k", "v").await.unwrap();
     client().get("k").await.unwrap();
     client().pipeline().get("k").await.unwrap();
-    client().renew_leases(&[LeaseId(1)], None).await.unwrap();
+    let pipeline = client().pipeline();
+    pipeline.renew_leases(&[LeaseId(1)], None).await.unwrap();
     client().admin().status().await.unwrap();
     // It is not safe to resend, so it is not sent to the frozen endpoint at all.
     let (client, options) = (client(), WriteOptions::default());
