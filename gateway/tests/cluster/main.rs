@@ -8,6 +8,7 @@ mod access_calls;
 mod aggregates;
 mod authors;
 mod availability;
+mod budgets;
 mod busy_ranges;
 mod clocks;
 mod console;
