@@ -144,9 +144,10 @@ impl EtcdStore {
             ttl: -1,
             ..LeaseTimeToLiveResponse::default()
         };
-        let Some(lease) = leases.into_iter().next() else {
+        let Some(mut lease) = leases.into_iter().next() else {
             return Ok(gone);
         };
+        self.hold_keys(&mut lease.keys)?;
         let left = Duration::from_micros(lease.remaining);
         Ok(LeaseTimeToLiveResponse {
             ttl: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),

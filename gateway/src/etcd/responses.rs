@@ -1,6 +1,7 @@
 //! Memory for the responses of etcd's KV service: while a range is read, and until the client has
 //! received a response.
 
+use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_types::Effect;
@@ -57,6 +58,22 @@ fn rows_of<'a>(response: &'a mut Response, rows: &mut Vec<&'a mut KeyValue>) -> 
 }
 
 impl EtcdStore {
+    /// Counts the keys of a lease against the node's limit until the client has received them.
+    ///
+    /// # Errors
+    ///
+    /// As [`hold_range`].
+    pub(super) fn hold_keys(&self, keys: &mut [Bytes]) -> Result<(), Status> {
+        let bytes: usize = keys.iter().map(Bytes::len).sum();
+        if let Some(first) = keys.first_mut().filter(|_| bytes >= LARGE_ANSWER_BYTES) {
+            let admission = self.gateway.admission();
+            hold_range(&mut admission.assembling(), bytes)?;
+            let room = admission.answer(bytes, Effect::None).map_err(refused)?;
+            *first = held(std::mem::take(first), room);
+        }
+        Ok(())
+    }
+
     /// Counts a large response to a change against the node's limit until the client has received it.
     ///
     /// # Errors

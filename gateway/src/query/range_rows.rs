@@ -14,6 +14,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_storage::engine::{EngineError, IndexPage, IndexRequest};
 use quorate_types::causal::KeyState;
+use quorate_types::limits::SCAN_BYTES_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
 use quorate_types::{Copies, KeyInterval, Revision};
@@ -95,6 +96,24 @@ impl<'a> Lookup<'a> {
 /// Bytes of a term in an answer.
 pub(super) fn term_bytes(term: &v1::Term) -> usize {
     prost::Message::encoded_len(term)
+}
+
+/// Leaves the later entries of a step to the next step, once the values that were read for the
+/// earlier ones fill a page. Returns whether it dropped entries.
+fn shorten_step(found: &mut IndexPage, states: &mut BTreeMap<Bytes, KeyState>) -> bool {
+    let bytes_of =
+        |state: &KeyState| -> usize { state.live().map(|(_, it)| it.payload.len()).sum() };
+    let mut bytes = 0;
+    let overflowing = found.entries.iter().position(|entry| {
+        bytes += states.get(&entry.key).map_or(0, bytes_of);
+        bytes >= SCAN_BYTES_MAX
+    });
+    let Some(next) = overflowing.and_then(|last| found.entries.drain(last + 1..).next()) else {
+        return false;
+    };
+    found.resume = Some(next);
+    states.retain(|key, _| found.entries.iter().any(|entry| entry.key == key));
+    true
 }
 
 /// The answer of one range, in the making. Its places have encoded keys.
@@ -301,7 +320,7 @@ impl Gateway {
             let asked = scan.of_views(range, request.keys, copies, limit);
             let span = (&request.from, &request.end_term);
             let found = self.eventual().entries(&asked, request.index, span).await;
-            let found = found.map_err(failed)?;
+            let mut found = found.map_err(failed)?;
             let mut keys: Vec<Bytes> = found.entries.iter().map(|it| it.key.clone()).collect();
             keys.sort_unstable();
             keys.dedup();
@@ -312,6 +331,9 @@ impl Gateway {
                 receipts.push(self.receipt_of_views(scan, range, &done));
                 keys.retain(|key| done.resume.as_ref().is_some_and(|next| key >= next));
                 states.extend(done.rows);
+                if !keys.is_empty() && shorten_step(&mut found, &mut states) {
+                    keys.retain(|key| found.entries.iter().any(|entry| entry.key == key));
+                }
             }
             answering.take((found, request.end_term), |place| {
                 match states.get(&place.key) {

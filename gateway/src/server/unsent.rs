@@ -56,3 +56,24 @@ impl HttpBody for Counted {
         self.body.size_hint()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+
+    use super::*;
+    use crate::request::admission::Limits;
+
+    #[tokio::test]
+    async fn a_large_frame_counts_until_the_transport_drops_it() {
+        let admission = Admission::new(Limits::default());
+        let counted = Counted {
+            body: Body::from(vec![0; COUNTED_MIN_BYTES]),
+            admission: admission.clone(),
+        };
+        let frame = Body::new(counted).into_data_stream().next().await;
+        assert_eq!(admission.answer_bytes(), COUNTED_MIN_BYTES);
+        drop(frame);
+        assert_eq!(admission.answer_bytes(), 0);
+    }
+}

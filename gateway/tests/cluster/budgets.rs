@@ -251,3 +251,24 @@ fn an_aggregate_of_large_terms_comes_in_small_pages() {
         assert_eq!(keys, 60);
     });
 }
+
+#[test]
+fn an_eventual_query_of_large_values_returns_each_key_once() {
+    in_world(308, |world| async move {
+        world.create(KEYSPACE, v1::KeyspaceOptions::default()).await;
+        build(&world, KEYSPACE, by_town()).await;
+        // The order of the terms is the reverse of that of the keys.
+        for number in 0..12 {
+            let rest = "x".repeat(VALUE_BYTES);
+            let value = format!(r#"{{"town":"t{}","rest":"{rest}"}}"#, 30 - number);
+            world
+                .put(0, KEYSPACE, &format!("k{number:02}"), &value)
+                .await;
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let rows = crate::indexes::found(&world, query(KEYSPACE, "", "eventual:one")).await;
+        let keys: Vec<String> = rows.into_iter().map(|(_, key)| key).collect();
+        let wanted: Vec<String> = (0..12).rev().map(|it| format!("k{it:02}")).collect();
+        assert_eq!(keys, wanted);
+    });
+}
