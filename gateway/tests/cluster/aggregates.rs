@@ -68,7 +68,9 @@ fn they_come_to_what_the_keys_do_and_followers_make_them_where_the_level_allows(
         let mut expected = Totals::new();
         for number in 0..60_i128 {
             let (meter, watts) = (format!("n{}", number % 5), number * number % 37 - 9);
-            let value = format!(r#"{{"watts": {watts}}}"#);
+            // Large values are evaluated on another path.
+            let padding = " ".repeat(if number % 20 == 0 { 100_000 } else { 0 });
+            let value = format!(r#"{{"watts": {watts}{padding}}}"#);
             let key = format!("m/{meter}/{number}");
             world.put(0, "meters", &key, &value).await;
             add(&mut expected, meter, [1, watts, watts, watts]);

@@ -38,6 +38,7 @@ mod session_splits;
 mod sessions;
 mod skewed_scans;
 mod splits;
+mod stream_limits;
 mod tentative;
 mod transactions;
 mod triples;

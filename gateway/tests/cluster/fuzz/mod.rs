@@ -2,8 +2,10 @@
 //! serves afterwards. `QUORATE_FUZZ=1000` plays so many seeds instead of one, from `QUORATE_SEED` on.
 //!
 //! `parsers` calls our own parsers, `requests` a gateway, `ports` goes over sockets; `messages` makes
-//! protobufs of any kind.
+//! protobufs of any kind. `amplifiers` builds inputs that multiply work; `capped` limits a test's memory.
 
+mod amplifiers;
+mod capped;
 mod messages;
 mod parsers;
 mod ports;

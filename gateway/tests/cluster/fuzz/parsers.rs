@@ -14,6 +14,7 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
+use super::capped::capped;
 use super::{each_seed, mutated};
 
 const ROUNDS: usize = 2000;
@@ -35,13 +36,17 @@ fn check(seed: u64, sample: impl AsRef<[u8]>, takes: impl Fn(&Bytes) -> bool) {
     }
 }
 
+fn each_seed_capped(play: impl Fn(u64)) {
+    capped(|| each_seed(play));
+}
+
 fn is<T: FromStr>(input: &Bytes) -> bool {
     String::from_utf8_lossy(input).parse::<T>().is_ok()
 }
 
 #[test]
 fn texts() {
-    each_seed(|seed| {
+    each_seed_capped(|seed| {
         check(
             seed,
             "linearizable@200ms > bounded:5s@1s > eventual:2",
@@ -81,7 +86,7 @@ fn documents() {
             "a = [1_0, 0o7, 2.5e3, {b = 'x'}]\n[c.d]\ne = 2020-01-02T03:04:05Z\n[[f]]\n",
         ),
     ];
-    each_seed(|seed| {
+    each_seed_capped(|seed| {
         for (form, sample) in samples {
             check(seed, sample, |input| {
                 let document = text_of(input).ok().and_then(|text| parse(&text, form).ok());
@@ -114,7 +119,7 @@ fn what_decodes_has_one_encoding() {
         expiry: None,
         ..put.clone()
     };
-    each_seed(|seed| {
+    each_seed_capped(|seed| {
         check(seed, put.context.to_bytes(), |input| {
             Dots::from_bytes(input)
                 .map(|read| assert_eq!(read.to_bytes(), input))
