@@ -146,15 +146,18 @@ fn one_write(
             } else {
                 copies[draw.below(copies.len())]
             };
-            let answered = if one.reads.is_empty() || one.node == me {
+            let answered = if one.node == me {
                 Duration::ZERO
+            } else if one.reads.is_empty() {
+                Duration::MAX
             } else {
                 one.reads[draw.below(one.reads.len())]
             };
             (answered, arrived)
         })
         .collect();
-    answers.sort_unstable();
+    // By response time alone: a read does not prefer the replica that has the write.
+    answers.sort_by_key(|(answered, _)| *answered);
     let seen = answers.iter().take(reads);
     seen.map(|(_, arrived)| *arrived).min().unwrap_or_default()
 }
@@ -201,6 +204,18 @@ mod tests {
         assert_eq!(visible_after(ME, &uneven, 1), late);
         assert!(visible_after(ME, &uneven, 2) < late);
         assert_eq!(visible_after(ME, &holders(40), 3), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn a_node_that_has_only_read_locally_still_waits_for_the_copy() {
+        let mut unread = holders(40);
+        for holder in &mut unread {
+            holder.reads.clear();
+        }
+        assert_eq!(
+            visible_after(ME, &unread, 1),
+            Some(Duration::from_millis(40))
+        );
     }
 
     #[test]
