@@ -181,6 +181,11 @@ fn an_unverified_snapshot_misses_a_write() {
         world.create(KEYSPACE, hashed(6)).await;
         prepare(&world).await;
         make_old(&world, REGIONS_VERSION).await;
+        // With the full skew, such a scan is refused for a revision in the future.
+        for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
+            clock.set_offset(offset / 2);
+        }
+        sleep(Duration::from_secs(1)).await;
         world.network.set_distance(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
     });
