@@ -102,6 +102,22 @@ pub fn ttl(
     Ok(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX))
 }
 
+/// The TTL of a put in microseconds; zero: none. The keyspace's default does not apply to a key with
+/// a lease (`lease` is not zero), nor to Quorate's own records.
+pub fn put_ttl(
+    field: &'static str,
+    ttl_ms: u64,
+    key: &[u8],
+    lease: u64,
+    options: &KeyspaceOptions,
+) -> Result<u64, GatewayError> {
+    let is_exempt = lease != 0 || key.starts_with(quorate_types::RESERVED_PREFIX.as_bytes());
+    if ttl_ms == 0 && is_exempt {
+        return Ok(0);
+    }
+    ttl(field, ttl_ms, options)
+}
+
 /// The name of a write that its client chose; `None`: it chose none.
 pub fn request_id(
     id: Option<&v1::RequestId>,

@@ -75,7 +75,9 @@ impl Prepared {
         let key = self.key.clone();
         let operation = match &self.operation.operation {
             Some(Op::Put(put)) => {
-                let ttl = validate::ttl("put.ttl_ms", put.ttl_ms, &keyspace.options).unwrap_or(0);
+                let options = &keyspace.options;
+                let ttl = validate::put_ttl("put.ttl_ms", put.ttl_ms, &put.key, put.lease, options)
+                    .unwrap_or(0);
                 Some(Operation::Put(Write {
                     key,
                     value: put.value.clone(),

@@ -330,7 +330,13 @@ impl Gateway {
                 checker.value("value", &request.key, &request.value)
             })
             .await?;
-        let ttl = validate::ttl("ttl_ms", request.ttl_ms, options)?;
+        let ttl = validate::put_ttl(
+            "ttl_ms",
+            request.ttl_ms,
+            &request.key,
+            request.lease,
+            options,
+        )?;
         self.fence(keyspace, &request.key, leveled.1.as_ref(), &context)
             .await?;
         lease::check(keyspace, request.lease)?;
@@ -467,7 +473,13 @@ impl Gateway {
             })
             .await?;
         validate::expect("expect", request.expect.as_ref())?;
-        let ttl = validate::ttl("ttl_ms", request.ttl_ms, options)?;
+        let ttl = validate::put_ttl(
+            "ttl_ms",
+            request.ttl_ms,
+            &request.key,
+            request.lease,
+            options,
+        )?;
         let fence = request.consistency.as_ref();
         self.fence(keyspace, &request.key, fence, &context).await?;
         let leveled = (Operation::CompareAndSet, request.consistency);

@@ -320,3 +320,67 @@ fn a_change_of_leaders_shortens_no_lease() {
         assert!(took >= TTL && took <= TTL * 4, "{took:?}");
     });
 }
+
+#[test]
+fn the_default_ttl_spares_leased_keys_and_internal_records() {
+    in_world(140, |world| async move {
+        for mode in ["strong", "mixed"] {
+            let options = v1::KeyspaceOptions {
+                mode: mode.to_owned(),
+                ttl_ms: Some(1_000),
+                ..hashed(4)
+            };
+            world.create(mode, options).await;
+            let lease = grant(&world, mode, 0, 60_000).await.unwrap().id;
+            let operation = |key: &'static str, ttl_ms| v1::Operation {
+                operation: Some(v1::operation::Operation::Put(v1::operation::Put {
+                    key: key.into(),
+                    value: "v".into(),
+                    ttl_ms,
+                    lease,
+                })),
+            };
+            let writes = [
+                Request::CompareAndSet(v1::CompareAndSetRequest {
+                    keyspace: mode.to_owned(),
+                    key: "cas".into(),
+                    expect: Some(v1::Expect {
+                        state: Some(v1::expect::State::Absent(true)),
+                    }),
+                    lease,
+                    ..Default::default()
+                }),
+                Request::Batch(v1::BatchRequest {
+                    keyspace: mode.to_owned(),
+                    operations: vec![operation("batch", 0), operation("own-ttl", 1_000)],
+                    ..Default::default()
+                }),
+                Request::Txn(v1::TxnRequest {
+                    keyspace: mode.to_owned(),
+                    then: vec![operation("txn-1", 0), operation("txn-2", 0)],
+                    ..Default::default()
+                }),
+                put(mode, ".quorate/config/head", "v"),
+                put(mode, "plain", "v"),
+            ];
+            for write in writes {
+                world.ask(0, write).await.unwrap();
+            }
+            put_with(&world, 1, mode, "put", lease).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            for key in [
+                "put",
+                "cas",
+                "batch",
+                "txn-1",
+                "txn-2",
+                ".quorate/config/head",
+            ] {
+                assert!(world.value(0, mode, key).await.is_some(), "{mode}: {key}");
+            }
+            for key in ["plain", "own-ttl"] {
+                assert_eq!(world.value(0, mode, key).await, None, "{mode}: {key}");
+            }
+        }
+    });
+}
