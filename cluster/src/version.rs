@@ -13,7 +13,7 @@
 use std::fmt;
 
 use quorate_proto::internal as wire;
-use quorate_types::NodeId;
+use quorate_types::{ConflictPolicy, NodeId};
 
 use crate::catalog::{self, CatalogError, CatalogView};
 
@@ -61,11 +61,19 @@ pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const ETCD_LIMITS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes accept contexts that record the range that issued them.
 pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes remove the amounts of an expired counter together.
+pub const WHOLE_COUNTERS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
     /// The cluster's version: what a higher one adds must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
         version_of(self.wire())
+    }
+
+    /// Whether replicas of a keyspace with this policy keep each amount of a counter until the whole
+    /// counter has expired.
+    pub fn expires_whole_counters(&self, policy: ConflictPolicy) -> bool {
+        policy.has_counters() && self.cluster_version() >= WHOLE_COUNTERS_VERSION
     }
 }
 

@@ -15,6 +15,8 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::absorb_parts::Items;
+use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::{Replica, Trimming};
 use crate::seam::Proposal;
@@ -53,7 +55,9 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             let inner = &inner;
             stream::iter(replicas)
                 .for_each_concurrent(RANGES_AT_ONCE, |replica| async move {
-                    inner.absorb(&replica).await;
+                    if let Err(error) = inner.absorb(&replica).await {
+                        tracing::debug!(range = %replica.range, %error, "failed to absorb");
+                    }
                     inner.trim(&replica, may_begin).await;
                 })
                 .await;
@@ -92,7 +96,7 @@ fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
     }
 }
 
-/// Keys that wait for transactions, with what is known of them.
+/// Keys that wait to be absorbed, with what is known of them.
 #[derive(Default)]
 struct Waiting {
     items: Vec<(Bytes, Bytes)>,
@@ -100,76 +104,95 @@ struct Waiting {
 }
 
 impl Inner {
-    async fn absorb(&self, replica: &Replica) {
+    /// Absorbs what has changed in a range that this node leads. Keys that failed are tried again
+    /// by the next call.
+    async fn absorb(&self, replica: &Replica) -> Result<(), EventualError> {
         let mut reserved = Waiting::default();
-        self.absorb_free(replica, &mut reserved).await;
+        let absorbed = self.absorb_free(replica, &mut reserved).await;
         if !reserved.items.is_empty() {
             replica.absorb_again(reserved.items, reserved.since);
         }
+        absorbed
     }
 
     /// Takes to the log what it can take in now: a transaction may have reserved keys for as long as
     /// another range has no majority, and others do not wait for them.
-    async fn absorb_free(&self, replica: &Replica, reserved: &mut Waiting) {
+    async fn absorb_free(
+        &self,
+        replica: &Replica,
+        reserved: &mut Waiting,
+    ) -> Result<(), EventualError> {
         for _ in 0..ENTRIES_PER_ROUND {
             if self.committed_state.leader(replica.range) != Some(self.node) {
-                return;
+                break;
             }
-            let next = match replica.next_absorption(self.options.absorb_keys_max) {
-                Ok(Some(next)) => next,
-                Ok(None) => return,
-                Err(error) => {
-                    tracing::error!(range = %replica.range, %error, "rows cannot be absorbed");
-                    return;
-                }
+            let Some(next) = replica.next_absorption(self.options.absorb_keys_max)? else {
+                break;
             };
             if is_planted(Bug::TrimWhenProposed)
                 && let Err(error) = replica.trim_at_once(&next.items)
             {
                 tracing::error!(range = %replica.range, %error, "rows are not trimmed");
             }
-            let range = replica.range;
-            let all = next.items.into_iter().zip(next.since);
-            let (waits, free): (Vec<_>, Vec<_>) =
-                all.partition(|((key, _), _)| self.committed_state.is_reserved(range, key));
-            let (waits, since): (Vec<_>, Vec<_>) = waits.into_iter().unzip();
-            reserved.items.extend(waits);
-            reserved.since.extend(since);
-            let (items, since): (Vec<_>, Vec<_>) = free.into_iter().unzip();
+            let (mut small, mut large) = (Waiting::default(), Waiting::default());
+            for (item, since) in next.items.into_iter().zip(next.since) {
+                let list = if self.committed_state.is_reserved(replica.range, &item.0) {
+                    &mut *reserved
+                } else if self.is_large(&item.1) {
+                    &mut large
+                } else {
+                    &mut small
+                };
+                list.items.push(item);
+                list.since.push(since);
+            }
             // The base says that the log knows all.
             let base = next.base.filter(|_| reserved.items.is_empty());
             let base = base.map(|base| base.to_bytes());
-            if items.is_empty() && base.is_none() {
-                if next.is_last {
-                    return;
-                }
-                continue;
-            }
-            let keys = items.len() as u64;
-            let proposal = Proposal::Absorb {
-                items: items.clone(),
-                base,
-            };
-            let deadline = Instant::now() + ABSORB_TIMEOUT;
-            let asked = self
-                .committed_state
-                .decide(replica.range, proposal, deadline)
-                .await;
-            if let Err(error) = asked {
-                tracing::debug!(range = %replica.range, %error, "not absorbed");
-                replica.absorb_again(items, since);
-                return;
+            if let Err(error) = self.commit_keys(replica.range, &small, &large, base).await {
+                replica.absorb_again(small.items, small.since);
+                // A large key goes to the back of the queue, so that it cannot block the others.
+                let since = vec![Instant::now(); large.items.len()];
+                replica.absorb_again(large.items, since);
+                return Err(error);
             }
             let lag = metrics::histogram!("quorate_absorption_lag_seconds");
-            for since in &since {
+            for since in small.since.iter().chain(&large.since) {
                 lag.record(since.elapsed().as_secs_f64());
             }
-            metrics::counter!("quorate_absorbed_keys_total").increment(keys);
-            metrics::counter!("quorate_absorptions_total").increment(1);
+            let keys = small.items.len() + large.items.len();
+            metrics::counter!("quorate_absorbed_keys_total").increment(keys as u64);
             if next.is_last {
-                return;
+                break;
             }
         }
+        Ok(())
+    }
+
+    /// Commits the small keys in one entry, then the large ones. The last entry carries the base.
+    async fn commit_keys(
+        &self,
+        range: RangeId,
+        small: &Waiting,
+        large: &Waiting,
+        mut base: Option<Bytes>,
+    ) -> Result<(), EventualError> {
+        let mut entries: Vec<Items> = Vec::new();
+        if !small.items.is_empty() || large.items.is_empty() && base.is_some() {
+            entries.push(small.items.clone());
+        }
+        entries.extend(self.entries_of(range, large.items.clone())?);
+        let mut entries = entries.into_iter().peekable();
+        while let Some(items) = entries.next() {
+            let base = base.take_if(|_| entries.peek().is_none());
+            let proposal = Proposal::Absorb { items, base };
+            let deadline = Instant::now() + ABSORB_TIMEOUT;
+            self.committed_state
+                .decide(range, proposal, deadline)
+                .await?;
+            metrics::counter!("quorate_absorptions_total").increment(1);
+        }
+        Ok(())
     }
 
     async fn trim(&self, replica: &Replica, may_begin: bool) {

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Actor, Context, Delta, Dot, Dots, KeyState, Limits, Planned, Seen, Update, beside, plan,
+    Actor, Context, Delta, Dot, Dots, KeyState, Limits, Planned, Seen, Update, WriteSource, beside,
+    plan,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
@@ -485,7 +486,8 @@ fn planned(
             Seen::Client(seen)
         }
     };
-    let by = (seen, actor, request.expiry);
+    let now = request.timestamp;
+    let by = WriteSource { seen, actor, now };
     Ok(plan(place.policy, &limits, held, by, &request.update)?)
 }
 

@@ -97,6 +97,12 @@ pub enum EventualError {
     /// The live values cannot be read as the policy wants. No effect.
     #[error(transparent)]
     Evaluate(#[from] EvaluateError),
+    /// Concurrent writes have made a key larger than a response. No effect.
+    #[error(
+        "the values of the key take {bytes} bytes together, more than the {max_bytes} that a response holds: \
+         overwrite or delete the key without a context, or remove elements or fields"
+    )]
+    KeyTooLarge { bytes: usize, max_bytes: usize },
     /// Space for hints is used up. No effect.
     #[error("the space for hints is used up ({limit_bytes} bytes)")]
     HintsFull { limit_bytes: u64 },
@@ -165,6 +171,7 @@ impl EventualError {
             | Self::Context(_)
             | Self::Write(_)
             | Self::Evaluate(_)
+            | Self::KeyTooLarge { .. }
             | Self::HintsFull { .. }
             | Self::Peer(_)
             | Self::PeerFailed(_)

@@ -5,7 +5,8 @@
 //! Fences of one range share rounds, as linearizable reads do: one that comes while a round is
 //! under way waits for the next, since the round may have asked before a write that the fence must
 //! not miss. A round asks each primary once for all its keys, and hears of those alone of which
-//! there is something; what is news to the log goes there in one entry.
+//! there is something; what is news to the log goes there in one entry. A key whose state
+//! does not fit the shared round gets rounds of its own, so that it delays no other key.
 //!
 //! Not here: the log (`seam::Decisions`), and who leads it (`propose`).
 
@@ -41,11 +42,19 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCES_PER_ROUND_MAX: usize = 1_024;
 /// Keys that a peer is told of at once, before anything else that it asks.
 pub(crate) const COLLECT_AT_ONCE_KEYS_MAX: usize = 64;
-/// Bytes of what one entry absorbs; the key that crosses it is the last.
-const ENTRY_BYTES_MAX: usize = 512 << 10;
+/// Most bytes of states that one primary contributes to a shared round.
+const SHARED_MAX_BYTES: u64 = 4 << 20;
 
-/// What a round came to, told to all of its fences.
-type Outcome = Result<bool, EventualError>;
+/// Whether a round found anything for the log; `None`: it left out the key as too large.
+type Outcome = Result<Option<bool>, EventualError>;
+
+/// Which fences share rounds.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LaneName {
+    range: RangeId,
+    /// The only key of the lane; `None` for the lane that all keys of the range try first.
+    large_key: Option<Bytes>,
+}
 
 struct Fence {
     key: Bytes,
@@ -62,35 +71,32 @@ struct Lane {
 
 /// Fences that wait, by range. A lane is there while a round is under way.
 #[derive(Default)]
-pub(crate) struct Fences(Mutex<BTreeMap<RangeId, Lane>>);
+pub(crate) struct Fences(Mutex<BTreeMap<LaneName, Lane>>);
 
 impl Fences {
     /// Returns whether nobody runs rounds of the range yet: the caller is to.
-    fn join(&self, range: RangeId, fence: Fence) -> bool {
+    fn join(&self, name: &LaneName, fence: Fence) -> bool {
         let mut lanes = self.0.lock();
-        let lane = lanes.entry(range).or_default();
+        let lane = lanes.entry(name.clone()).or_default();
         lane.waiting.push(fence);
         !std::mem::replace(&mut lane.is_running, true)
     }
 
     /// Closes the lane if no fence waits, and says whether it is closed.
-    fn close(&self, range: RangeId) -> bool {
+    fn close(&self, name: &LaneName) -> bool {
         let mut lanes = self.0.lock();
-        if lanes
-            .get(&range)
-            .is_some_and(|lane| lane.waiting.is_empty())
-        {
-            lanes.remove(&range);
+        if lanes.get(name).is_some_and(|lane| lane.waiting.is_empty()) {
+            lanes.remove(name);
         }
-        !lanes.contains_key(&range)
+        !lanes.contains_key(name)
     }
 
     /// The fences of the next round; `None`: none waits, and the lane is closed.
-    fn next(&self, range: RangeId) -> Option<Vec<Fence>> {
+    fn next(&self, name: &LaneName) -> Option<Vec<Fence>> {
         let mut lanes = self.0.lock();
-        let lane = lanes.get_mut(&range)?;
+        let lane = lanes.get_mut(name)?;
         if lane.waiting.is_empty() {
-            lanes.remove(&range);
+            lanes.remove(name);
             return None;
         }
         let taken = lane.waiting.len().min(FENCES_PER_ROUND_MAX);
@@ -101,24 +107,38 @@ impl Fences {
 /// Rounds that are left to run when whoever ran the first one is done, or was dropped.
 struct Rest {
     inner: Arc<Inner>,
-    range: RangeId,
+    lane: LaneName,
 }
 
 impl Drop for Rest {
     fn drop(&mut self) {
-        if self.inner.fences.close(self.range) {
+        if self.inner.fences.close(&self.lane) {
             return;
         }
-        let (inner, range) = (self.inner.clone(), self.range);
+        let (inner, lane) = (self.inner.clone(), self.lane.clone());
         // Without a runtime nobody waits any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { while !inner.run_fences_once(range).await {} });
+            runtime.spawn(async move { while !inner.run_fences_once(&lane).await {} });
         }
     }
 }
 
 /// What primaries have told a round of its keys, joined.
-type Shown = BTreeMap<Bytes, KeyState>;
+#[derive(Default)]
+struct Shown {
+    states: BTreeMap<Bytes, KeyState>,
+    /// Keys whose state some primary has left out as too large.
+    omitted: BTreeSet<Bytes>,
+}
+
+impl Shown {
+    fn join(&mut self, other: Shown) {
+        for (key, state) in other.states {
+            self.states.entry(key).or_default().join(&state);
+        }
+        self.omitted.extend(other.omitted);
+    }
+}
 
 impl EventualNode {
     /// Brings into a range's log what a majority of primaries shows of a key. Returns whether the
@@ -133,11 +153,17 @@ impl EventualNode {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
+        let mut lane = LaneName {
+            range,
+            large_key: None,
+        };
         loop {
-            match self.inner.join_fences(range, key, deadline).await {
+            match self.inner.join_fences(&lane, key, deadline).await {
                 // The round was given up for those behind it.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
-                outcome => return outcome,
+                Err(error) => return Err(error),
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => lane.large_key = Some(key.clone()),
             }
         }
     }
@@ -147,7 +173,7 @@ impl Inner {
     /// Waits for the next round.
     async fn join_fences(
         self: &Arc<Self>,
-        range: RangeId,
+        lane: &LaneName,
         key: &Bytes,
         deadline: Instant,
     ) -> Outcome {
@@ -157,28 +183,28 @@ impl Inner {
             deadline,
             told,
         };
-        if self.fences.join(range, fence) {
+        if self.fences.join(lane, fence) {
             // The first round here: a task would only have to be waked. If this is dropped
             // meanwhile, and for what came since, the guard sees to it.
             let rest = Rest {
                 inner: self.clone(),
-                range,
+                lane: lane.clone(),
             };
-            let _ = tokio::time::timeout_at(deadline, self.run_fences_once(range)).await;
+            let _ = tokio::time::timeout_at(deadline, self.run_fences_once(lane)).await;
             drop(rest);
         }
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) | Err(_) => Err(EventualError::NotCommitted {
-                range,
+                range: lane.range,
                 why: "a fence was not done in time".to_owned(),
             }),
         }
     }
 
     /// The next round, if any fence waits. Returns whether the lane is closed.
-    async fn run_fences_once(&self, range: RangeId) -> bool {
-        let Some(mut fences) = self.fences.next(range) else {
+    async fn run_fences_once(&self, lane: &LaneName) -> bool {
+        let Some(mut fences) = self.fences.next(lane) else {
             return true;
         };
         // Who ran out of time does not wait any more.
@@ -186,9 +212,33 @@ impl Inner {
         let Some(deadline) = fences.iter().map(|fence| fence.deadline).max() else {
             return false;
         };
-        let deadline = deadline.min(Instant::now() + ROUND_TIMEOUT);
+        let (deadline, max_bytes) = match lane.large_key {
+            None => (
+                deadline.min(Instant::now() + ROUND_TIMEOUT),
+                SHARED_MAX_BYTES,
+            ),
+            Some(_) => (deadline, 0),
+        };
         let keys: BTreeSet<Bytes> = fences.iter().map(|fence| fence.key.clone()).collect();
-        let outcome = self.fence_round(range, &keys, deadline).await;
+        let collect = Collect {
+            keys: keys.into_iter().collect(),
+            states_max_bytes: max_bytes,
+        };
+        let outcome = match self.collect(lane.range, &collect, deadline).await {
+            Ok(Shown {
+                mut states,
+                omitted,
+            }) => {
+                states.retain(|key, _| !omitted.contains(key));
+                for fence in fences.extract_if(.., |fence| omitted.contains(&fence.key)) {
+                    let _ = fence.told.send(Ok(None));
+                }
+                self.commit_fence(lane.range, states, deadline)
+                    .await
+                    .map(Some)
+            }
+            Err(error) => Err(error),
+        };
         for fence in fences {
             let _ = fence.told.send(outcome.clone());
         }
@@ -196,13 +246,12 @@ impl Inner {
     }
 
     /// Brings what a majority shows of some keys to the log. Returns whether there was anything.
-    async fn fence_round(
+    async fn commit_fence(
         &self,
         range: RangeId,
-        keys: &BTreeSet<Bytes>,
+        shown: BTreeMap<Bytes, KeyState>,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
-        let shown = self.collect(range, keys, deadline).await?;
         let mut items = Vec::new();
         for (key, state) in shown {
             let committed = self.committed_state.committed(range, &key)?;
@@ -212,11 +261,10 @@ impl Inner {
         }
         let found = !items.is_empty();
         metrics::counter!("quorate_fences_absorbed_total").increment(items.len() as u64);
-        while !items.is_empty() {
-            let left = items.split_off(fitting(&items));
+        for items in self.entries_of(range, items)? {
             let proposal = Proposal::Absorb { items, base: None };
             match self.decide(range, &proposal, deadline).await {
-                Ok(_) => items = left,
+                Ok(_) => {}
                 Err(Unmet::NoMajority | Unmet::NotInTime) => {
                     return Err(EventualError::NotCommitted {
                         range,
@@ -233,7 +281,7 @@ impl Inner {
     async fn collect(
         &self,
         range: RangeId,
-        keys: &BTreeSet<Bytes>,
+        collect: &Collect,
         deadline: Instant,
     ) -> Result<Shown, EventualError> {
         let place = self.place(range)?;
@@ -243,19 +291,18 @@ impl Inner {
         } else {
             primaries.len() / 2 + 1
         };
-        let (mut shown, mut told) = (Shown::new(), 0);
+        let (mut shown, mut told) = (Shown::default(), 0);
         let mut asked = FuturesUnordered::new();
         for node in primaries.iter().filter(|node| **node != self.node) {
-            let keys = keys.iter().cloned().collect();
-            let request = Request::Collect(Collect { keys });
+            let request = Request::Collect(collect.clone());
             let answer = self.ask(*node, range, request, COLLECT_TIMEOUT);
             asked.push(async move { (*node, answer.await) });
         }
         if primaries.contains(&self.node) {
             let replica = self.replica(range)?;
-            match shown_of(&replica, keys) {
+            match shown_of(&replica, collect) {
                 Ok(states) => {
-                    states.into_iter().for_each(|state| join(&mut shown, state));
+                    shown.join(states);
                     told += 1;
                 }
                 Err(error) => tracing::debug!(%range, %error, "a fence goes on without this node"),
@@ -268,7 +315,7 @@ impl Inner {
             };
             match answer.map_err(EventualError::from).and_then(states_of) {
                 Ok(states) => {
-                    states.into_iter().for_each(|state| join(&mut shown, state));
+                    shown.join(states);
                     told += 1;
                 }
                 Err(error) => tracing::debug!(%range, %node, %error, "a fence goes on without"),
@@ -291,41 +338,47 @@ impl Inner {
         collect: &Collect,
     ) -> Result<Response, EventualError> {
         let primary = self.place(range)?.holders.is_primary(self.node);
-        let states = if primary {
-            shown_of(&*self.replica(range)?, &collect.keys)?
+        let shown = if primary {
+            shown_of(&*self.replica(range)?, collect)?
         } else {
-            Vec::new()
+            Shown::default()
         };
-        let states = states.into_iter().map(|(key, state)| WireState {
+        let states = shown.states.into_iter().map(|(key, state)| WireState {
             key,
             state: state.encode(),
         });
         Ok(Response::Collected(Collected {
             primary,
             states: states.collect(),
+            omitted: shown.omitted.into_iter().collect(),
         }))
     }
 }
 
 /// What a primary shows of those keys that its log's state on the disk may not know.
-fn shown_of<'a>(
-    replica: &Replica,
-    keys: impl IntoIterator<Item = &'a Bytes>,
-) -> Result<Vec<(Bytes, KeyState)>, EventualError> {
+fn shown_of(replica: &Replica, collect: &Collect) -> Result<Shown, EventualError> {
     replica.check_filled()?;
+    let (mut shown, mut total_bytes) = (Shown::default(), 0);
     if !replica.may_have_rows() {
-        return Ok(Vec::new());
+        return Ok(shown);
     }
-    let mut shown = Vec::new();
-    for key in keys {
-        if replica.has_row(key)? {
-            shown.push((key.clone(), replica.fetch(key)?));
+    for key in &collect.keys {
+        if !replica.has_row(key)? {
+            continue;
+        }
+        let state = replica.fetch(key)?;
+        let bytes: u64 = state.live().map(|(_, it)| it.payload.len() as u64).sum();
+        if collect.states_max_bytes > 0 && total_bytes + bytes > collect.states_max_bytes {
+            shown.omitted.insert(key.clone());
+        } else {
+            total_bytes += bytes;
+            shown.states.insert(key.clone(), state);
         }
     }
     Ok(shown)
 }
 
-fn states_of(answer: Response) -> Result<Vec<(Bytes, KeyState)>, EventualError> {
+fn states_of(answer: Response) -> Result<Shown, EventualError> {
     let Response::Collected(collected) = answer else {
         return Err(EventualError::Peer("an answer of another kind".to_owned()));
     };
@@ -333,24 +386,11 @@ fn states_of(answer: Response) -> Result<Vec<(Bytes, KeyState)>, EventualError> 
         return Err(EventualError::Peer("no primary any more".to_owned()));
     }
     let states = collected.states.into_iter();
-    states
-        .map(|known| Ok((known.key, KeyState::decode(&known.state)?)))
-        .collect()
-}
-
-fn join(shown: &mut Shown, (key, state): (Bytes, KeyState)) {
-    shown.entry(key).or_default().join(&state);
-}
-
-/// How many of these go into one entry.
-pub(crate) fn fitting(items: &[(Bytes, Bytes)]) -> usize {
-    let mut bytes = 0;
-    let fits = items.iter().take_while(|(key, state)| {
-        let is_room = bytes < ENTRY_BYTES_MAX;
-        bytes += key.len() + state.len();
-        is_room
-    });
-    fits.count()
+    let states = states.map(|known| Ok((known.key, KeyState::decode(&known.state)?)));
+    Ok(Shown {
+        states: states.collect::<Result<_, EventualError>>()?,
+        omitted: collected.omitted.into_iter().collect(),
+    })
 }
 
 /// Whether a view knows anything of the key's tentative writes that the log does not.

@@ -51,26 +51,34 @@ impl Inner {
             return Ok(());
         }
         let place = self.place(replica.range)?;
+        // A primary that fails does not keep the others from their hints.
+        let mut result = Ok(());
         for node in replica.with_hints(|hints| hints.targets(&place.holders.primaries)) {
             if node == self.node {
-                self.take_own(replica)?;
+                result = result.and(self.take_own(replica));
             } else if self.peers.reachable(node) {
-                self.hand_over_to(replica, node).await?;
+                result = result.and(self.hand_over_to(replica, node).await);
             }
         }
-        Ok(())
+        result
     }
 
     /// A node that keeps hints of a range that it holds has them on disk: a courtesy's coordinator
     /// took the write in first, and a stand-in that became a primary does so now.
     fn take_own(&self, replica: &Replica) -> Result<(), EventualError> {
         let dots = replica.with_hints(|hints| hints.wanted_by(self.node, BATCH_HINTS_MAX));
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         for dot in &dots {
             if let Some(hint) = replica.hint(*dot)? {
-                replica.do_step(&Step::Accept {
-                    key: hint.key,
-                    deltas: vec![hint.delta],
-                })?;
+                bytes += hint.bytes();
+                writes.push((hint.key, hint.delta));
+            }
+            if bytes >= BATCH_BYTES_MAX || Some(dot) == dots.last() {
+                for step in Step::accept_each(writes.drain(..)) {
+                    replica.do_step(&step)?;
+                }
+                bytes = 0;
             }
         }
         let node = self.node;

@@ -11,7 +11,9 @@
 //! are the traits of `seam`.
 
 mod absorb;
+mod absorb_parts;
 mod batching;
+mod chunks;
 mod coordinator;
 mod copy_stats;
 mod dedup;

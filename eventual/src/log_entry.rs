@@ -20,6 +20,14 @@ const CLOSE: u8 = 10;
 const SEED: u8 = 11;
 const TRIM: u8 = 12;
 const INHERIT: u8 = 13;
+/// Written from cluster version 9 on.
+const EXPIRE_WHOLE_COUNTERS: u8 = 14;
+/// A step that exceeds one entry: its length (`u64`), then its first bytes.
+const FIRST_FRAGMENT: u8 = 15;
+/// Its next bytes.
+const FRAGMENT: u8 = 16;
+/// The kind and the length in a first fragment.
+const FRAGMENT_HEADER_BYTES: usize = 9;
 
 /// A hint as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,6 +114,8 @@ pub enum Step {
         deadline: Timestamp,
         /// Whose values.
         keys: Vec<Bytes>,
+        /// The amounts of a counter are removed together, once the last of them has expired.
+        whole_counters: bool,
     },
 }
 
@@ -198,7 +208,62 @@ impl Hint {
     }
 }
 
+/// Splits an encoded step into payloads for entries of at most `entry_max_bytes`.
+pub fn fragments(step: &[u8], entry_max_bytes: usize) -> impl Iterator<Item = Bytes> {
+    let bytes = entry_max_bytes.saturating_sub(FRAGMENT_HEADER_BYTES).max(1);
+    step.chunks(bytes).enumerate().map(|(at, data)| {
+        let mut to = BytesMut::with_capacity(FRAGMENT_HEADER_BYTES + data.len());
+        if at == 0 {
+            to.put_u8(FIRST_FRAGMENT);
+            to.put_u64(step.len() as u64);
+        } else {
+            to.put_u8(FRAGMENT);
+        }
+        to.put_slice(data);
+        to.freeze()
+    })
+}
+
+/// Reassembles the steps of a log from the payloads of its entries. A step whose last fragments
+/// were lost in a crash was never acknowledged, and is skipped.
+#[derive(Default)]
+pub struct Reassembly {
+    data: BytesMut,
+    total_bytes: u64,
+}
+
+impl Reassembly {
+    /// Takes the next payload. Returns an encoded step if one is complete.
+    pub fn push(&mut self, payload: Bytes) -> Option<Bytes> {
+        match payload.split_first() {
+            Some((&FIRST_FRAGMENT, mut rest)) if payload.len() >= FRAGMENT_HEADER_BYTES => {
+                self.total_bytes = rest.get_u64();
+                self.data = rest.into();
+            }
+            Some((&FRAGMENT, data)) => self.data.put_slice(data),
+            Some(_) | None => return Some(payload),
+        }
+        (self.data.len() as u64 >= self.total_bytes).then(|| self.data.split().freeze())
+    }
+}
+
 impl Step {
+    /// Steps that accept these pairs of a key and a delta. Consecutive deltas of one key share a
+    /// step, which rewrites its record once.
+    pub fn accept_each(writes: impl IntoIterator<Item = (Bytes, Bytes)>) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for (key, delta) in writes {
+            match steps.last_mut() {
+                Some(Step::Accept { key: last, deltas }) if *last == key => deltas.push(delta),
+                _ => steps.push(Step::Accept {
+                    key,
+                    deltas: vec![delta],
+                }),
+            }
+        }
+        steps
+    }
+
     /// As the log holds it.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
@@ -265,8 +330,16 @@ impl Step {
                     to.put_u32(*start);
                 }
             }
-            Step::Expire { deadline, keys } => {
-                to.put_u8(EXPIRE);
+            Step::Expire {
+                deadline,
+                keys,
+                whole_counters,
+            } => {
+                to.put_u8(if *whole_counters {
+                    EXPIRE_WHOLE_COUNTERS
+                } else {
+                    EXPIRE
+                });
                 to.put_u64(deadline.0);
                 put_count(&mut to, keys.len());
                 for key in keys {
@@ -318,7 +391,8 @@ impl Step {
                     Some((from.try_get_u64().ok()?, from.try_get_u32().ok()?))
                 })?,
             },
-            EXPIRE => Step::Expire {
+            kind @ (EXPIRE | EXPIRE_WHOLE_COUNTERS) => Step::Expire {
+                whole_counters: kind == EXPIRE_WHOLE_COUNTERS,
                 deadline: Timestamp(from.try_get_u64().ok()?),
                 keys: take_list(&mut from, take_bytes)?,
             },
@@ -331,6 +405,26 @@ impl Step {
 #[cfg(test)]
 mod tests {
     use crate::log_entry::*;
+
+    #[test]
+    fn a_step_is_reassembled_from_its_fragments_and_an_incomplete_one_is_skipped() {
+        let (large, small) = (Bytes::from(vec![JOIN; 100]), Step::Filled.encode());
+        let whole: Vec<Bytes> = fragments(&large, 40).collect();
+        assert!(whole.iter().all(|payload| payload.len() <= 40));
+        let log = [
+            &whole[..2],
+            std::slice::from_ref(&small),
+            &whole[..1],
+            &whole,
+        ]
+        .concat();
+        let mut reassembly = Reassembly::default();
+        let steps: Vec<_> = log
+            .into_iter()
+            .filter_map(|it| reassembly.push(it))
+            .collect();
+        assert_eq!(steps, [small, large]);
+    }
 
     #[test]
     fn steps_survive_the_log_and_nothing_else_decodes() {
@@ -378,6 +472,12 @@ mod tests {
             Step::Expire {
                 deadline: Timestamp(9),
                 keys: vec![hint.key.clone()],
+                whole_counters: false,
+            },
+            Step::Expire {
+                deadline: Timestamp(9),
+                keys: vec![hint.key.clone()],
+                whole_counters: true,
             },
         ];
         for step in steps {

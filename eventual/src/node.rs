@@ -13,15 +13,15 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::internal::{
-    EventualRequest, EventualResponse, Fetched, Joined, KeyState as WireState, Store, Stored,
-    Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
-    stores_taken::Refused,
+    EventualChunk as Chunk, EventualRequest, EventualResponse, Fetched, Joined,
+    KeyState as WireState, Store, Stored, Stores, StoresTaken, eventual_request::Request,
+    eventual_response::Response, stores_taken::Refused,
 };
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::Engine;
 use quorate_storage::log::{LogError, NodeLog, Vote};
 use quorate_types::causal::{Actor, Clock, Dots, KeyState};
-use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::limits::{CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task, Timestamp};
 use tokio::sync::oneshot;
@@ -29,6 +29,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::batching::Lanes;
+use crate::chunks::Transfers;
 use crate::copy_stats::CopyStats;
 use crate::dedup::Names;
 use crate::error::EventualError;
@@ -41,7 +42,7 @@ use crate::repair::AllCompared;
 use crate::replica::{Replica, Synced, VisibleSubscriber, hints_step};
 use crate::report::Counts;
 use crate::rows::STARTS_GROUP;
-use crate::seam::{CommittedState, PeerFailure, Peers, Placements, RangePlacement};
+use crate::seam::{CommittedState, Peers, Placements, RangePlacement};
 use crate::witness::Witness;
 
 /// Starts of one disk; those of the node's next one have higher numbers.
@@ -50,6 +51,8 @@ const STARTS_A_DISK: u32 = 1 << 24;
 const TEND_INTERVAL: Duration = Duration::from_millis(200);
 /// Steps of expired values that one round removes from a replica; the rest follows.
 const EXPIRE_STEPS_MAX: usize = 16;
+/// Bytes of a message between nodes that are reserved for the transport's envelope.
+const ENVELOPE_BYTES: usize = 65 << 10;
 
 /// How a node's eventual path behaves.
 #[derive(Clone, Debug)]
@@ -70,6 +73,9 @@ pub struct EventualOptions {
     pub background_bytes_per_second: u64,
     /// Keys that one entry of a log absorbs at the most.
     pub absorb_keys_max: usize,
+    /// Larger requests and responses travel in chunks, and a key of about this size is absorbed in
+    /// parts. Tests lower it.
+    pub message_max_bytes: usize,
     /// Who hears of every write. Never set but by tests.
     #[doc(hidden)]
     pub witness: Witness,
@@ -86,6 +92,7 @@ impl Default for EventualOptions {
             close_interval: Duration::from_secs(60),
             background_bytes_per_second: 32 << 20,
             absorb_keys_max: 1_024,
+            message_max_bytes: MESSAGE_MAX_BYTES - ENVELOPE_BYTES,
             witness: Witness::default(),
         }
     }
@@ -119,6 +126,7 @@ pub(crate) struct Inner {
     pub(crate) estimates: Estimates,
     pub(crate) lanes: Lanes,
     pub(crate) fences: Fences,
+    pub(crate) transfers: Transfers,
     pub(crate) read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
     pub(crate) compared: Mutex<AllCompared>,
     pub(crate) counts: Counts,
@@ -216,6 +224,7 @@ impl EventualNode {
             estimates: Estimates::default(),
             lanes: Lanes::default(),
             fences: Fences::default(),
+            transfers: Transfers::default(),
             read_repairs: Mutex::default(),
             compared: Mutex::default(),
             counts: Counts::default(),
@@ -313,7 +322,8 @@ impl EventualNode {
             Some(Request::Stores(stores)) => self.inner.store_then(range, stores, answer),
             // A reader waits for it, and it takes no time.
             Some(Request::Collect(collect)) if collect.keys.len() <= COLLECT_AT_ONCE_KEYS_MAX => {
-                answer(response_of(self.inner.collect_here(range, &collect)));
+                let response = response_of(self.inner.collect_here(range, &collect));
+                answer(self.inner.fit(from, response));
             }
             _ => {
                 let node = self.clone();
@@ -329,7 +339,17 @@ impl EventualNode {
         range: RangeId,
         request: EventualRequest,
     ) -> EventualResponse {
-        response_of(self.inner.serve(from, range, request).await)
+        let inner = &self.inner;
+        let request = match &request.request {
+            Some(Request::NextChunk(asked)) => return response_of(inner.next_chunk(from, asked)),
+            Some(Request::Chunk(chunk)) => match inner.transfers.receive(from, chunk) {
+                Ok(Some(request)) => request,
+                Ok(None) => return response_of(Ok(Response::Chunk(Chunk::default()))),
+                Err(error) => return response_of(Err(error)),
+            },
+            _ => request,
+        };
+        inner.fit(from, response_of(inner.serve(from, range, request).await))
     }
 }
 
@@ -418,24 +438,6 @@ impl Inner {
         Ok(())
     }
 
-    /// Asks another node. That it refuses is a failure too.
-    pub(crate) async fn ask(
-        &self,
-        to: NodeId,
-        range: RangeId,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Response, PeerFailure> {
-        let request = EventualRequest {
-            request: Some(request),
-        };
-        match self.peers.ask(to, range, request, timeout).await?.response {
-            Some(Response::Problem(problem)) => Err(PeerFailure::Refused { node: to, problem }),
-            Some(response) => Ok(response),
-            None => Err(PeerFailure::NoAnswer(to)),
-        }
-    }
-
     async fn serve(
         &self,
         from: NodeId,
@@ -489,6 +491,9 @@ impl Inner {
                 Ok(Response::StartsHeld(held))
             }
             Request::Page(_) => Err(EventualError::NoRange(range)),
+            Request::Chunk(_) | Request::NextChunk(_) => {
+                Err(EventualError::Peer("a chunk inside a chunk".to_owned()))
+            }
             Request::Decide(decide) => self.serve_decide(range, decide).await,
             Request::Collect(collect) => self.collect_here(range, &collect),
             Request::TreeRoot(root) => {
@@ -598,10 +603,7 @@ impl Inner {
         }
         // Another coordinator failed to replicate these writes.
         self.copy_stats.lost(self.node);
-        let steps = hand_over.items.into_iter().map(|item| Step::Accept {
-            key: item.key,
-            deltas: vec![item.delta],
-        });
+        let steps = Step::accept_each(hand_over.items.into_iter().map(|it| (it.key, it.delta)));
         replica.do_steps(steps).await?;
         Ok(Response::Stored(Stored { primary }))
     }
@@ -609,6 +611,7 @@ impl Inner {
     /// What is due from time to time.
     async fn tend(&self) {
         self.complete_all();
+        self.transfers.drop_idle();
         for replica in self.every_replica() {
             if self.is_former(replica.range) {
                 continue;
@@ -657,10 +660,13 @@ impl Inner {
         if !self.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
             return Ok(());
         }
+        let Some(place) = self.places.place(replica.range) else {
+            return Ok(());
+        };
         let offset = u64::try_from(CLOCK_OFFSET_MAX.as_micros()).unwrap_or(u64::MAX);
         let deadline = Timestamp(self.peers.now().0.saturating_sub(offset));
         for _ in 0..EXPIRE_STEPS_MAX {
-            if !replica.expire_some(deadline)? {
+            if !replica.expire_some(deadline, place.expires_whole_counters)? {
                 break;
             }
             tokio::task::yield_now().await;
@@ -754,14 +760,18 @@ pub(crate) async fn take_join(
     replica: &Replica,
     join: quorate_proto::internal::Join,
 ) -> Result<Response, EventualError> {
-    let mut states = Vec::new();
+    let (mut states, mut bytes) = (Vec::new(), 0);
     for WireState { key, state } in join.states {
+        if join.answer_max_bytes > 0 && bytes >= join.answer_max_bytes {
+            break;
+        }
         if !state.is_empty() {
             let key = key.clone();
             replica.do_step(&Step::Join { key, state })?;
         }
         if join.answer_states {
             let state = replica.held(&key)?.encode();
+            bytes += (key.len() + state.len()) as u64;
             states.push(WireState { key, state });
         }
     }

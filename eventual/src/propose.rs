@@ -160,14 +160,13 @@ impl EventualNode {
 /// Whether a view shows a value that the log does not know, or lacks one that it knows and the
 /// log shows.
 pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
-    let is_live = |state: &KeyState, dot| state.live().any(|(live, _)| *live == dot);
     // What the log has named is committed, known here or not.
     let uncommitted = view
         .live()
         .any(|(dot, _)| dot.actor != Actor::LOG && !committed.context().contains(*dot));
     let replaced = committed
         .live()
-        .any(|(dot, _)| view.context().contains(*dot) && !is_live(view, *dot));
+        .any(|(dot, _)| view.context().contains(*dot) && !view.is_live(*dot));
     uncommitted || replaced
 }
 

@@ -400,7 +400,7 @@ impl Reading {
                 }
                 let request = Request::Join(Join {
                     states: vec![WireState { key, state }],
-                    answer_states: false,
+                    ..Join::default()
                 });
                 let told = inner.ask(node, range, request, REPAIR_TIMEOUT).await;
                 if let Err(error) = told {

@@ -8,7 +8,7 @@
 //!
 //! Not here: what a record or a clock means (`quorate_types::causal`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,6 +29,7 @@ use crate::error::EventualError;
 use crate::log_entry::Step;
 use crate::node::{EventualNode, Inner, settle_all};
 use crate::replica::Replica;
+use crate::seam::PeerFailure;
 use crate::tree::{FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of};
 
 /// Branches asked for in one message.
@@ -41,6 +42,8 @@ const KEYS_MAX: usize = 4_096;
 const EXCHANGE_KEYS_MAX: usize = 256;
 /// Bytes of their states; the key that crosses it is the last.
 const EXCHANGE_BYTES_MAX: usize = 1 << 20;
+/// Bytes of the states in the response; the key that crosses it is the last.
+const ANSWER_MAX_BYTES: u64 = 4 << 20;
 /// The budget is kept in steps of this.
 const PACE_BYTES: usize = 64 << 10;
 /// A peer is given this long for one step.
@@ -257,6 +260,7 @@ impl Inner {
             peer,
             done: Repaired::default(),
             owed_bytes: 0,
+            refused: None,
         };
         session.run().await?;
         let done = session.done;
@@ -401,6 +405,8 @@ struct Session<'a> {
     done: Repaired,
     /// Bytes that were not waited for yet.
     owed_bytes: usize,
+    /// Why the peer refused some keys. The other keys are still exchanged, but the clocks are not.
+    refused: Option<EventualError>,
 }
 
 fn unexpected() -> EventualError {
@@ -474,6 +480,9 @@ impl Session<'_> {
                 let keys = self.keys(some).await?;
                 self.exchange(keys).await?;
             }
+        }
+        if let Some(error) = self.refused.take() {
+            return Err(error);
         }
         let clock = if is_planted(Bug::ClockNewer) {
             self.replica.base()
@@ -577,31 +586,51 @@ impl Session<'_> {
 
     /// Gives the peer what is known here of some keys, and takes in what it then knows.
     async fn exchange(&mut self, keys: Vec<Bytes>) -> Result<(), EventualError> {
-        let mut states = Vec::new();
-        let mut bytes = 0;
-        let mut keys = keys.into_iter().peekable();
-        while let Some(key) = keys.next() {
-            let state = self.replica.held(&key)?.encode();
-            bytes += key.len() + state.len();
-            states.push(WireState { key, state });
-            let full = states.len() >= EXCHANGE_KEYS_MAX || bytes >= EXCHANGE_BYTES_MAX;
-            if !full && keys.peek().is_some() {
-                continue;
-            }
-            bytes = 0;
-            self.done.keys += states.len() as u64;
+        let mut keys = VecDeque::from(keys);
+        while !keys.is_empty() {
+            let states = self.next_states(&keys)?;
+            let sent = states.len();
             let question = Join {
-                states: std::mem::take(&mut states),
+                states,
                 answer_states: true,
+                answer_max_bytes: ANSWER_MAX_BYTES,
             };
-            let Response::Joined(joined) = self.ask(Request::Join(question)).await? else {
-                return Err(unexpected());
+            let answered = match self.ask(Request::Join(question)).await {
+                Ok(Response::Joined(joined)) if (1..=sent).contains(&joined.states.len()) => {
+                    joined.states
+                }
+                Ok(_) => return Err(unexpected()),
+                Err(error @ EventualError::PeerFailed(PeerFailure::Refused { .. })) => {
+                    self.refused = Some(error);
+                    keys.drain(..sent);
+                    continue;
+                }
+                Err(error) => return Err(error),
             };
-            let steps = joined.states.into_iter();
+            keys.drain(..answered.len());
+            self.done.keys += answered.len() as u64;
+            let steps = answered.into_iter();
             let steps = steps.map(|WireState { key, state }| Step::Join { key, state });
             self.replica.do_steps(steps).await?;
         }
         Ok(())
+    }
+
+    /// The states of the first keys, as many as one request takes. A large state travels alone.
+    fn next_states(&self, keys: &VecDeque<Bytes>) -> Result<Vec<WireState>, EventualError> {
+        let (mut states, mut bytes) = (Vec::new(), 0);
+        for key in keys.iter().take(EXCHANGE_KEYS_MAX).cloned() {
+            let state = self.replica.held(&key)?.encode();
+            if state.len() >= EXCHANGE_BYTES_MAX && !states.is_empty() {
+                break;
+            }
+            bytes += key.len() + state.len();
+            states.push(WireState { key, state });
+            if bytes >= EXCHANGE_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(states)
     }
 }
 

@@ -12,7 +12,8 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Change, Position, RangeTable, Version};
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::causal::{
-    Actor, Clock, Delta, Dot, Dots, KeyState, Planned, Record, Unsettled, accept, join_key, settle,
+    Actor, Clock, Delta, Dot, Dots, KeyState, Planned, Record, Unsettled, accept_all, join_key,
+    settle,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
@@ -20,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::error::EventualError;
 use crate::hints::Hints;
-use crate::log_entry::{Hint, Step};
+use crate::log_entry::{Hint, Step, fragments};
 use crate::rows::Rows;
 use crate::seam::CommittedState;
 use crate::tree::{HashTree, Sum, hash_of};
@@ -331,7 +332,11 @@ impl Replica {
                 Ok(is_new || !changes.is_empty())
             }
             Step::Left => Ok(std::mem::replace(&mut state.filled, false)),
-            Step::Expire { deadline, keys } => self.expire(state, *deadline, keys, index, changes),
+            Step::Expire {
+                deadline,
+                keys,
+                whole_counters,
+            } => self.expire(state, *deadline, keys, *whole_counters, index, changes),
         }
     }
 
@@ -347,22 +352,16 @@ impl Replica {
     ) -> Option<Record> {
         let dots = deltas.iter().map(|delta| delta.dot);
         let new = state.visible.unknown(&before.record, &state.clock, dots);
-        let (mut after, mut news) = (None, false);
-        for delta in deltas {
-            let now = after.as_ref().unwrap_or(&before.record);
-            let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
-            let outcome = if is_planted(Bug::AcceptTheDead) || is_collected {
-                self.accept_the_dead(&mut state.clock, now, delta)
-            } else {
-                accept(&mut state.clock, now, delta)
-            };
-            news |= outcome.is_news();
-            after = outcome.record.or(after);
-        }
-        if !news {
+        let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
+        let outcome = if is_planted(Bug::AcceptTheDead) || is_collected {
+            self.accept_the_dead(&mut state.clock, &before.record, deltas)
+        } else {
+            accept_all(&mut state.clock, &before.record, deltas)
+        };
+        if !outcome.is_news() {
             return None;
         }
-        let after = after.or_else(|| before.begun());
+        let after = outcome.record.or_else(|| before.begun());
         if let (true, Some(after)) = (is_planted(Bug::ReplacedLeavesClock), &after) {
             self.forget_replaced(&mut state.clock, &before.record, after);
         }
@@ -527,7 +526,7 @@ impl Replica {
     fn commit(&self, state: &mut State, step: &Step) -> Result<Synced, EventualError> {
         let (done, synced) = Synced::pair();
         // Without an entry (a late copy): on disk once all that is queued is.
-        let entries = self.enter(state, step)?.into_iter().flatten().collect();
+        let entries = self.enter(state, step)?;
         self.log.append(entries, done);
         Ok(synced)
     }
@@ -535,20 +534,20 @@ impl Replica {
     /// Does a step, and puts it into the table. Returns its entries of the log, which are to be
     /// appended before the lock is given back: a late copy has none, one that begins a row beside
     /// a log has two.
-    fn enter(
-        &self,
-        state: &mut State,
-        step: &Step,
-    ) -> Result<[Option<LogEntry>; 2], EventualError> {
+    fn enter(&self, state: &mut State, step: &Step) -> Result<Vec<LogEntry>, EventualError> {
         self.check_not_over(state)?;
         let (seed, begun) = self.begin_step(state, step)?;
         let index = state.index + 1 + u64::from(seed.is_some());
         let mut changes = Vec::new();
         if !self.take_in(state, step, begun, index, &mut changes)? {
-            return Ok([None, None]);
+            return Ok(Vec::new());
         }
-        let seed = seed.map(|(key, record)| self.seeded(state, key, &record));
-        Ok([seed, Some(self.entered(state, step, changes))])
+        let mut entries = Vec::new();
+        if let Some((key, record)) = seed {
+            self.seeded(state, key, &record, &mut entries);
+        }
+        self.entered(state, step, changes, &mut entries);
+        Ok(entries)
     }
 
     /// Refuses what comes after the range's end: others have its keys.
@@ -559,16 +558,34 @@ impl Replica {
         Ok(())
     }
 
-    /// Puts a step that was done in memory into the table, and makes its entry of the log.
-    fn entered(&self, state: &mut State, step: &Step, changes: Vec<Change>) -> LogEntry {
-        let (index, term) = (state.index + 1, u64::from(self.actor.start));
-        state.index = index;
-        self.table.apply(Position { term, index }, changes);
-        LogEntry {
-            term,
-            index,
-            payload: step.encode(),
+    /// Puts a step that was done in memory into the table, and adds its entry of the log to
+    /// `entries`. A step that exceeds one entry takes several: the log must not refuse it now.
+    fn entered(
+        &self,
+        state: &mut State,
+        step: &Step,
+        changes: Vec<Change>,
+        entries: &mut Vec<LogEntry>,
+    ) {
+        let (term, encoded) = (u64::from(self.actor.start), step.encode());
+        let mut add = |payload| {
+            state.index += 1;
+            let index = state.index;
+            entries.push(LogEntry {
+                term,
+                index,
+                payload,
+            });
+        };
+        let max_bytes = self.log.node().options().entry_bytes_max();
+        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        if encoded.len() <= max_bytes {
+            add(encoded);
+        } else {
+            fragments(&encoded, max_bytes / 2).for_each(add);
         }
+        let index = state.index;
+        self.table.apply(Position { term, index }, changes);
     }
 
     /// Takes several things in as one request to the log. `then` is told what was refused, by its
@@ -582,7 +599,7 @@ impl Replica {
         let mut state = self.state.lock();
         for (place, step) in steps.enumerate() {
             match step.and_then(|step| self.enter(&mut state, &step)) {
-                Ok(entered) => entries.extend(entered.into_iter().flatten()),
+                Ok(entered) => entries.extend(entered),
                 Err(error) => refused.push((place, error)),
             }
         }
@@ -624,8 +641,10 @@ impl Replica {
         let (before, committed) = self.begin(state, key)?;
         let view = self.view_of(state, &before, committed.clone());
         let (deltas, folds) = self.named(state, |last| make(&view, self.actor, last), stamp)?;
-        let begins = before.is_seed() && !deltas.is_empty();
-        let seed = begins.then(|| self.seeded(state, key.clone(), &before.record));
+        let mut entries = Vec::new();
+        if before.is_seed() && !deltas.is_empty() {
+            self.seeded(state, key.clone(), &before.record, &mut entries);
+        }
         let (index, mut changes) = (state.index + 1, Vec::new());
         let after = self.accept(state, key, &before, &deltas, index, &mut changes);
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
@@ -634,9 +653,8 @@ impl Replica {
             deltas: encoded.clone(),
         };
         let (done, synced) = Synced::pair();
-        let entry = self.entered(state, &step, changes);
-        let entries = seed.into_iter().chain([entry]);
-        self.log.append(entries.collect(), done);
+        self.entered(state, &step, changes, &mut entries);
+        self.log.append(entries, done);
         Ok(Written {
             dot: self.first_of(&deltas, state),
             deltas: encoded,
@@ -673,9 +691,7 @@ impl Replica {
             hints.clear();
         }
         let synced = self.commit(state, &Step::Keep { hints })?;
-        for delta in &deltas {
-            held.join(&delta.state());
-        }
+        held.join_deltas(&deltas);
         Ok(Written {
             dot: self.first_of(&deltas, state),
             deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),

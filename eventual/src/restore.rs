@@ -46,7 +46,7 @@ impl EventualNode {
         let place = inner.place(range)?;
         let join = &Join {
             states: rows.into_iter().map(named).collect(),
-            answer_states: false,
+            ..Join::default()
         };
         let give = |node: NodeId| async move {
             if node == inner.node {

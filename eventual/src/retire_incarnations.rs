@@ -31,7 +31,6 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::fence::fitting;
 use crate::log_entry::Step;
 use crate::merging::hinted;
 use crate::node::{Inner, settle_all};
@@ -172,13 +171,12 @@ impl Inner {
         names: &Dots,
     ) -> Result<(), EventualError> {
         let mut rows = replica.unabsorbed()?;
-        while !rows.is_empty() && !is_planted(Bug::CloseUnabsorbed) {
-            let fitting = fitting(&rows).min(self.options.absorb_keys_max.max(1));
-            let left = rows.split_off(fitting);
-            let (items, base) = (rows, None);
-            self.have_committed(replica, Proposal::Absorb { items, base })
+        if is_planted(Bug::CloseUnabsorbed) {
+            rows.clear();
+        }
+        for items in self.entries_of(replica.range, rows)? {
+            self.have_committed(replica, Proposal::Absorb { items, base: None })
                 .await?;
-            rows = left;
         }
         let (items, base) = (Vec::new(), Some(names.to_bytes()));
         self.have_committed(replica, Proposal::Absorb { items, base })

@@ -108,6 +108,8 @@ pub struct RangePlacement {
     pub leaving: Vec<NodeId>,
     /// What happens to concurrent values.
     pub policy: ConflictPolicy,
+    /// Whether the range holds counters whose amounts all nodes remove together when they expire.
+    pub expires_whole_counters: bool,
     /// Whether the range has a log, which absorbs what is written here (mode `mixed`).
     pub has_log: bool,
     /// Ranges that have ended, and had its keys.

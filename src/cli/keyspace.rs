@@ -90,7 +90,7 @@ struct LimitArgs {
     /// How long superseded versions can be read [new keyspaces: 5m]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     history: Option<Duration>,
-    /// Keys go after this time unless their put says otherwise; 0: they stay [new keyspaces: 0]
+    /// Keys expire after this time, unless their put has a TTL or a lease; 0: they stay [new keyspaces: 0]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Longest key [new keyspaces: 4096]

@@ -19,6 +19,7 @@
 //! clocks and disks. An actor's range is the one that its clock stands in; every encoding
 //! opens with a version byte, which leaves room for actors of other ranges.
 
+mod batch;
 mod clock;
 mod committed;
 mod context;
@@ -26,10 +27,12 @@ mod delta;
 mod dots;
 mod encoding;
 mod evaluate;
+mod expiry;
 mod intervals;
 mod join;
 pub mod overlay;
 mod part;
+mod part_index;
 mod record;
 mod store;
 mod unsettled;
@@ -42,6 +45,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ParseError;
 
+pub use batch::accept_all;
 pub use clock::Clock;
 pub use committed::{Committed, Stored, log_dot};
 pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError, ContextSource};
@@ -49,13 +53,14 @@ pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;
 pub use evaluate::{EvaluateError, Field, KeyReading, Reading, Shown, evaluate};
+pub use expiry::{Lifetime, effective_expiries, expire_whole_counters};
 pub use intervals::Intervals;
 pub use join::{Outcome, accept, expire, join_key, join_range, settle};
 pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use record::{KeyState, Record, Value};
 pub use store::{RangeImage, RangeStore};
 pub use unsettled::Unsettled;
-pub use write::{Limits, Planned, Seen, Update, WriteError, beside, plan};
+pub use write::{Limits, Planned, Seen, Update, WriteError, WriteSource, beside, plan};
 
 /// Who names writes: one start of one disk identity, in the range whose clock it stands in.
 /// A node takes a new start number, synced, each time it starts, so no dot is given twice.

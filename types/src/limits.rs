@@ -21,6 +21,10 @@ pub const MESSAGE_MAX_BYTES: usize = 24 << 20;
 /// rest of a message is left for revisions, errors and the receipt.
 pub const RESPONSE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
+/// Most bytes that client writes may bring one key to: all its siblings, or all parts of its set
+/// or map, with 48 bytes for each. The whole key then fits one message.
+pub const KEY_VALUES_MAX_BYTES: usize = 20 << 20;
+
 /// Most rows in one page of a scan.
 pub const SCAN_ROWS_MAX: usize = 10_000;
 

@@ -161,6 +161,11 @@ impl ConflictPolicy {
             Self::Counter | Self::Set | Self::Map => true,
         }
     }
+
+    /// Whether a key can hold counters: it is one, or it is a map.
+    pub const fn has_counters(self) -> bool {
+        matches!(self, Self::Counter | Self::Map)
+    }
 }
 
 words!(

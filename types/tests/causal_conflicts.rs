@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Dots, Field, Limits, RangeStore, Reading, Seen, Shown, Update, evaluate, plan,
+    Dots, Field, Limits, RangeStore, Reading, Seen, Shown, Update, WriteSource, evaluate, plan,
 };
 use quorate_types::{Actor, ConflictPolicy, Timestamp};
 
 const PAGE: &str = include_str!("../../docs/CONFLICTS.md");
 const KEY: Bytes = Bytes::from_static(b"key");
-const NOW: Timestamp = Timestamp(1_000_000);
 
 struct Script {
     policy: ConflictPolicy,
     replicas: BTreeMap<&'static str, RangeStore>,
     reads: BTreeMap<String, Dots>,
     line: u64,
+    /// Added to the number of the line, this gives the time of a read or write.
+    waited: u64,
+    ttl: Option<u64>,
 }
 
 #[test]
@@ -41,6 +43,8 @@ impl Script {
             replicas: [(1, "a"), (2, "b"), (3, "c")].map(replica).into(),
             reads: BTreeMap::new(),
             line: 0,
+            waited: 0,
+            ttl: None,
         }
     }
 
@@ -48,6 +52,19 @@ impl Script {
         self.line += 1;
         if let Some(policy) = line.strip_prefix("policy ") {
             self.policy = policy.parse().map_err(|error| format!("{error}"))?;
+            return Ok(());
+        }
+        // A second is far longer than all lines of a script take.
+        let micros = |text: &str| {
+            let seconds = text.trim_end_matches('s').parse::<u64>();
+            seconds.map(|it| it * 1_000_000).map_err(|_| "how long?")
+        };
+        if let Some(ttl) = line.strip_prefix("ttl ") {
+            self.ttl = Some(micros(ttl)?);
+            return Ok(());
+        }
+        if let Some(time) = line.strip_prefix("wait ") {
+            self.waited += micros(time)?;
             return Ok(());
         }
         if line == "repair" {
@@ -90,7 +107,8 @@ impl Script {
             None => (expected, None),
         };
         let state = self.replicas[name].state(&KEY);
-        let reading = evaluate(self.policy, &state, NOW).map_err(|error| error.to_string())?;
+        let reading = evaluate(self.policy, &state, Timestamp(self.waited + self.line))
+            .map_err(|error| error.to_string())?;
         if let Some(read) = remembered {
             self.reads.insert(read.to_owned(), state.context().clone());
         }
@@ -110,17 +128,19 @@ impl Script {
         };
         let (text, timestamp) = match text.split_once(" at ") {
             Some((text, at)) => (text, at.parse().map_err(|_| "at what time?")?),
-            None => (text, self.line),
+            None => (text, self.waited + self.line),
         };
         let words: Vec<&str> = text.split(' ').collect();
         let update = update_of(&words)?;
         let store = self.replicas.get_mut(name).ok_or("which replica?")?;
         let seen = seen.as_ref().map_or(Seen::Coordinator, Seen::Client);
-        let (view, asker) = (store.state(&KEY), (seen, store.actor(), None));
+        let (actor, now) = (store.actor(), Timestamp(timestamp));
+        let (view, asker) = (store.state(&KEY), WriteSource { seen, actor, now });
+        let expiry = self.ttl.map(|ttl| Timestamp(timestamp + ttl));
         let planned = plan(self.policy, &Limits::default(), &view, asker, &update)
             .map_err(|error| error.to_string())?;
         for planned in planned {
-            let delta = planned.delta(store.next_dot(), Timestamp(timestamp), None);
+            let delta = planned.delta(store.next_dot(), now, expiry);
             let _ = store.accept(&KEY, &delta);
         }
         Ok(())

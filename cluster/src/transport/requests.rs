@@ -93,6 +93,8 @@ fn eventual_class(request: &EventualRequest) -> Class {
             | Eventual::TreeKeys(_)
             | Eventual::ClockMerge(_)
             | Eventual::StartsAsked(_)
+            | Eventual::Chunk(_)
+            | Eventual::NextChunk(_)
             | Eventual::RepairNow(_),
         )
         | None => Class::Bulk,

@@ -1,7 +1,7 @@
 //! Mistakes of a replica that take more than a condition: the negative controls of tests. Never
 //! reached in a server that was not told to make them.
 
-use quorate_types::causal::{Clock, Delta, Dots, Outcome, Record, accept, settle};
+use quorate_types::causal::{Clock, Delta, Dots, Outcome, Record, accept_all, settle};
 
 use super::Replica;
 
@@ -11,10 +11,10 @@ impl Replica {
         &self,
         clock: &mut Clock,
         record: &Record,
-        delta: &Delta,
+        deltas: &[Delta],
     ) -> Outcome {
-        let outcome = accept(&mut Clock::default(), record, delta);
-        let clock_grew = accept(clock, record, delta).clock_grew;
+        let outcome = accept_all(&mut Clock::default(), record, deltas);
+        let clock_grew = accept_all(clock, record, deltas).clock_grew;
         let record = outcome.record.map(|record| match settle(clock, &record) {
             Some(settled) => settled,
             None => record,

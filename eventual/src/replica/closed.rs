@@ -36,7 +36,7 @@ impl Replica {
         let joined = joined.collect::<Result<Vec<_>, EventualError>>()?;
         let mut entries = Vec::new();
         for step in joined {
-            entries.extend(self.enter(state, &step)?.into_iter().flatten());
+            entries.extend(self.enter(state, &step)?);
         }
         Ok((keys, entries))
     }
@@ -70,7 +70,7 @@ impl Replica {
         let (keys, mut entries) = self.join_committed(state, true)?;
         let clock = names.encode();
         let closed = self.enter(state, &Step::Merge { clock })?;
-        entries.extend(closed.into_iter().flatten());
+        entries.extend(closed);
         state.overlay.unmark();
         Ok(self.grown(state, keys, entries))
     }

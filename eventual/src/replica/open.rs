@@ -17,7 +17,7 @@ use super::visible::Visible;
 use super::{META_CLOCK, META_FILLED, Replica, State, record_hash};
 use crate::error::EventualError;
 use crate::hints::Hints;
-use crate::log_entry::{Hint, Step};
+use crate::log_entry::{Hint, Reassembly, Step};
 use crate::rows::{Rows, plane_id};
 use crate::seam::CommittedState;
 use crate::tree::HashTree;
@@ -125,11 +125,15 @@ impl Replica {
             self.log.purge(id, Box::new(|_| {}));
             return Ok(());
         }
-        let mut next = durable + 1;
+        let (mut next, mut reassembly) = (durable + 1, Reassembly::default());
         while next <= last {
             let entries = self.log.read(next..last + 1, REPLAY_BYTES_MAX);
             for entry in entries.map_err(|error| EventualError::Log(Arc::new(error)))? {
-                let step = Step::decode(entry.payload).ok_or(EventualError::DamagedRow("entry"))?;
+                next = entry.index + 1;
+                let Some(step) = reassembly.push(entry.payload) else {
+                    continue;
+                };
+                let step = Step::decode(step).ok_or(EventualError::DamagedRow("entry"))?;
                 let mut changes = Vec::new();
                 self.take_in(&mut state, &step, None, entry.index, &mut changes)?;
                 let position = Position {
@@ -137,7 +141,6 @@ impl Replica {
                     index: entry.index,
                 };
                 self.table.apply(position, changes);
-                next = entry.index + 1;
             }
             state.index = next - 1;
         }

@@ -441,15 +441,21 @@ impl Replica {
     }
 
     /// Puts a new row into the table, of a key that the step behind it changes: that one tells
-    /// tree and overlay of it. Returns its entry of the log.
-    pub(super) fn seeded(&self, state: &mut State, key: Bytes, record: &Record) -> LogEntry {
+    /// tree and overlay of it. Adds its entry of the log to `entries`.
+    pub(super) fn seeded(
+        &self,
+        state: &mut State,
+        key: Bytes,
+        record: &Record,
+        entries: &mut Vec<LogEntry>,
+    ) {
         let index = state.index + 1;
         let record = record.encode();
         let changes = vec![
             self.put(self.rows.record(&key), record.clone(), index),
             self.put(self.rows.leaf(&key), Bytes::new(), index),
         ];
-        self.entered(state, &Step::Seed { key, record }, changes)
+        self.entered(state, &Step::Seed { key, record }, changes, entries);
     }
 }
 
@@ -493,7 +499,7 @@ impl Replica {
         let (keys, mut entries) =
             self.join_committed(state, !is_planted(Bug::MergeBesideOldRows))?;
         let merged = self.enter(state, &Step::Merge { clock })?;
-        entries.extend(merged.into_iter().flatten());
+        entries.extend(merged);
         Ok(Some(self.grown(state, keys, entries)))
     }
 

@@ -97,16 +97,14 @@ impl Replica {
         state: &State,
         key: &[u8],
     ) -> Result<Option<KeyState>, EventualError> {
-        let mut known: Option<KeyState> = None;
+        let mut deltas = Vec::new();
         for dot in state.hints.of_key(key) {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
-            if let Some(delta) = delta.transpose()? {
-                known
-                    .get_or_insert_with(KeyState::default)
-                    .join(&delta.state());
-            }
+            deltas.extend(delta.transpose()?);
         }
-        Ok(known)
+        let mut known = KeyState::default();
+        known.join_deltas(&deltas);
+        Ok((!deltas.is_empty()).then_some(known))
     }
 
     /// A stored hint.
@@ -280,7 +278,7 @@ impl Replica {
         Ok((keys, page.resume.is_some()))
     }
 
-    /// Some keys of which a value expired at `deadline` or earlier.
+    /// Some rows of the expiry index that are due at `deadline`.
     pub(super) fn expired(&self, deadline: Timestamp) -> Result<Vec<Bytes>, EventualError> {
         let (start, end) = self.rows.expired(deadline);
         let page = self.table.scan(&ScanRequest {
@@ -292,8 +290,7 @@ impl Replica {
             bytes_max: PAGE_BYTES_MAX,
             keys_only: true,
         })?;
-        let rows = page.rows.iter();
-        Ok(rows.map(|(row, _)| Rows::key_of_expiry(row)).collect())
+        Ok(page.rows.into_iter().map(|(row, _)| row).collect())
     }
 
     /// Logical bytes of records and hints; for tests and reports. Reads everything.

@@ -105,7 +105,7 @@ impl Replica {
         steps.extend(share.clock.map(|clock| Step::Inherit { clock }));
         steps.extend(share.filled.then_some(Step::Filled));
         for step in steps {
-            entries.extend(self.enter(state, &step)?.into_iter().flatten());
+            entries.extend(self.enter(state, &step)?);
         }
         let _: Synced = self.grown(state, keys, entries);
         Ok(())

@@ -5,11 +5,25 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_storage::engine::Change;
 use quorate_types::Timestamp;
-use quorate_types::causal::{Clock, expire};
+use quorate_types::causal::{Clock, Record, effective_expiries, expire, expire_whole_counters};
 
-use super::{META_CLOCK, META_FILLED, PURGE_ENTRIES, Replica, State};
+use super::{META_CLOCK, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
 use crate::error::EventualError;
 use crate::log_entry::Step;
+use crate::rows::Rows;
+
+/// A record that keeps expired amounts for the rest of their counter is checked again after at most
+/// this long: that rest may never expire, and may be deleted.
+const RECHECK_MICROSECONDS: u64 = 3_600_000_000;
+
+/// When to check a record again of which nothing could be removed at `deadline`; `None` if its usual
+/// row in the expiry index is still to come.
+fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
+    first_expiry(record).filter(|first| *first <= deadline)?;
+    let latest = Timestamp(deadline.0.saturating_add(RECHECK_MICROSECONDS));
+    let expiries = effective_expiries(record.live()).into_iter().flatten();
+    expiries.chain([latest]).min()
+}
 
 impl Replica {
     /// Values whose time is over are dead from now on, here and wherever these records are joined.
@@ -18,6 +32,7 @@ impl Replica {
         state: &mut State,
         deadline: Timestamp,
         keys: &[Bytes],
+        whole_counters: bool,
         index: u64,
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
@@ -25,8 +40,20 @@ impl Replica {
         // All are read before the first one changes.
         let records = keys.into_iter().map(|key| Ok((key, self.row(key)?)));
         let records = records.collect::<Result<Vec<_>, EventualError>>()?;
+        let due = self.expired(deadline)?;
         for (key, before) in records {
-            let after = expire(&state.clock, &before.record, deadline);
+            let after = if whole_counters {
+                expire_whole_counters(&state.clock, &before.record, deadline)
+            } else {
+                expire(&state.clock, &before.record, deadline)
+            };
+            if whole_counters && after.is_none() {
+                // The key must not stay at the head of the index, where it would block others.
+                let rows = due.iter().filter(|row| Rows::key_of_expiry(row) == *key);
+                changes.extend(rows.map(|row| self.remove(row.clone(), index)));
+                let row = recheck_at(&before.record, deadline).map(|at| self.rows.expiry(at, key));
+                changes.extend(row.map(|row| self.put(row, Bytes::new(), index)));
+            }
             self.put_record(state, key, &before, after.as_ref(), index, changes);
         }
         Ok(!changes.is_empty())
@@ -35,15 +62,25 @@ impl Replica {
     /// Removes some of the values that expired at or before `deadline`: the clock of this node,
     /// which is known to be within bounds, less what it may be wrong. Returns whether there was
     /// any.
-    pub(crate) fn expire_some(&self, deadline: Timestamp) -> Result<bool, EventualError> {
-        let keys = self.expired(deadline)?;
+    pub(crate) fn expire_some(
+        &self,
+        deadline: Timestamp,
+        whole_counters: bool,
+    ) -> Result<bool, EventualError> {
+        let rows = self.expired(deadline)?;
+        let keys: Vec<Bytes> = rows.iter().map(Rows::key_of_expiry).collect();
         if keys.is_empty() {
             return Ok(false);
         }
         let mut state = self.state.lock();
         let index = state.index;
         metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
-        drop(self.commit(&mut state, &Step::Expire { deadline, keys })?);
+        let step = Step::Expire {
+            deadline,
+            keys,
+            whole_counters,
+        };
+        drop(self.commit(&mut state, &step)?);
         Ok(state.index > index)
     }
 

@@ -15,6 +15,7 @@ mod counters;
 mod deletes;
 mod expiry;
 mod flapping;
+mod large_keys;
 mod merkle;
 mod mistakes;
 mod network;

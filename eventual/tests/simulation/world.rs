@@ -101,6 +101,7 @@ impl Placements for Catalog {
             comes: None,
             leaving: Vec::new(),
             policy,
+            expires_whole_counters: policy.has_counters(),
             has_log: false,
             before: Vec::new(),
             is_ending: false,

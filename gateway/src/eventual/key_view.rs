@@ -4,6 +4,7 @@
 //! Not here: who is asked (`read`, `eventual`), and what a value means (`quorate_types::causal`).
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::version::CONTEXT_SOURCE_VERSION;
 use quorate_eventual::EventualError;
@@ -14,6 +15,7 @@ use quorate_storage::engine::Version;
 use quorate_types::causal::{
     Actor, Binding, Context as Seen, ContextSource, Dot, Dots, Intervals, KeyState, Value,
 };
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Mode, RangeId, Timestamp};
 
 use crate::eventual::typed;
@@ -53,18 +55,44 @@ impl KeyView {
         }
     }
 
+    fn encoded_bytes(&self) -> usize {
+        let values = self.entry.iter().chain(&self.siblings);
+        let typed = self.typed.as_ref().map_or(0, Message::encoded_len);
+        typed + values.map(Message::encoded_len).sum::<usize>()
+    }
+
+    /// For a watch, which must get past a key that exceeds a message: such a key shows only its
+    /// first value and the number of the others, like a row of a scan.
+    pub(crate) fn fit_event(mut self) -> KeyView {
+        if self.encoded_bytes() > RESPONSE_MAX_BYTES {
+            (self.siblings, self.typed) = (Vec::new(), None);
+            if let Some(entry) = &mut self.entry {
+                entry.siblings = u32::try_from(self.beside).unwrap_or(u32::MAX);
+            }
+        }
+        self
+    }
+
     /// As the answer of a get.
-    pub(crate) fn answer(self, mut receipt: v1::Receipt) -> v1::GetResponse {
+    ///
+    /// # Errors
+    ///
+    /// `TOO_MANY_SIBLINGS` if the values exceed [`RESPONSE_MAX_BYTES`] together.
+    pub(crate) fn answer(self, mut receipt: v1::Receipt) -> Result<v1::GetResponse, GatewayError> {
+        let (bytes, max_bytes) = (self.encoded_bytes(), RESPONSE_MAX_BYTES);
+        if bytes > max_bytes {
+            return Err(EventualError::KeyTooLarge { bytes, max_bytes }.into());
+        }
         receipt.siblings = u32::try_from(self.beside).unwrap_or(u32::MAX);
         receipt.context = self.context;
-        v1::GetResponse {
+        Ok(v1::GetResponse {
             found: self.entry.is_some(),
             entry: self.entry,
             siblings: self.siblings,
             receipt: Some(receipt),
             typed: self.typed,
             partial: false,
-        }
+        })
     }
 }
 

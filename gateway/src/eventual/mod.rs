@@ -18,6 +18,7 @@ use quorate_eventual::{EventualError, ReadDone, ReadRequest, WriteDone, WriteReq
 use quorate_proto::changes;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
     ConflictPolicy, Copies, Effect, Mode, NodeId, Operation, RangeId, ReadLevel, Revision,
     Timestamp,
@@ -532,7 +533,9 @@ impl Gateway {
     ) -> Result<Option<v1::TypedValue>, GatewayError> {
         let policy = keyspace.options.conflict;
         let reading = quorate_types::causal::evaluate(policy, state, self.node().now());
-        Ok(typed::value(&reading.map_err(EventualError::from)?))
+        let typed = typed::value(&reading.map_err(EventualError::from)?);
+        // The write has succeeded, and a key that exceeds a message must not make it look failed.
+        Ok(typed.filter(|typed| prost::Message::encoded_len(typed) <= RESPONSE_MAX_BYTES))
     }
 
     /// Reads one key in the eventual store.
@@ -588,7 +591,7 @@ impl Gateway {
         receipt.session_missing = in_words(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
         receipt.tentative = self.is_tentative(place, &done.state)?;
-        let mut answer = shown.answer(receipt);
+        let mut answer = shown.answer(receipt)?;
         if answer
             .receipt
             .as_ref()

@@ -406,6 +406,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
                 comes: range.moves.current.map(|current| NodeId(current.to)),
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
+                expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
                 has_log: keyspace.options.mode == Mode::Mixed,
                 before: range.lineage.before.clone(),
                 is_ending: !range.lineage.heirs.is_empty(),

@@ -196,7 +196,7 @@ mod tests {
 
     use quorate_storage::disk::sim::Dice;
     use quorate_types::ConflictPolicy;
-    use quorate_types::causal::{Delta, Limits, Part, Seen, Update, plan};
+    use quorate_types::causal::{Delta, Limits, Part, Seen, Update, WriteSource, plan};
 
     use super::*;
 
@@ -229,7 +229,11 @@ mod tests {
             update: &Update,
             timestamp: Timestamp,
         ) -> Dot {
-            let by = (seen, ACTOR, None);
+            let by = WriteSource {
+                seen,
+                actor: ACTOR,
+                now: timestamp,
+            };
             let planned = plan(
                 self.policy,
                 &Limits::default(),

@@ -160,7 +160,7 @@ impl Gateway {
         });
         let (page, now) = (page.await?, self.node().now());
         let rows = page.rows.iter().filter_map(|(key, state)| {
-            let (position, state) = (position_of(key), visible(state, now));
+            let (position, state) = (position_of(key), visible(keyspace, state, now));
             let values = state.live().map(|(_, value)| value);
             let hash = hash_of_values(&position, keyspace.options.conflict.is_typed(), values)?;
             Some(Row { position, hash })
@@ -271,7 +271,7 @@ impl Gateway {
             wanted: Wanted::default(),
             deadline,
         });
-        let state = visible(&read.await?.state, self.node().now()).encode();
+        let state = visible(keyspace, &read.await?.state, self.node().now()).encode();
         Ok(Key { state, value: None })
     }
 
@@ -343,8 +343,8 @@ impl Gateway {
 }
 
 /// A key without what has expired: that counts as replaced.
-fn visible(state: &KeyState, now: Timestamp) -> KeyState {
-    let live = state.live().filter(|(_, value)| value.is_visible(now));
+fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
+    let live = state.visible(keyspace.options.conflict, now).into_iter();
     KeyState::of(live.cloned(), state.context().clone())
 }
 

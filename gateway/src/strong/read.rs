@@ -221,7 +221,7 @@ impl Gateway {
             let range = place.range.id;
             receipt.tentative = self.eventual().is_tentative(range, &place.key)?;
         }
-        Ok(shown.answer(receipt))
+        shown.answer(receipt)
     }
 
     /// The receipt of a read, made after the table was read: the state that was seen may be newer

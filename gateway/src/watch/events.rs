@@ -425,7 +425,9 @@ impl Gateway {
                     key: key.clone(),
                 };
                 // As it was shown when it was committed, whatever has expired since.
-                let shown = self.shown_version_at(&place, Some(version), Timestamp(revision.0))?;
+                let shown = self
+                    .shown_version_at(&place, Some(version), Timestamp(revision.0))?
+                    .fit_event();
                 let mut entry = shown.entry.unwrap_or_else(|| v1::KeyValue {
                     key: user_key.clone(),
                     ..v1::KeyValue::default()
@@ -468,7 +470,8 @@ fn new_names(group: &Group, key: &Bytes, version: &Version) -> Result<Vec<String
     };
     let before = live_values(key, before).map_err(stored)?;
     let live = live_values(key, Some(version.clone())).map_err(stored)?;
-    let is_new = |dot: &Dot| dot.actor != Actor::LOG && before.iter().all(|(old, _)| old != dot);
+    let was_live = |dot: &Dot| before.binary_search_by_key(dot, |(old, _)| *old).is_ok();
+    let is_new = |dot: &Dot| dot.actor != Actor::LOG && !was_live(dot);
     let new = live.into_iter().map(|(dot, _)| dot).filter(is_new);
     Ok(new.map(|dot| dot.to_string()).collect())
 }

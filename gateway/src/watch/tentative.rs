@@ -189,7 +189,7 @@ impl Gateway {
             user_key: &user_key,
             key: write.key,
         };
-        let mut shown = self.shown(&place, &write.state)?;
+        let mut shown = self.shown(&place, &write.state)?.fit_event();
         for value in shown.entry.iter_mut().chain(&mut shown.siblings) {
             // There is none to begin from.
             value.revision = 0;

@@ -378,6 +378,8 @@ impl Names {
                     keys: vec![key],
                 }
             }
+            Asks::Chunk(_) => Said::new("a chunk of a request"),
+            Asks::NextChunk(_) => Said::new("the next chunk of a response?"),
             Asks::Join(join) => with("join", self.key_states(&join.states)),
             Asks::Decide(decide) if decide.states.is_empty() => {
                 with("decide", self.deltas(&decide.key, &decide.deltas))
@@ -434,6 +436,7 @@ impl Names {
                 with_states("beside it is", self.key_states(&collected.states))
             }
             Answers::Committed(_) => Said::new("committed"),
+            Answers::Chunk(_) => Said::new("a chunk"),
             Answers::Problem(problem) => Said::new(format!("refused: {problem}")),
             Answers::TreeSums(sums) if sums.equal => Said::new("they are equal"),
             Answers::TreeSums(_) => Said::new("they differ"),

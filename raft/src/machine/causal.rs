@@ -3,9 +3,11 @@
 //! brought together with the range's table.
 
 use bytes::Bytes;
-use quorate_proto::internal::{Absorb, Tentative};
+use quorate_proto::internal::{Absorb, Tentative, expire};
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::causal::{Actor, Clock, Committed, Delta, Dot, Dots, KeyState, Stored, Value};
+use quorate_types::causal::{
+    Actor, Clock, Committed, Delta, Dot, Dots, KeyState, Stored, Value, effective_expiries,
+};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Revision};
 
@@ -161,14 +163,8 @@ impl Machine {
         if is_planted(Bug::TentativeAsPut) {
             live.clear();
         }
-        let mut changed = false;
-        for delta in &deltas {
-            if let Some(now) = self.causal.accept(revision, &key, live.clone(), delta) {
-                (live, changed) = (now, true);
-                store.set_author(delta.author);
-            }
-        }
-        if changed {
+        if let Some((live, author)) = self.causal.accept_all(revision, &key, live, &deltas) {
+            store.set_author(author);
             self.show(revision, key, &live, store)?;
         }
         Ok(ApplyOutcome::Written {
@@ -231,19 +227,31 @@ impl Machine {
         Ok(is_gone)
     }
 
-    /// Kills the values of a version that expire at exactly `at`. Returns whether all are gone;
-    /// `None`: it has none.
+    /// Kills the values of a version that expire at exactly `item.at`; with `whole_counters`, an
+    /// amount expires with its counter. Returns whether all are gone; `None`: it has none.
     pub(super) fn expire_values(
         &mut self,
         revision: Revision,
-        at: u64,
-        key: Bytes,
+        item: expire::Item,
+        whole_counters: bool,
         version: Version,
         store: &mut dyn Store,
     ) -> Result<Option<bool>, EngineError> {
+        let expire::Item { key, at, .. } = item;
         let mut live = live_values(&key, Some(version))?;
         let before = live.len();
-        live.retain(|(_, value)| value.expiry.is_none_or(|expiry| expiry.0 != at));
+        let expiries = if whole_counters {
+            effective_expiries(&live)
+        } else {
+            live.iter().map(|(_, value)| value.expiry).collect()
+        };
+        let mut expiries = expiries.into_iter();
+        live.retain(|_| {
+            expiries
+                .next()
+                .flatten()
+                .is_none_or(|expiry| expiry.0 != at)
+        });
         if live.len() == before {
             return Ok(None);
         }

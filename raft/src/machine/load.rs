@@ -197,6 +197,7 @@ mod tests {
                 revision: 3,
                 at: 9,
             }],
+            whole_counters: false,
         });
         assert_eq!(keys_after(step(1, 1)), 1);
         assert_eq!(keys_after(step(2, 0)), 0);

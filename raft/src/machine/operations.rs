@@ -382,7 +382,8 @@ impl Machine {
                 continue;
             }
             if current.causal.is_some() {
-                let gone = self.expire_values(revision, item.at, item.key, current, store)?;
+                let gone =
+                    self.expire_values(revision, item, expire.whole_counters, current, store)?;
                 deleted += u64::from(gone == Some(true));
             } else if current.revision == item.revision && current.expiry == Some(item.at) {
                 self.leases.detach(&item.key);

@@ -383,8 +383,14 @@ impl Inner {
                 at,
             }
         });
+        let view = self.catalog.borrow().clone();
+        let Some((keyspace, _)) = view.range(group.range) else {
+            // Without the policy, a counter could lose some of its amounts.
+            return;
+        };
         let operation = command::Operation::Expire(Expire {
             items: items.collect(),
+            whole_counters: view.expires_whole_counters(keyspace.options.conflict),
         });
         self.propose_in_background(group, operation);
     }

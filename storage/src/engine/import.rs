@@ -19,8 +19,9 @@ use super::record::{self, RangeMeta};
 use super::store::Common;
 use super::view::{MetaKind, meta_name};
 
-/// Most bytes of one item. Far above any record, far below what would hurt.
-const ITEM_BYTES_MAX: usize = 256 << 20;
+/// Most bytes of one item: above a key with 64 siblings of 16 MiB, which earlier releases accepted.
+/// Memory is taken as the bytes arrive.
+const ITEM_BYTES_MAX: usize = 2 << 30;
 
 /// Replaces the range by what the chunks hold.
 pub(super) fn run(

@@ -239,7 +239,8 @@ impl NodeLog {
         self.inner.worker.ended().await;
     }
 
-    pub(super) fn options(&self) -> &LogOptions {
+    /// The options that the log was opened with.
+    pub fn options(&self) -> &LogOptions {
         &self.inner.shared.options
     }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::batch::accept_with_author;
 use super::encoding::{DecodeError, Reader, Writer};
 use super::intervals::Intervals;
 use super::record::{Live, Record, Value};
@@ -225,12 +226,28 @@ impl Committed {
         live: Vec<(Dot, Value)>,
         delta: &Delta,
     ) -> Option<Vec<(Dot, Value)>> {
-        let delta = Delta {
-            context: until(&delta.context, at),
-            timestamp: delta.timestamp.min(Timestamp(at.0)),
-            ..delta.clone()
-        };
+        let delta = as_of(delta, at);
         self.take_in(at, key, live, |clock, record| accept(clock, record, &delta))
+    }
+
+    /// Has the same effect as [`Committed::accept`] of each delta in turn, in O(n log n). If any
+    /// delta changed the live values, returns them and the author of the last such delta.
+    pub fn accept_all(
+        &mut self,
+        at: At,
+        key: &Bytes,
+        live: Vec<(Dot, Value)>,
+        deltas: &[Delta],
+    ) -> Option<(Vec<(Dot, Value)>, Author)> {
+        let deltas: Vec<Delta> = deltas.iter().map(|delta| as_of(delta, at)).collect();
+        let mut changed = None;
+        self.take_in(at, key, live, |clock, record| {
+            let (outcome, author) = accept_with_author(clock, record, &deltas);
+            let after = outcome.record.as_ref().zip(author);
+            changed = after.map(|(after, author)| (after.live().cloned().collect(), author));
+            outcome
+        });
+        changed
     }
 
     /// Takes in what a primary's view knows of a key: absorption. Returns the live values,
@@ -347,6 +364,15 @@ impl Committed {
                 }
             }
         });
+    }
+}
+
+/// A delta whose context and timestamp do not reach beyond the entry at `at`.
+fn as_of(delta: &Delta, at: At) -> Delta {
+    Delta {
+        context: until(&delta.context, at),
+        timestamp: delta.timestamp.min(Timestamp(at.0)),
+        ..delta.clone()
     }
 }
 

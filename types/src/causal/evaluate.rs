@@ -154,10 +154,7 @@ pub fn evaluate(
     state: &KeyState,
     now: Timestamp,
 ) -> Result<Reading, EvaluateError> {
-    let visible: Vec<&(Dot, Value)> = state
-        .live()
-        .filter(|(_, value)| value.is_visible(now))
-        .collect();
+    let visible = state.visible(policy, now);
     if visible.is_empty() {
         return Ok(Reading::Absent);
     }

@@ -4,6 +4,9 @@
 
 use super::encoding::{DecodeError, Reader, Writer};
 
+/// A union inserts up to this many intervals one by one, instead of rebuilding the set.
+const INSERTED_INTERVALS_MAX: usize = 8;
+
 /// A set of numbers from 1, as sorted, disjoint, not adjacent intervals. A set without gaps,
 /// which is the usual one, takes no memory of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -104,10 +107,42 @@ impl Intervals {
             self.gapless = self.gapless.max(other.gapless);
             return grew;
         }
+        if other.islands.len() < INSERTED_INTERVALS_MAX {
+            let mut grew = false;
+            for (first, last) in other.ranges() {
+                grew |= self.insert_interval(first, last);
+            }
+            return grew;
+        }
         let joined = self.joined(other);
         let grew = joined != *self;
         *self = joined;
         grew
+    }
+
+    /// Adds `first..=last`, where `first` is at least 1. Returns whether any number was new.
+    fn insert_interval(&mut self, first: u64, last: u64) -> bool {
+        if last <= self.gapless {
+            return false;
+        }
+        // The islands that the interval overlaps or touches.
+        let from = self.islands.partition_point(|(_, end)| *end < first - 1);
+        let until = self.islands.partition_point(|(start, _)| start - 1 <= last);
+        let touched = &self.islands[from..until];
+        let merged = (
+            touched.first().map_or(first, |island| island.0.min(first)),
+            touched.last().map_or(last, |island| island.1.max(last)),
+        );
+        if touched == [merged] {
+            return false;
+        }
+        if merged.0 - 1 <= self.gapless {
+            self.gapless = merged.1;
+            self.islands.drain(..until);
+        } else {
+            self.islands.splice(from..until, [merged]);
+        }
+        true
     }
 
     fn joined(&self, other: &Self) -> Self {

@@ -139,6 +139,11 @@ pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Rec
         .filter(|(_, value)| value.is_visible(deadline))
         .cloned()
         .collect();
+    keep_only(clock, record, left)
+}
+
+/// The record with only `left` of its values; `None` if those are all of them.
+pub(super) fn keep_only(clock: &Clock, record: &Record, left: Live) -> Option<Record> {
     if left.iter().len() == record.live().len() {
         return None;
     }
@@ -157,6 +162,16 @@ fn finish(
     context: &Dots,
     clock_grew: bool,
 ) -> Outcome {
+    learn(clock, &mut beyond, context);
+    let changed = live_changed || beyond != before.beyond;
+    Outcome {
+        record: changed.then_some(Record { live, beyond }),
+        clock_grew,
+    }
+}
+
+/// Adds a context to `beyond`, and settles it.
+pub(super) fn learn(clock: &Clock, beyond: &mut Dots, context: &Dots) {
     // Where a start is closed, all its dots were known to all primaries of that time. A replica
     // that is being filled knows few of them, and must not take for new what was replaced.
     for (disk, start) in context.closed() {
@@ -170,9 +185,4 @@ fn finish(
         }
     }
     beyond.settle(clock);
-    let changed = live_changed || beyond != before.beyond;
-    Outcome {
-        record: changed.then_some(Record { live, beyond }),
-        clock_grew,
-    }
 }

@@ -58,7 +58,7 @@ impl Origin {
 }
 
 /// What one live dot of a typed key adds.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
     /// An amount of a counter.
     Amount(i64),
@@ -90,6 +90,16 @@ impl Part {
             Self::Amount(_) | Self::Element(_) | Self::Register(_) | Self::Latest(_) => 0,
             Self::Field(_, inner) => 1 + inner.depth(),
         }
+    }
+
+    /// The names of the fields that contain it, outermost first, and the innermost part.
+    pub(super) fn into_leaf(mut self) -> (Vec<Bytes>, Self) {
+        let mut path = Vec::new();
+        while let Self::Field(name, inner) = self {
+            path.push(name);
+            self = *inner;
+        }
+        (path, self)
     }
 
     /// For each field that it lies in a byte 5 and the name with its length in front; then a

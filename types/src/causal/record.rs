@@ -243,6 +243,11 @@ impl KeyState {
         self.live.iter()
     }
 
+    /// Whether the value of `dot` is live.
+    pub fn is_live(&self, dot: Dot) -> bool {
+        self.live.contains(dot)
+    }
+
     /// All dots known of the key.
     pub const fn context(&self) -> &Dots {
         &self.context

@@ -3,6 +3,7 @@
 //!
 //! Not here: naming the dots, storing and spreading (the coordinator does).
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -10,16 +11,24 @@ use thiserror::Error;
 
 use super::context::CONTEXT_MAX_BYTES;
 use super::encoding::Writer;
+use super::expiry::{Lifetime, inherited, windows};
 use super::part::{MAP_DEPTH_MAX, Origin, Part};
-use super::record::{KeyState, Value};
+use super::part_index::{LivePart, PartIndex};
+use super::record::{KeyState, LIVE_USUAL_BYTES, Value};
 use super::{Actor, Delta, Dot, Dots};
 use crate::ids::Author;
+use crate::limits::KEY_VALUES_MAX_BYTES;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
 
 /// Most dots that are cut out of a context so that it can say what else was seen. Past it a
 /// write of a part names only the dots that it replaces.
 const CONTEXT_HOLES_MAX: usize = 64;
+/// Most deltas of one write whose context repeats what else was seen. The others name only the
+/// dots that they replace.
+const FULL_CONTEXTS_MAX: usize = 64;
+/// Most deltas of one write, deletes of fields included.
+const DELTAS_MAX: usize = 65_536;
 
 /// Limits of new writes of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +37,8 @@ pub struct Limits {
     pub siblings_max: usize,
     /// Most elements of a set, and live parts of a map.
     pub parts_max: usize,
+    /// Most bytes of all live values of a key, and of the deltas of one write.
+    pub values_max_bytes: usize,
     /// Longest element of a set, and longest name of a field.
     pub element_max_bytes: usize,
     /// Longest context that a delta carries.
@@ -39,6 +50,7 @@ impl Default for Limits {
         Self {
             siblings_max: 64,
             parts_max: 10_000,
+            values_max_bytes: KEY_VALUES_MAX_BYTES,
             element_max_bytes: 4096,
             context_max_bytes: CONTEXT_MAX_BYTES,
         }
@@ -116,6 +128,17 @@ pub enum Seen<'a> {
     Client(&'a Dots),
 }
 
+/// Who makes a write, and when.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteSource<'a> {
+    /// What the write replaces.
+    pub seen: Seen<'a>,
+    /// The actor whose dots the deltas get.
+    pub actor: Actor,
+    /// The coordinator's time, which decides whether a counter has expired.
+    pub now: Timestamp,
+}
+
 /// One delta to be: a name and a time are missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
@@ -126,11 +149,15 @@ pub struct Planned {
     /// Whether it folds amounts that were acknowledged: it is synced first, whatever the
     /// client asked for.
     pub folds: bool,
+    /// For an increment of an existing counter: overrides the timestamp and expiry of the write.
+    pub inherited: Option<Lifetime>,
 }
 
 impl Planned {
     /// The delta, with its name and time, by nobody who is known. A delete has no expiry.
     pub fn delta(self, dot: Dot, timestamp: Timestamp, expiry: Option<Timestamp>) -> Delta {
+        let Lifetime { timestamp, expiry } =
+            self.inherited.unwrap_or(Lifetime { timestamp, expiry });
         Delta {
             dot,
             context: self.context,
@@ -179,6 +206,15 @@ pub enum WriteError {
         found: usize,
         max: usize,
     },
+    /// The values of the key would be too large together.
+    #[error(
+        "the values of the key would take at least {found} bytes, and the limit is {max}: \
+         replace its siblings, or remove elements or fields"
+    )]
+    KeyBytes { found: usize, max: usize },
+    /// One write changes too many elements and fields.
+    #[error("one update can change at most {DELTAS_MAX} elements and fields")]
+    Changes,
     /// An element, or the name of a field, is too long.
     #[error("an element or field name of {found} bytes, at most {max}")]
     ElementBytes {
@@ -205,18 +241,23 @@ struct Plan<'a> {
     policy: ConflictPolicy,
     limits: &'a Limits,
     view: &'a KeyState,
-    /// The live parts of the view; without those that do not decode, which no write touches.
-    parts: Vec<(Dot, &'a Value, Part)>,
-    seen: Seen<'a>,
-    actor: Actor,
-    expiry: Option<Timestamp>,
+    /// Empty unless the key is typed.
+    parts: PartIndex<'a>,
+    source: WriteSource<'a>,
+    /// The dots that a write of parts can replace. Of a client's context only what the coordinator
+    /// knows counts: of the rest it cannot tell whose parts they are.
+    replaceable: Cow<'a, Dots>,
+    /// How many of the planned deltas have a value.
+    added: usize,
+    /// The size of the planned deltas, with their contexts.
+    planned_bytes: usize,
     planned: Vec<Planned>,
 }
 
 /// The deltas of a write, in the order in which they are named and stored, all together or
 /// none.
 ///
-/// `view` is what the coordinator sees of the key, and `actor` who will name the deltas.
+/// `view` is what the coordinator sees of the key.
 /// From the reading of `view` until the deltas are stored, no other write of the key is
 /// planned by the same actor: two that fold the same amount would count it twice.
 ///
@@ -227,28 +268,27 @@ pub fn plan(
     policy: ConflictPolicy,
     limits: &Limits,
     view: &KeyState,
-    (seen, actor, expiry): (Seen<'_>, Actor, Option<Timestamp>),
+    source: WriteSource<'_>,
     update: &Update,
 ) -> Result<Vec<Planned>, WriteError> {
-    let parts = view
-        .live()
-        .filter(|_| policy.is_typed())
-        .filter_map(|(dot, value)| {
-            let part = Part::decode(&value.payload).ok()?;
-            Some((*dot, value, part))
-        });
+    let parts = policy.is_typed().then(|| PartIndex::of(view));
+    let replaceable = match source.seen {
+        Seen::Client(seen) if policy.is_typed() => Cow::Owned(view.context().common(seen)),
+        Seen::Client(_) | Seen::Coordinator => Cow::Borrowed(view.context()),
+    };
     let mut plan = Plan {
         policy,
         limits,
         view,
-        parts: parts.collect(),
-        seen,
-        actor,
-        expiry,
+        parts: parts.unwrap_or_default(),
+        source,
+        replaceable,
+        added: 0,
+        planned_bytes: 0,
         planned: Vec::new(),
     };
     plan.key(update)?;
-    plan.check_sizes()?;
+    plan.check_sizes(update)?;
     Ok(plan.planned)
 }
 
@@ -263,18 +303,22 @@ pub fn beside(
     known: &Dots,
     deltas: &[Delta],
 ) -> Vec<Delta> {
+    let actors: BTreeSet<Actor> = deltas.iter().map(|delta| delta.dot.actor).collect();
     let is_named = |dot: Dot| match policy {
         ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins => false,
         // An increment's context holds dots of its own actor.
-        ConflictPolicy::Counter => deltas.iter().any(|delta| delta.dot.actor == dot.actor),
+        ConflictPolicy::Counter => actors.contains(&dot.actor),
         ConflictPolicy::Set | ConflictPolicy::Map => true,
     };
     if deltas.iter().all(|delta| delta.context.is_empty()) {
         return Vec::new();
     }
-    let is_replaced = |dot| deltas.iter().any(|delta| delta.context.contains(dot));
+    let replaced = union_of(deltas.iter().map(|delta| &delta.context));
     let lacking = view.live().filter(|(dot, _)| {
-        dot.actor != Actor::LOG && is_named(*dot) && !known.contains(*dot) && !is_replaced(*dot)
+        dot.actor != Actor::LOG
+            && is_named(*dot)
+            && !known.contains(*dot)
+            && !replaced.contains(*dot)
     });
     let deltas = lacking.map(|(dot, value)| Delta {
         dot: *dot,
@@ -291,20 +335,13 @@ impl Plan<'_> {
     /// An update of the whole key.
     fn key(&mut self, update: &Update) -> Result<(), WriteError> {
         match (self.policy, update) {
-            (_, Update::Delete) => {
-                self.push(self.seen_whole(), None);
-                Ok(())
-            }
-            (_, Update::Linked(payload)) => {
-                self.push(self.seen_whole(), Some(payload.clone()));
-                Ok(())
-            }
+            (_, Update::Delete) => self.push(self.seen_whole(), None),
+            (_, Update::Linked(payload)) => self.push(self.seen_whole(), Some(payload.clone())),
             (ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins, Update::Put(value)) => {
                 let context = self.seen_whole();
                 let left = self.view.live().filter(|(dot, _)| !context.contains(*dot));
                 self.check_siblings(left.count() + 1)?;
-                self.push(context, Some(value.clone()));
-                Ok(())
+                self.push(context, Some(value.clone()))
             }
             (ConflictPolicy::Counter, Update::Increment(_))
             | (ConflictPolicy::Set, Update::Add(_) | Update::Remove(_))
@@ -334,11 +371,7 @@ impl Plan<'_> {
         match update {
             Update::Put(value) => self.register(path, Part::Register(value.clone())),
             Update::PutLatest(value) => self.register(path, Part::Latest(value.clone())),
-            Update::Delete => {
-                let context = self.scoped(|part| at_path(part, path).is_some());
-                self.push(context, None);
-                Ok(())
-            }
+            Update::Delete => self.push(self.scoped(self.parts.under(path)), None),
             Update::Increment(amount) => self.increment(path, *amount),
             Update::Add(elements) => self.add(path, elements),
             Update::Remove(elements) => self.remove(path, elements),
@@ -373,20 +406,13 @@ impl Plan<'_> {
 
     /// A register replaces the values that were seen there, of either kind of register.
     fn register(&mut self, path: &[Bytes], part: Part) -> Result<(), WriteError> {
-        let is_value = |part: &Part| {
-            matches!(
-                at_path(part, path),
-                Some(Part::Register(_) | Part::Latest(_))
-            )
-        };
-        let context = self.scoped(is_value);
-        let left = self
-            .parts
-            .iter()
-            .filter(|(dot, _, part)| is_value(part) && !context.contains(*dot));
+        let is_value =
+            |part: &&LivePart<'_>| matches!(part.leaf, Part::Register(_) | Part::Latest(_));
+        let values = self.parts.at(path).iter().filter(is_value);
+        let context = self.scoped(values.clone());
+        let left = values.filter(|part| !context.contains(part.dot));
         self.check_siblings(left.count() + 1)?;
-        self.push_part(context, path, part);
-        Ok(())
+        self.push_part(context, path, part)
     }
 
     fn add(&mut self, path: &[Bytes], elements: &[Bytes]) -> Result<(), WriteError> {
@@ -397,8 +423,8 @@ impl Plan<'_> {
         for element in elements {
             self.check_element(element)?;
             let added = Part::Element(element.clone());
-            let context = self.scoped(|part| at_path(part, path) == Some(&added));
-            self.push_part(context, path, added);
+            let context = self.scoped(self.parts.equal_to(path, &added));
+            self.push_part(context, path, added)?;
         }
         Ok(())
     }
@@ -408,105 +434,122 @@ impl Plan<'_> {
         if elements.is_empty() {
             return Err(WriteError::Empty("set remove"));
         }
-        let context = self.scoped(|part| {
-            matches!(at_path(part, path), Some(Part::Element(element)) if elements.contains(element))
-        });
-        self.push(context, None);
-        Ok(())
+        let removed = self.parts.at(path).iter().filter(
+            |part| matches!(&part.leaf, Part::Element(element) if elements.contains(element)),
+        );
+        self.push(self.scoped(removed), None)
     }
 
     /// An increment folds the actor's own amounts, so that a counter takes one dot an actor.
     /// Amounts of others are not replaced: they would be counted again where theirs grow. Nor are
     /// their earlier sums named, though they are known to be replaced: who takes this increment in
     /// may have to wait for what replaced them, and would miss all that they stand for.
+    ///
+    /// The new amount inherits the counter's expiry, and replaces all amounts that have expired.
     fn increment(&mut self, path: &[Bytes], amount: i64) -> Result<(), WriteError> {
-        let amounts = self.parts.iter().filter_map(|(dot, value, part)| {
-            let Some(Part::Amount(amount)) = at_path(part, path) else {
+        let WriteSource { actor, now, .. } = self.source;
+        let amounts = self.parts.at(path).iter().filter_map(|part| {
+            let Part::Amount(amount) = part.leaf else {
                 return None;
             };
-            Some((*dot, *value, i128::from(*amount)))
+            Some((part.value, (part.dot, i128::from(amount))))
         });
-        let (mut total, mut own) = (i128::from(amount), i128::from(amount));
-        let mut folded = Dots::new();
-        for (dot, value, amount) in amounts {
-            total += amount;
-            let is_own = dot.actor == self.actor && Origin::of(&value.payload).0.is_none();
-            if is_own && value.expiry == self.expiry {
-                own += amount;
-                folded.insert(dot);
-            }
-        }
+        let (values, amounts): (Vec<&Value>, Vec<(Dot, i128)>) = amounts.unzip();
+        let (open, ended): (Vec<_>, Vec<_>) =
+            windows(&values).into_iter().partition(|it| it.is_open(now));
+        let visible = open.iter().flat_map(|window| &window.members);
+        let total = i128::from(amount) + visible.map(|at| amounts[*at].1).sum::<i128>();
         if i64::try_from(total).is_err() {
             return Err(WriteError::Overflow(total));
         }
-        let (context, amount) = match i64::try_from(own) {
+        let current = open.last().into_iter().flat_map(|window| &window.members);
+        let own = current.filter(|at| {
+            amounts[**at].0.actor == actor && Origin::of(&values[**at].payload).0.is_none()
+        });
+        let sum = i128::from(amount) + own.clone().map(|at| amounts[*at].1).sum::<i128>();
+        let folded = set_of(own.map(|at| amounts[*at].0));
+        let (mut context, amount) = match i64::try_from(sum) {
             // With what was folded earlier: a late copy of an early sum must be known as one.
-            Ok(own) if !folded.is_empty() => {
-                let mine = self.view.context().of_actor(self.actor);
-                (self.narrowed(&mine, folded), own)
+            Ok(sum) if !folded.is_empty() => {
+                let mine = self.view.context().of_actor(actor);
+                (self.narrowed(&mine, folded), sum)
             }
-            Ok(own) => (Dots::new(), own),
-            Err(_) => (Dots::new(), amount),
+            Ok(_) | Err(_) => (Dots::new(), amount),
         };
         let folds = !context.is_empty();
-        self.push_part(context, path, Part::Amount(amount));
+        let expired = ended.iter().flat_map(|window| &window.members);
+        context.union(&set_of(expired.map(|at| amounts[*at].0)));
+        let inherited = inherited(&values, &open, now);
+        self.push_part(context, path, Part::Amount(amount))?;
         if let Some(planned) = self.planned.last_mut() {
-            planned.folds = folds;
+            (planned.folds, planned.inherited) = (folds, inherited);
         }
         Ok(())
     }
 
     /// What a write of the whole key replaces.
     fn seen_whole(&self) -> Dots {
-        match self.seen {
+        match self.source.seen {
             Seen::Coordinator => self.view.context().clone(),
             Seen::Client(seen) => seen.clone(),
         }
     }
 
     /// What a write of some parts replaces: all that was seen, but for the live dots of other
-    /// parts. Of a client's context only what the coordinator knows counts: of the rest it
-    /// cannot tell whose parts they are.
-    fn scoped(&self, is_mine: impl Fn(&Part) -> bool) -> Dots {
-        let seen = match self.seen {
-            Seen::Coordinator => self.view.context().clone(),
-            Seen::Client(seen) => self.view.context().common(seen),
-        };
-        let mine = self.parts.iter().filter(|(_, _, part)| is_mine(part));
-        let mine: Dots = mine
-            .map(|(dot, _, _)| *dot)
-            .filter(|dot| seen.contains(*dot))
-            .collect();
-        self.narrowed(&seen, mine)
+    /// parts.
+    fn scoped<'p>(&self, mine: impl IntoIterator<Item = &'p LivePart<'p>>) -> Dots {
+        let mine = mine.into_iter().map(|part| part.dot);
+        let mine = set_of(mine.filter(|dot| self.replaceable.contains(*dot)));
+        self.narrowed(&self.replaceable, mine)
     }
 
-    /// What was seen, but for the live dots beside `mine`.
+    /// What was seen, but for the live dots beside `mine`, which are live themselves.
     fn narrowed(&self, seen: &Dots, mine: Dots) -> Dots {
-        let live = self.view.live().map(|(dot, _)| *dot);
-        let others: Vec<Dot> = live.filter(|dot| !mine.contains(*dot)).collect();
-        if others.len() > CONTEXT_HOLES_MAX {
+        let others = (self.view.live().len() as u64).saturating_sub(mine.len());
+        if others > CONTEXT_HOLES_MAX as u64 || self.planned.len() >= FULL_CONTEXTS_MAX {
             return mine;
         }
+        let live = self.view.live().map(|(dot, _)| *dot);
+        let others: Dots = live.filter(|dot| !mine.contains(*dot)).collect();
         // What is closed goes: of it only live dots matter any more.
-        let mut context = seen.without(&others.into_iter().collect());
+        let mut context = seen.without(&others);
         context.union(&mine);
         context
     }
 
-    fn push(&mut self, context: Dots, value: Option<Bytes>) {
+    /// Adds a delta. Checks the size of the write as it grows, because each delta repeats the names
+    /// of its fields: a small request can expand to gigabytes.
+    fn push(&mut self, context: Dots, value: Option<Bytes>) -> Result<(), WriteError> {
+        if self.planned.len() == DELTAS_MAX {
+            return Err(WriteError::Changes);
+        }
+        let mut encoded = Writer::default();
+        context.encode(&mut encoded);
+        let (found, max) = (encoded.finish_vec().len(), self.limits.context_max_bytes);
+        if found > max {
+            return Err(WriteError::ContextBytes { found, max });
+        }
+        self.added += usize::from(value.is_some());
+        self.planned_bytes += found + value.as_ref().map_or(0, stored_bytes);
+        let (found, max) = (self.planned_bytes, self.limits.values_max_bytes);
+        if found > max {
+            return Err(WriteError::KeyBytes { found, max });
+        }
         self.planned.push(Planned {
             context,
             value,
             folds: false,
+            inherited: None,
         });
+        Ok(())
     }
 
-    fn push_part(&mut self, context: Dots, path: &[Bytes], part: Part) {
+    fn push_part(&mut self, context: Dots, path: &[Bytes], part: Part) -> Result<(), WriteError> {
         let part = path
             .iter()
             .rev()
             .fold(part, |part, name| Part::Field(name.clone(), Box::new(part)));
-        self.push(context, Some(part.encode()));
+        self.push(context, Some(part.encode()))
     }
 
     fn check_siblings(&self, found: usize) -> Result<(), WriteError> {
@@ -523,40 +566,52 @@ impl Plan<'_> {
         }
     }
 
-    /// Checks what the key would come to, and what its deltas carry.
-    fn check_sizes(&self) -> Result<(), WriteError> {
-        let max = self.limits.context_max_bytes;
-        for planned in &self.planned {
-            let mut encoded = Writer::default();
-            planned.context.encode(&mut encoded);
-            let found = encoded.finish().len();
-            if found > max {
-                return Err(WriteError::ContextBytes { found, max });
+    /// Checks what the key would come to. A key that is over a limit takes any write that does not
+    /// make it larger.
+    fn check_sizes(&self, update: &Update) -> Result<(), WriteError> {
+        let replaced = union_of(self.planned.iter().map(|planned| &planned.context));
+        let parts = self.parts.under(&[]);
+        let left = parts.iter().filter(|part| !replaced.contains(part.dot));
+        let (found, max) = (self.added + left.count(), self.limits.parts_max);
+        if found > parts.len() && found > max {
+            return Err(WriteError::Parts { found, max });
+        }
+        // The other cluster has acknowledged it.
+        if matches!(update, Update::Linked(_)) {
+            return Ok(());
+        }
+        let added = self.planned.iter().filter_map(|it| it.value.as_ref());
+        let (mut before, mut found) = (0, added.map(stored_bytes).sum::<usize>());
+        for (dot, value) in self.view.live() {
+            before += stored_bytes(&value.payload);
+            if !replaced.contains(*dot) {
+                found += stored_bytes(&value.payload);
             }
         }
-        let added = self
-            .planned
-            .iter()
-            .filter(|planned| planned.value.is_some());
-        let replaced = |dot: Dot| self.planned.iter().any(|plan| plan.context.contains(dot));
-        let left = self.parts.iter().filter(|(dot, _, _)| !replaced(*dot));
-        let (found, max) = (added.count() + left.count(), self.limits.parts_max);
-        let grows = found > self.parts.len();
-        if grows && found > max {
-            return Err(WriteError::Parts { found, max });
+        let max = self.limits.values_max_bytes;
+        if found > before && found > max {
+            return Err(WriteError::KeyBytes { found, max });
         }
         Ok(())
     }
 }
 
-/// What a part is at a path of fields, if it lies there.
-fn at_path<'p>(part: &'p Part, path: &[Bytes]) -> Option<&'p Part> {
-    path.iter().try_fold(part, |part, name| match part {
-        Part::Field(field, inner) if field == name => Some(&**inner),
-        Part::Field(..)
-        | Part::Amount(_)
-        | Part::Element(_)
-        | Part::Register(_)
-        | Part::Latest(_) => None,
-    })
+/// What a value counts towards [`Limits::values_max_bytes`].
+fn stored_bytes(payload: &Bytes) -> usize {
+    payload.len() + LIVE_USUAL_BYTES
+}
+
+/// Sorts the dots first, so that each insertion appends.
+fn set_of(dots: impl Iterator<Item = Dot>) -> Dots {
+    let mut dots: Vec<Dot> = dots.collect();
+    dots.sort_unstable();
+    dots.into_iter().collect()
+}
+
+fn union_of<'a>(contexts: impl Iterator<Item = &'a Dots>) -> Dots {
+    let mut all = Dots::new();
+    for context in contexts {
+        all.union(context);
+    }
+    all
 }

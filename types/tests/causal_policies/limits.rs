@@ -7,11 +7,12 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
-use crate::{KEY, NOW};
+use crate::{KEY, NOW, source};
 
 const LIMITS: Limits = Limits {
     siblings_max: 3,
     parts_max: 4,
+    values_max_bytes: 1_000,
     element_max_bytes: 5,
     context_max_bytes: 200,
 };
@@ -35,7 +36,7 @@ fn planned(
         policy,
         &LIMITS,
         &store.state(&KEY),
-        (seen, store.actor(), None),
+        source(store, seen),
         update,
     )
 }
@@ -215,7 +216,7 @@ fn writes_of_a_part_never_replace_other_parts() {
             .map(|element| Part::Element(element).encode());
         let mut store = store_of(parts);
         let remove = Update::Remove(vec![bytes("7")]);
-        let asker = (Seen::Coordinator, store.actor(), None);
+        let asker = source(&store, Seen::Coordinator);
         let plans = plan(
             ConflictPolicy::Set,
             &roomy,
@@ -229,5 +230,37 @@ fn writes_of_a_part_never_replace_other_parts() {
             let _ = store.accept(&KEY, &delta);
         }
         assert_eq!(store.record(&KEY).live().len(), others - 1);
+    }
+}
+
+#[test]
+fn siblings_are_bounded_by_bytes_and_a_key_over_the_limit_can_be_replaced() {
+    let policy = ConflictPolicy::Siblings;
+    let value = Bytes::from(vec![7; 600]);
+    let (blind, put) = (Dots::new(), Update::Put(value.clone()));
+    let store = store_of([value.clone()]);
+    let full = WriteError::KeyBytes {
+        found: 1_296,
+        max: 1_000,
+    };
+    assert_eq!(refused(policy, &store, Seen::Client(&blind), &put), full);
+    let linked = Update::Linked(value.clone());
+    assert!(planned(policy, &store, Seen::Client(&blind), &linked).is_ok());
+
+    let store = store_of([value.clone(), value]);
+    assert!(planned(policy, &store, Seen::Coordinator, &put).is_ok());
+    assert!(planned(policy, &store, Seen::Coordinator, &Update::Delete).is_ok());
+}
+
+#[test]
+fn long_field_names_do_not_expand_a_small_request_without_bound() {
+    let store = store_of([]);
+    let nest = |update, _| Update::Fields(vec![(Bytes::from(vec![7; 4_096]), update)]);
+    let update = (0..8).fold(Update::Add(elements(10_000)), nest);
+    let (limits, view) = (Limits::default(), store.state(&KEY));
+    let by = source(&store, Seen::Coordinator);
+    match plan(ConflictPolicy::Map, &limits, &view, by, &update) {
+        Err(WriteError::KeyBytes { found, max }) => assert!(found < max + (64 << 10)),
+        other => panic!("{:?}", other.map(|planned| planned.len())),
     }
 }

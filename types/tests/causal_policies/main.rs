@@ -4,12 +4,16 @@
 #[path = "../causal_model/random.rs"]
 mod random;
 
+mod batches;
 mod limits;
+mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_types::causal::{Delta, Limits, RangeStore, Reading, Seen, Update, evaluate, plan};
+use quorate_types::causal::{
+    Delta, Limits, RangeStore, Reading, Seen, Update, WriteSource, evaluate, plan,
+};
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 use random::Random;
 
@@ -22,6 +26,14 @@ fn cases() -> u64 {
     match std::env::var("QUORATE_SEEDS") {
         Ok(text) => text.parse().expect("QUORATE_SEEDS is a number"),
         Err(_) => CASES_DEFAULT,
+    }
+}
+
+fn source<'a>(store: &RangeStore, seen: Seen<'a>) -> WriteSource<'a> {
+    WriteSource {
+        seen,
+        actor: store.actor(),
+        now: NOW,
     }
 }
 
@@ -45,7 +57,7 @@ impl Range {
     /// A client's write at a replica that said nothing about what it had seen.
     fn write(&mut self, at: usize, update: &Update) -> Vec<Delta> {
         let store = &mut self.replicas[at];
-        let asker = (Seen::Coordinator, store.actor(), None);
+        let asker = source(store, Seen::Coordinator);
         let planned = plan(
             self.policy,
             &Limits::default(),

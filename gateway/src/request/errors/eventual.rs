@@ -29,6 +29,7 @@ pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
         EventualError::Context(_) => (Code::InvalidArgument, Reason::ContextInvalid),
         EventualError::Write(error) => write_meaning(error),
         EventualError::Evaluate(_) => (Code::OutOfRange, Reason::CounterOverflow),
+        EventualError::KeyTooLarge { .. } => (Code::FailedPrecondition, Reason::TooManySiblings),
         EventualError::HintsFull { .. } => (Code::ResourceExhausted, Reason::Overloaded),
         EventualError::OldCopy | EventualError::NotTakenIn => {
             (Code::Unavailable, Reason::NodeStopping)
@@ -49,12 +50,15 @@ pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
 fn write_meaning(error: &WriteError) -> (Code, Reason) {
     match error {
         WriteError::Misfit { .. } => (Code::FailedPrecondition, Reason::PolicyMismatch),
-        WriteError::Siblings { .. } => (Code::FailedPrecondition, Reason::TooManySiblings),
+        WriteError::Siblings { .. } | WriteError::KeyBytes { .. } => {
+            (Code::FailedPrecondition, Reason::TooManySiblings)
+        }
         WriteError::Overflow(_) => (Code::OutOfRange, Reason::CounterOverflow),
         WriteError::ContextBytes { .. } => (Code::ResourceExhausted, Reason::Overloaded),
         WriteError::Parts { .. } => (Code::FailedPrecondition, Reason::FieldInvalid),
         WriteError::Empty(_)
         | WriteError::Twice
+        | WriteError::Changes
         | WriteError::ElementBytes { .. }
         | WriteError::Depth => (Code::InvalidArgument, Reason::FieldInvalid),
     }

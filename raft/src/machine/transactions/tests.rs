@@ -331,11 +331,18 @@ fn a_reserved_value_outlasts_its_time() {
         20,
         Operation::Expire(Expire {
             items: items.clone(),
+            whole_counters: false,
         }),
     );
     assert!(range.1.get(&key("b")).unwrap().is_some());
     range.apply(21, finish(1, 0));
-    range.apply(22, Operation::Expire(Expire { items }));
+    range.apply(
+        22,
+        Operation::Expire(Expire {
+            items,
+            whole_counters: false,
+        }),
+    );
     assert!(range.1.get(&key("b")).unwrap().is_none());
 }
 

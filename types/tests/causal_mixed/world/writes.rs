@@ -110,7 +110,11 @@ impl World {
     /// What a coordinator plans, or what it would with a mistake.
     fn planned(&self, view: &KeyState, actor: Actor, amount: u64) -> Planned {
         let amount = i64::try_from(amount).expect("a small amount");
-        let seen = (PlanSeen::Coordinator, actor, None);
+        let seen = quorate_types::causal::WriteSource {
+            seen: PlanSeen::Coordinator,
+            actor,
+            now: quorate_types::Timestamp(0),
+        };
         let (policy, limits) = (ConflictPolicy::Counter, Limits::default());
         let mut planned = plan(policy, &limits, view, seen, &Update::Increment(amount))
             .expect("it is within limits")

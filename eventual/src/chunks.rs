@@ -1,0 +1,262 @@
+//! Requests and responses that exceed one message between nodes travel in chunks.
+//!
+//! Joins never fail, so concurrent writes can make the state of one key larger than any message.
+//! Reads, repair and fences still have to move it. A node of an earlier release refuses chunks, as
+//! it would refuse the whole message.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use quorate_proto::internal::{
+    EventualChunk as Chunk, EventualRequest, EventualResponse, eventual_request::Request,
+    eventual_response::Response,
+};
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::error::EventualError;
+use crate::node::Inner;
+use crate::seam::PeerFailure;
+
+/// Most data in one chunk.
+const CHUNK_MAX_BYTES: usize = 2 << 20;
+/// Most bytes of unfinished transfers on a node. Above it the transfers that have been idle longest
+/// are dropped; one transfer is kept whatever its size.
+const BUFFERED_MAX_BYTES: usize = 256 << 20;
+/// A transfer that makes no progress for this long is dropped.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Identifies a transfer on the node that serves the request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TransferId {
+    peer: NodeId,
+    number: u64,
+    is_response: bool,
+}
+
+struct Transfer {
+    /// The part of a request that has arrived, or a whole response.
+    data: Vec<u8>,
+    progressed: Instant,
+}
+
+#[derive(Default)]
+struct Buffers {
+    transfers: BTreeMap<TransferId, Transfer>,
+    /// How many transfers this node has numbered since it started.
+    numbered: u32,
+}
+
+impl Buffers {
+    fn keep(&mut self, id: TransferId, data: Vec<u8>) {
+        let sizes = self.transfers.values().map(|it| it.data.len());
+        let mut bytes = data.len() + sizes.sum::<usize>();
+        while bytes > BUFFERED_MAX_BYTES
+            && let Some((idle, _)) = self.transfers.iter().min_by_key(|(_, it)| it.progressed)
+        {
+            let idle = *idle;
+            bytes -= self.transfers.remove(&idle).map_or(0, |it| it.data.len());
+        }
+        let progressed = Instant::now();
+        self.transfers.insert(id, Transfer { data, progressed });
+    }
+}
+
+/// The unfinished transfers of a node.
+#[derive(Default)]
+pub(crate) struct Transfers(Mutex<Buffers>);
+
+impl Transfers {
+    /// Frees the transfers that their peers have abandoned.
+    pub(crate) fn drop_idle(&self) {
+        let transfers = &mut self.0.lock().transfers;
+        transfers.retain(|_, transfer| transfer.progressed.elapsed() < IDLE_TIMEOUT);
+    }
+
+    /// Stores a chunk of a request. Returns the request once it is complete.
+    pub(crate) fn receive(
+        &self,
+        peer: NodeId,
+        chunk: &Chunk,
+    ) -> Result<Option<EventualRequest>, EventualError> {
+        let id = TransferId {
+            peer,
+            number: chunk.transfer,
+            is_response: false,
+        };
+        let mut buffers = self.0.lock();
+        let kept = buffers.transfers.remove(&id);
+        let mut data = kept.map(|it| it.data).unwrap_or_default();
+        match chunk.offset.cmp(&(data.len() as u64)) {
+            std::cmp::Ordering::Equal => data.extend_from_slice(&chunk.data),
+            // The network has duplicated it.
+            std::cmp::Ordering::Less => {}
+            std::cmp::Ordering::Greater => return Err(dropped()),
+        }
+        if (data.len() as u64) < chunk.total_bytes {
+            buffers.keep(id, data);
+            return Ok(None);
+        }
+        drop(buffers);
+        let request = EventualRequest::decode(Bytes::from(data));
+        request
+            .map(Some)
+            .map_err(|error| EventualError::Peer(error.to_string()))
+    }
+}
+
+fn dropped() -> EventualError {
+    EventualError::Peer("the transfer timed out or was dropped to free memory".to_owned())
+}
+
+impl Inner {
+    /// A number that no earlier start of this node has used.
+    fn next_transfer(&self) -> u64 {
+        let mut buffers = self.transfers.0.lock();
+        buffers.numbered = buffers.numbered.wrapping_add(1);
+        u64::from(self.actor().start) << 32 | u64::from(buffers.numbered)
+    }
+
+    /// The chunk of `data` at `offset`; `None` at or after its end.
+    fn chunk_of(&self, transfer: u64, data: &[u8], offset: u64) -> Option<Chunk> {
+        let rest = data.get(usize::try_from(offset).ok()?..)?;
+        let bytes = CHUNK_MAX_BYTES.min(self.options.message_max_bytes).max(1);
+        Some(Chunk {
+            transfer,
+            offset,
+            total_bytes: data.len() as u64,
+            data: Bytes::copy_from_slice(rest.chunks(bytes).next()?),
+        })
+    }
+
+    /// Sends a request of any size and returns the whole response. `timeout` applies to each
+    /// message. A refusal is a failure too.
+    pub(crate) async fn ask(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, PeerFailure> {
+        let response = if request.encoded_len() <= self.options.message_max_bytes {
+            self.ask_once(to, range, request, timeout).await?
+        } else {
+            Box::pin(self.send_chunks(to, range, request, timeout)).await?
+        };
+        match response {
+            Response::Chunk(first) => Box::pin(self.fetch_chunks(to, range, first, timeout)).await,
+            response => Ok(response),
+        }
+    }
+
+    async fn ask_once(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, PeerFailure> {
+        let request = EventualRequest {
+            request: Some(request),
+        };
+        accepted(to, self.peers.ask(to, range, request, timeout).await?)
+    }
+
+    /// Returns the response to the last chunk.
+    async fn send_chunks(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, PeerFailure> {
+        let request = Some(request);
+        let data = EventualRequest { request }.encode_to_vec();
+        let (transfer, mut offset, mut last) = (self.next_transfer(), 0, None);
+        while let Some(chunk) = self.chunk_of(transfer, &data, offset) {
+            offset += chunk.data.len() as u64;
+            last = Some(
+                self.ask_once(to, range, Request::Chunk(chunk), timeout)
+                    .await?,
+            );
+        }
+        last.ok_or(PeerFailure::NotSent(to))
+    }
+
+    async fn fetch_chunks(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        mut chunk: Chunk,
+        timeout: Duration,
+    ) -> Result<Response, PeerFailure> {
+        let mut data = Vec::new();
+        while !chunk.data.is_empty() && chunk.offset == data.len() as u64 {
+            data.extend_from_slice(&chunk.data);
+            if data.len() as u64 >= chunk.total_bytes {
+                let response = EventualResponse::decode(Bytes::from(data));
+                return accepted(from, response.map_err(|_| PeerFailure::NoAnswer(from))?);
+            }
+            let next = Request::NextChunk(Chunk {
+                transfer: chunk.transfer,
+                offset: data.len() as u64,
+                ..Chunk::default()
+            });
+            match self.ask_once(from, range, next, timeout).await? {
+                Response::Chunk(next) => chunk = next,
+                _ => break,
+            }
+        }
+        Err(PeerFailure::NoAnswer(from))
+    }
+
+    /// Returns the response if it fits one message. Otherwise keeps it for `peer` to fetch, and
+    /// returns its first chunk.
+    pub(crate) fn fit(&self, peer: NodeId, response: EventualResponse) -> EventualResponse {
+        if response.encoded_len() <= self.options.message_max_bytes {
+            return response;
+        }
+        let (number, data) = (self.next_transfer(), response.encode_to_vec());
+        let response = self.chunk_of(number, &data, 0).map(Response::Chunk);
+        let id = TransferId {
+            peer,
+            number,
+            is_response: true,
+        };
+        self.transfers.0.lock().keep(id, data);
+        EventualResponse { response }
+    }
+
+    /// Serves a later chunk of a response that [`Inner::fit`] has kept.
+    pub(crate) fn next_chunk(
+        &self,
+        peer: NodeId,
+        asked: &Chunk,
+    ) -> Result<Response, EventualError> {
+        let id = TransferId {
+            peer,
+            number: asked.transfer,
+            is_response: true,
+        };
+        let transfers = &mut self.transfers.0.lock().transfers;
+        let transfer = transfers.get_mut(&id).ok_or_else(dropped)?;
+        transfer.progressed = Instant::now();
+        let chunk = self.chunk_of(id.number, &transfer.data, asked.offset);
+        let chunk = chunk.ok_or_else(dropped)?;
+        if chunk.offset + chunk.data.len() as u64 == chunk.total_bytes {
+            transfers.remove(&id);
+        }
+        Ok(Response::Chunk(chunk))
+    }
+}
+
+fn accepted(node: NodeId, response: EventualResponse) -> Result<Response, PeerFailure> {
+    match response.response {
+        Some(Response::Problem(problem)) => Err(PeerFailure::Refused { node, problem }),
+        Some(response) => Ok(response),
+        None => Err(PeerFailure::NoAnswer(node)),
+    }
+}

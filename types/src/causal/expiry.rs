@@ -1,0 +1,135 @@
+//! When the amounts of a counter expire: all together.
+//!
+//! An increment inherits the expiry of the counter that its coordinator sees, so the amounts of a
+//! counter normally share one expiry. They differ if several coordinators created the counter
+//! concurrently, or if an earlier release wrote them. Amounts whose lifetimes overlap form one
+//! *window*, which ends when the last of them expires. An amount that was written after the end of
+//! a window starts the next one. Every other kind of value expires on its own.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::part::Part;
+use super::record::{KeyState, Live, Record, Value};
+use super::{Clock, Dot};
+use crate::options::ConflictPolicy;
+use crate::time::Timestamp;
+
+/// When a value was written, and when it expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lifetime {
+    /// The time of the write.
+    pub timestamp: Timestamp,
+    /// `None`: it never expires.
+    pub expiry: Option<Timestamp>,
+}
+
+/// The amounts of one counter that expire together.
+pub(super) struct Window {
+    /// Positions in the list given to [`windows`].
+    pub(super) members: Vec<usize>,
+    /// The latest expiry of a member; `None`: a member never expires.
+    pub(super) end: Option<Timestamp>,
+}
+
+impl Window {
+    pub(super) fn is_open(&self, now: Timestamp) -> bool {
+        self.end.is_none_or(|end| now < end)
+    }
+}
+
+/// Groups the amounts of one counter into windows, oldest first.
+pub(super) fn windows(amounts: &[&Value]) -> Vec<Window> {
+    let mut order: Vec<usize> = (0..amounts.len()).collect();
+    order.sort_by_key(|at| amounts[*at].timestamp);
+    let mut windows: Vec<Window> = Vec::new();
+    for at in order {
+        let amount = amounts[at];
+        match windows.last_mut() {
+            Some(last) if last.is_open(amount.timestamp) => {
+                last.members.push(at);
+                last.end = last.end.zip(amount.expiry).map(|(a, b)| a.max(b));
+            }
+            Some(_) | None => windows.push(Window {
+                members: vec![at],
+                end: amount.expiry,
+            }),
+        }
+    }
+    windows
+}
+
+/// The lifetime of an amount that is added at `now` to the last of these open windows; `None` if
+/// there is no window.
+///
+/// The timestamp is `now` unless that would regroup the amounts. It stays before every expiry in
+/// the window, because the amount that this one folds may be what keeps the others alive, and
+/// after the end of the previous window, which a coordinator with a slow clock still sees.
+pub(super) fn inherited(amounts: &[&Value], open: &[Window], now: Timestamp) -> Option<Lifetime> {
+    let (current, earlier) = open.split_last()?;
+    let expiries = current.members.iter().filter_map(|at| amounts[*at].expiry);
+    let latest = expiries.min().map(|at| Timestamp(at.0.saturating_sub(1)));
+    let earliest = earlier.last().and_then(|window| window.end);
+    let timestamp = latest.map_or(now, |latest| now.min(latest));
+    Some(Lifetime {
+        timestamp: earliest.map_or(timestamp, |earliest| timestamp.max(earliest)),
+        expiry: current.end,
+    })
+}
+
+/// When each live value of a counter or map expires, in the order given: an amount at the end of
+/// its window, any other part at its own expiry.
+pub fn effective_expiries<'a>(
+    live: impl IntoIterator<Item = &'a (Dot, Value)>,
+) -> Vec<Option<Timestamp>> {
+    let values: Vec<&Value> = live.into_iter().map(|(_, value)| value).collect();
+    let mut expiries: Vec<_> = values.iter().map(|value| value.expiry).collect();
+    if expiries.windows(2).all(|pair| pair[0] == pair[1]) {
+        return expiries;
+    }
+    let mut counters: BTreeMap<Vec<Bytes>, Vec<usize>> = BTreeMap::new();
+    for (at, value) in values.iter().enumerate() {
+        if let Ok((path, Part::Amount(_))) = Part::decode(&value.payload).map(Part::into_leaf) {
+            counters.entry(path).or_default().push(at);
+        }
+    }
+    for positions in counters.into_values() {
+        let amounts: Vec<&Value> = positions.iter().map(|at| values[*at]).collect();
+        for window in windows(&amounts) {
+            for member in window.members {
+                expiries[positions[member]] = window.end;
+            }
+        }
+    }
+    expiries
+}
+
+fn unexpired(live: &Live, now: Timestamp) -> impl Iterator<Item = &(Dot, Value)> {
+    let values = live.iter().zip(effective_expiries(live.iter()));
+    values.filter_map(move |(value, expiry)| expiry.is_none_or(|at| now < at).then_some(value))
+}
+
+/// Like [`super::expire`], for a counter or map: keeps an amount until its window has ended.
+pub fn expire_whole_counters(
+    clock: &Clock,
+    record: &Record,
+    deadline: Timestamp,
+) -> Option<Record> {
+    super::join::keep_only(
+        clock,
+        record,
+        unexpired(&record.live, deadline).cloned().collect(),
+    )
+}
+
+impl KeyState {
+    /// The live values that have not expired at `now`, sorted by dot.
+    pub fn visible(&self, policy: ConflictPolicy, now: Timestamp) -> Vec<&(Dot, Value)> {
+        if policy.has_counters() {
+            return unexpired(&self.live, now).collect();
+        }
+        let live = self.live();
+        live.filter(|(_, value)| value.is_visible(now)).collect()
+    }
+}
