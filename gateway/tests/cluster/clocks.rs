@@ -11,7 +11,7 @@ use crate::world::{NODES, PATIENCE, World, at_level, eventually, get, in_world, 
 
 const DELAY: Duration = Duration::from_millis(1_800);
 /// The delay grows in so many steps, so that the node is never taken for unreachable.
-const DELAY_STEPS: u32 = 10;
+const RAMP_STEPS: u32 = 10;
 const STEP: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -54,7 +54,7 @@ async fn read_behind_a_delay(world: World, direction: Direction, clock_lags: boo
         sleep(Duration::from_secs(1)).await;
         let mut bounded_served = 0;
         for step in 0..50 {
-            let by = DELAY * step.min(DELAY_STEPS) / DELAY_STEPS;
+            let by = DELAY * step.min(RAMP_STEPS) / RAMP_STEPS;
             delay(&world, far, direction, by);
             if clock_lags {
                 world.clocks[far].set_offset(-i64::try_from(by.as_micros()).unwrap());
