@@ -120,6 +120,9 @@ pub(super) struct Health {
     /// The replicas connected to the leader, if that is another node and reports them. In a partial
     /// partition they differ from those connected to this node.
     pub(super) at_leader: Option<Vec<NodeId>>,
+    /// A replica that is connected to both this node and the leader, if those two are not connected.
+    /// It can serve this node's reads, but not its writes.
+    pub(super) relay: Option<NodeId>,
     /// The local replica has no leader or applies nothing.
     is_stalled: bool,
 }
@@ -180,8 +183,12 @@ impl Seen {
         let replicas = self.health.at_leader.clone().unwrap_or(reachable);
         let mut outlook = self.stored(replicas, majority, "replicas");
         if let (None, Some(leader)) = (&outlook.problem, lost) {
+            let remedy = self.health.relay.map_or_else(
+                || "another one is being elected".to_owned(),
+                |relay| format!("send writes to node {relay}, which reaches it"),
+            );
             outlook.problem = Some(format!(
-                "node {leader}, the leader, cannot be reached: another one is being elected"
+                "node {leader}, the leader, cannot be reached: {remedy}"
             ));
         }
         if outlook.problem.is_none() && self.health.is_stalled {
@@ -191,13 +198,21 @@ impl Seen {
         outlook
     }
 
+    /// Like [`Seen::committed`], for a read, which any replica that reaches the leader can serve.
+    fn confirmed(&self) -> Outlook {
+        match self.health.relay {
+            Some(relay) => Outlook::of(vec![relay], 1, "replicas"),
+            None => self.committed(),
+        }
+    }
+
     /// Whether the replica here is as recent as `bounded` asks, by itself.
     pub(super) fn is_young(&self) -> bool {
         self.age.is_some_and(|age| age <= BOUNDED)
     }
 
     fn bounded(&self) -> Outlook {
-        let mut outlook = self.committed();
+        let mut outlook = self.confirmed();
         if outlook.problem.is_some() && self.is_young() {
             let left = BOUNDED.saturating_sub(self.age.unwrap_or_default());
             outlook.problem = None;
@@ -219,7 +234,8 @@ impl Seen {
     pub(super) fn of(&self, asked: &Asked) -> Outlook {
         let wanted = asked.wanted(self.primaries());
         match asked.level {
-            v1::Level::Linearizable | v1::Level::Unspecified => self.committed(),
+            v1::Level::Linearizable | v1::Level::Unspecified if asked.is_put => self.committed(),
+            v1::Level::Linearizable | v1::Level::Unspecified => self.confirmed(),
             v1::Level::Bounded => self.bounded(),
             v1::Level::Session | v1::Level::Stale => self.counted(1, false, "replicas"),
             v1::Level::Eventual if asked.strict => {
@@ -349,6 +365,7 @@ impl Gateway {
         let local = group.filter(|_| !slow_disks.contains(&here));
         let health = Health {
             at_leader: leader.and_then(|leader| self.node().connected_to(leader, replicas)),
+            relay: leader.and_then(|leader| self.relay_to(leader, replicas)),
             is_stalled: local.is_some_and(|group| group.stalled_for() >= STALLED_AFTER),
             slow_disks,
         };
@@ -358,6 +375,18 @@ impl Gateway {
             age,
             health,
         }
+    }
+
+    /// See [`Health::relay`].
+    fn relay_to(&self, leader: NodeId, replicas: &[NodeId]) -> Option<NodeId> {
+        if self.node().peer_reachable(leader) {
+            return None;
+        }
+        replicas.iter().copied().find(|replica| {
+            let connected = self.node().connected_to(*replica, replicas);
+            connected
+                .is_some_and(|nodes| nodes.contains(&leader) && nodes.len() * 2 > replicas.len())
+        })
     }
 
     fn holder(&self, holder: &HolderOutlook, seen: &Seen) -> v1::HolderOutlook {

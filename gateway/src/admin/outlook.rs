@@ -84,6 +84,10 @@ impl Seen {
             .filter(|_| seen.leader.is_some());
         seen.health.at_leader =
             at_leader.map(|it| it.into_iter().filter(|it| *it != node).collect());
+        seen.health.relay = seen
+            .health
+            .relay
+            .filter(|relay| *relay != node && seen.leader.is_some());
         seen.age = None;
         seen
     }

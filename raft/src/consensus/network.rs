@@ -70,6 +70,8 @@ pub(crate) struct Acknowledged {
     told_committed: AtomicU64,
     /// Set by check-quorum: this leader sends no appends.
     pub(crate) is_muted: AtomicBool,
+    /// Set by check-quorum: the ID of the leader's node if it is unreachable from here, or 0.
+    pub(crate) unreachable_leader: AtomicU64,
 }
 
 impl Acknowledged {

@@ -68,7 +68,11 @@ impl Group {
     /// connected to a quorum, so that its followers time out and elect another leader.
     ///
     /// The leader keeps its term. If the partition ends before an election, it simply resumes.
+    /// A follower notes that its leader is unreachable, so that reads go to another replica at once.
     pub(crate) fn check_quorum(&self, is_connected: impl Fn(NodeId) -> bool) {
+        let lost = self.leader().filter(|leader| !is_connected(*leader));
+        let unreachable_leader = &self.acknowledged.unreachable_leader;
+        unreachable_leader.store(lost.map_or(0, |leader| leader.0), Ordering::Relaxed);
         let is_muted = self.is_leader() && !self.is_quorum(is_connected) && !self.is_acknowledged();
         if self.acknowledged.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
             tracing::debug!(range = %self.range, is_muted, "check-quorum changed");

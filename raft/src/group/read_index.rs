@@ -325,6 +325,9 @@ impl Inner {
 
     /// A follower's round: the leader does one, and tells what came of it.
     async fn ask(&self, leader: NodeId) -> Result<Barrier, ReadError> {
+        if self.acknowledged.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
+            return Err(ReadError::NotLeader { hint: None });
+        }
         let group = (&self.raft, &*self.calls, self.range);
         let question = Body::ReadIndex(wire::ReadIndexRequest {});
         let answer = leader_calls::ask(group, leader, question, self.patience()).await?;
