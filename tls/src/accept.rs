@@ -1,5 +1,5 @@
-//! The accepting side: a handshake for each connection, with the certificates of the moment. Who does not speak
-//! TLS is told so in what it speaks.
+//! The server side: performs the TLS handshake for each connection, using the current certificates.
+//! A plaintext client gets an error message in its own protocol.
 
 use std::io;
 use std::sync::Arc;
@@ -17,26 +17,26 @@ use crate::certificate::Certificate;
 use crate::credentials::{Credentials, Current};
 use crate::replay::Replay;
 
-/// Longest time from a connection to the end of its handshake.
+/// Maximum time from accepting a connection to completing its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client that does not speak TLS may take to read why it is refused.
+/// Maximum time for a plaintext client to read the error message.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Type of the record that a TLS connection begins with.
+/// The type of the first record of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
-/// Bytes that tell TLS, HTTP/1.1 and HTTP/2 apart.
+/// Number of leading bytes needed to distinguish TLS, HTTP/1.1 and HTTP/2.
 const FIRST_BYTES: usize = 3;
 const SPEAKS_TLS: &str = "this port speaks TLS: connect with https://, or --certs-dir DIR";
 /// `INADEQUATE_SECURITY` (RFC 9113, 7).
 const INADEQUATE_SECURITY: u8 = 0x0c;
 
-/// What is served on a port.
+/// The protocol served on a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// gRPC, for those with a certificate; see [`Credentials::admit_unproved`].
+    /// gRPC. Requires a client certificate, but see [`Credentials::admit_unproved`].
     Grpc,
-    /// gRPC, and JSON over HTTP/1.1, for the same.
+    /// gRPC, and JSON over HTTP/1.1, with the same certificate requirement.
     Etcd,
-    /// Pages over HTTP/1.1, for everybody: which of them need a certificate, their server says.
+    /// HTTP/1.1. A client certificate is optional; the HTTP server decides which paths require one.
     Pages,
 }
 
@@ -47,20 +47,20 @@ pub struct Acceptor {
     port: Port,
 }
 
-/// A connection that was accepted.
+/// An accepted TLS connection.
 pub type Accepted<S> = TlsStream<Replay<S>>;
 
 impl Acceptor {
-    /// For a port of the node whose certificates these are.
+    /// Creates an acceptor for `port` that uses a node's credentials.
     pub fn new(credentials: Arc<Credentials>, port: Port) -> Acceptor {
         Acceptor { credentials, port }
     }
 
-    /// Makes a TLS connection of one that has just come in.
+    /// Performs the TLS handshake on a new connection.
     ///
     /// # Errors
     ///
-    /// The other side does not speak TLS, has no certificate that is accepted, or takes too long.
+    /// The client does not use TLS, has no acceptable certificate, or times out.
     pub async fn accept<S>(&self, stream: S) -> io::Result<Accepted<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -76,7 +76,7 @@ impl Acceptor {
         let mut first = [0; FIRST_BYTES];
         stream.read_exact(&mut first).await?;
         if first[0] != HANDSHAKE_RECORD {
-            // Whether that is read is the other side's affair.
+            // Best effort: the client may not read the message.
             let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, first)).await;
             return Err(io::Error::other("the client does not speak TLS"));
         }
@@ -104,7 +104,7 @@ impl Acceptor {
         Ok(Arc::new(config))
     }
 
-    /// The certificate that a caller has proved to hold, with those between it and the CA.
+    /// The client's verified certificate, and its chain including intermediates.
     pub fn certificates<S>(
         stream: &Accepted<S>,
     ) -> Option<(Certificate, Vec<CertificateDer<'static>>)> {
@@ -114,19 +114,19 @@ impl Acceptor {
         Some((certificate, chain))
     }
 
-    /// Whether a caller's certificates would be accepted now.
+    /// Whether a client's certificate chain would still be accepted.
     pub fn still_accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
         self.credentials.accepts(chain)
     }
 
-    /// Tells each time that other certificates are in use.
+    /// Returns a receiver that is notified whenever new certificates are loaded.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.credentials.changes()
     }
 }
 
-/// Answers in HTTP/2 or HTTP/1.1, and reads on until the client hangs up: a connection that is closed with
-/// unread bytes is reset, and the answer lost.
+/// Sends an error in HTTP/2 or HTTP/1.1, then reads until the client disconnects. Closing a
+/// connection with unread data would reset it and lose the response.
 async fn say_farewell<S>(mut stream: S, first: [u8; FIRST_BYTES]) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -148,7 +148,8 @@ where
     Ok(())
 }
 
-/// Empty `SETTINGS`, and a `GOAWAY` of which the other side's library shows reason and text.
+/// An empty `SETTINGS` frame, and a `GOAWAY` whose error code and text the client's library
+/// displays.
 fn go_away() -> Vec<u8> {
     let length = u8::try_from(8 + SPEAKS_TLS.len()).expect("the text is short");
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];

@@ -1,23 +1,24 @@
-//! Who is at the other end of a connection that was accepted.
+//! The identity of the remote end of an accepted connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::certificate::Certificate;
 
-/// The other end of a connection, as far as it is known.
+/// The known identity of the remote end of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// Its address.
+    /// The remote address.
     pub address: Option<SocketAddr>,
-    /// The certificate that it has proved to hold; none without TLS, and where none is demanded.
+    /// The verified client certificate. `None` without TLS, or if it was optional and not
+    /// presented.
     pub certificate: Option<Arc<Certificate>>,
-    /// Whether the connection has TLS: without a certificate the other end has proved nothing then.
+    /// Whether the connection uses TLS. A TLS caller without a certificate is unauthenticated.
     pub is_secure: bool,
 }
 
 impl Caller {
-    /// Whether it has proved to be a node.
+    /// Whether the caller authenticated with a node certificate.
     pub fn is_node(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|certificate| certificate.is_node())

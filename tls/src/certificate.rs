@@ -1,4 +1,4 @@
-//! What a certificate says: whose it is, by whom, until when.
+//! The parsed fields of a certificate: subject, issuer and validity.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,14 +8,15 @@ use x509_parser::x509::X509Name;
 
 use crate::refusal;
 
-/// The organization (O) in the subject of a node's certificate. Only holders of such a certificate may speak
-/// the peers' protocol.
+/// The organization (O) in the subject of a node certificate. Only holders of such a certificate
+/// may use the peer protocol.
 pub const NODE_ORGANIZATION: &str = "quorate-node";
 
-/// What is read of a certificate. It says nothing of whether anybody trusts it.
+/// The parsed fields of a certificate. Parsing does not verify that it is trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The common name (CN) of its subject; empty: it has none. A client's is its user.
+    /// The subject's common name (CN), or empty if it has none. In a client certificate, the user
+    /// name.
     pub name: String,
     /// The organizations (O) of its subject.
     pub organizations: Vec<String>,
@@ -23,18 +24,18 @@ pub struct Certificate {
     pub hosts: Vec<String>,
     /// The common name of the CA that signed it.
     pub issuer: String,
-    /// Whether it may sign others.
+    /// Whether it is a CA certificate.
     pub is_authority: bool,
-    /// Its public key, in the binary form that names the algorithm.
+    /// The public key as a DER-encoded `SubjectPublicKeyInfo`.
     pub public_key: Vec<u8>,
-    /// First second at which it is valid, since 1970.
+    /// First second of validity, in Unix time.
     pub not_before: i64,
-    /// Last second at which it is valid, since 1970.
+    /// Last second of validity, in Unix time.
     pub not_after: i64,
 }
 
 impl Certificate {
-    /// Reads a certificate's binary form. `None`: it is none.
+    /// Parses a DER-encoded certificate. Returns `None` if it is malformed.
     pub fn parse(der: &[u8]) -> Option<Certificate> {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         let names = parsed.subject_alternative_name().ok().flatten();
@@ -56,12 +57,12 @@ impl Certificate {
         })
     }
 
-    /// Its last second as `2026-12-24T06:00:00Z`.
+    /// The expiry time, formatted as `2026-12-24T06:00:00Z`.
     pub fn ends(&self) -> String {
         refusal::date(u64::try_from(self.not_after).unwrap_or(0))
     }
 
-    /// Whether it is a node's.
+    /// Whether it is a node certificate.
     pub fn is_node(&self) -> bool {
         let mut organizations = self.organizations.iter();
         organizations.any(|name| name == NODE_ORGANIZATION)

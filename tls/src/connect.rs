@@ -1,5 +1,5 @@
-//! The connecting side: a TLS connection to a node, with the certificates of the moment, that is known to be
-//! accepted before anything is sent on it.
+//! The client side: opens a TLS connection to a node using the current certificates, and waits for
+//! the server to accept it before any data is sent.
 
 use std::error::Error;
 use std::io;
@@ -24,30 +24,30 @@ use crate::credentials::{Credentials, server_name};
 use crate::refusal::{self, Refusal};
 use crate::replay::Replay;
 
-/// Longest time of a handshake, once there is a connection: two round trips, and a busy server.
+/// Maximum time for the handshake after TCP connects. Allows for two round trips and a busy server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A server that accepts a connection speaks first. One that does not (something between may be slow) is taken
-/// to have accepted it after this.
+/// How long to wait for the server's first bytes, which show that it accepted the connection. If
+/// none arrive (an intermediary may be slow), the connection is assumed to be accepted.
 const ACCEPTANCE_WAIT: Duration = Duration::from_millis(500);
-/// Bytes of a server's first words.
+/// Buffer size for the server's first bytes.
 const FIRST_WORDS_BYTES: usize = 1024;
 
 /// A connection that a server has accepted.
 pub type SecureStream = Replay<TlsStream<TcpStream>>;
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Who is called, and in which protocol.
+/// The kind of endpoint to connect to, which determines the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Called {
-    /// A node's gRPC port, by a client.
+    /// A node's gRPC port, called by a client.
     Server,
-    /// The same by a node: the other one must be a node as well.
+    /// A node's gRPC port, called by another node. The server must present a node certificate.
     Peer,
-    /// A node's pages.
+    /// A node's HTTP port.
     Pages,
 }
 
-/// Makes connections without TLS, for `tonic`'s channels. What is written to them is not delayed.
+/// Returns a plaintext connector for `tonic` channels, with `TCP_NODELAY` set.
 pub fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -56,7 +56,7 @@ pub fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     tcp
 }
 
-/// Makes connections; for `tonic`'s channels, and by itself.
+/// Opens TLS connections, either for `tonic` channels or directly.
 #[derive(Clone, Debug)]
 pub struct Connector {
     credentials: Arc<Credentials>,
@@ -65,17 +65,18 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// To gRPC ports. `connect_timeout` is for TCP alone: the handshake has a limit of its own.
+    /// Creates a connector for gRPC ports. `connect_timeout` covers only TCP; the handshake has its
+    /// own timeout.
     pub fn to_servers(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
         Connector::new(credentials, connect_timeout, Called::Server)
     }
 
-    /// To gRPC ports of nodes that prove to be some.
+    /// Creates a connector for the gRPC ports of peers, which must present a node certificate.
     pub fn to_peers(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
         Connector::new(credentials, connect_timeout, Called::Peer)
     }
 
-    /// To ports with pages.
+    /// Creates a connector for HTTP ports.
     pub fn to_pages(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
         Connector::new(credentials, connect_timeout, Called::Pages)
     }
@@ -88,11 +89,11 @@ impl Connector {
         }
     }
 
-    /// Connects to the host and port of `uri`, with the newest certificates that can be used.
+    /// Connects to the host and port of `uri`, using the latest valid certificates.
     ///
     /// # Errors
     ///
-    /// There is no connection, or it is not one that either side accepts. Nothing was sent on it.
+    /// The connection fails, or either side rejects it. No request was sent.
     pub async fn connect(&self, uri: Uri) -> Result<SecureStream, BoxError> {
         let host = uri.host().unwrap_or_default().to_owned();
         let tcp = self.tcp.clone().call(uri).await?.into_inner();
@@ -104,7 +105,8 @@ impl Connector {
             Err(_) => return Err(refused(io::ErrorKind::TimedOut.into()).into()),
         };
         self.check_peer(&stream, &host)?;
-        // With TLS 1.3 a server judges a client's certificate after the client's last word.
+        // In TLS 1.3 the server verifies the client certificate only after the client has finished
+        // its handshake.
         let mut early = vec![0; FIRST_WORDS_BYTES];
         let length = match self.called {
             Called::Pages => 0,
@@ -121,16 +123,17 @@ impl Connector {
         Ok(Replay::new(early, stream))
     }
 
-    /// What a broken-off exchange of pages means.
+    /// Describes the cause of an aborted HTTP exchange.
     pub fn explain(&self, error: &io::Error, host: &str) -> String {
         refusal::of_connection(error, host).0
     }
 
-    /// Files that do not fit together leave the last ones in use.
+    /// Reloads the certificates and returns the client configuration. If the files are
+    /// inconsistent, the previous ones stay in use.
     async fn config(&self) -> Arc<ClientConfig> {
         let credentials = self.credentials.clone();
         let looked = tokio::task::spawn_blocking(move || credentials.refresh());
-        // A node logs what is wrong with its files where it watches them.
+        // Ignore the error: a node logs it in the task that watches the files.
         drop(looked.await);
         self.credentials.current().client.clone()
     }
@@ -152,7 +155,7 @@ impl Connector {
             .await
     }
 
-    /// A peer is told everything: it must be a node.
+    /// Peers are fully trusted, so a peer must present a node certificate.
     fn check_peer(&self, stream: &TlsStream<TcpStream>, host: &str) -> Result<(), Refusal> {
         if self.called != Called::Peer {
             return Ok(());

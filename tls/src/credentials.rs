@@ -1,7 +1,8 @@
-//! The certificates of one `--certs-dir` in use, and how new ones take their place.
+//! The certificates loaded from one `--certs-dir`, with hot reloading.
 //!
-//! New files are used once they fit together; until then the old ones are. Connections that are open do not
-//! notice. Not here: when to look (the caller knows), and how files are read (`files`).
+//! New files take effect once they are consistent with each other; until then the old ones stay in
+//! use. Reloading does not affect open connections. The caller decides when to reload, and `files`
+//! reads the files.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,39 +22,40 @@ use crate::certificate::{Certificate, NODE_ORGANIZATION};
 use crate::error::{CertsError, Problem};
 use crate::{files, pem, refusal};
 
-/// The cryptography: `ring`, which builds with a C compiler alone. It has no key exchange that withstands quantum
-/// computers.
+/// The crypto provider. `ring` needs only a C compiler to build. It has no post-quantum key
+/// exchange.
 #[allow(deprecated, reason = "the other provider needs more than a C compiler")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
-/// Lets libraries that make connections of their own use the same.
+/// Installs this crate's crypto provider as the process default, for libraries that open their own
+/// connections.
 pub fn lend_cryptography() {
-    // It fails where it was done before.
+    // Fails only if a default is already installed.
     let _ = CryptoProvider::clone(&PROVIDER).install_default();
 }
 
-/// Whose certificate is used.
+/// Selects the certificate to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// A node's, which serves with it, and proves itself to others.
+    /// The node certificate, used both as server and as client.
     Node,
-    /// The one of this user.
+    /// The certificate of the named user.
     User(String),
-    /// The only user's in the folder, or else the node's; none where there is neither.
+    /// The only user certificate in the directory, or else the node certificate, or else none.
     AnyUser,
 }
 
 /// A certificate in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Installed {
-    /// The name of its file.
+    /// The file name.
     pub file: String,
-    /// What it says.
+    /// The parsed certificate.
     pub certificate: Certificate,
 }
 
-/// The certificates and the key of one holder, and what connections need of them.
+/// One holder's certificates and key, and the TLS configurations built from them.
 #[derive(Debug)]
 pub struct Credentials {
     dir: PathBuf,
@@ -63,35 +65,36 @@ pub struct Credentials {
     admits_unproved: AtomicBool,
 }
 
-/// One state of the files.
+/// One loaded version of the files.
 #[derive(Debug)]
 pub(crate) struct Current {
     contents: Contents,
     installed: Vec<Installed>,
-    /// For connections that this side makes.
+    /// Configuration for outgoing connections.
     pub(crate) client: Arc<ClientConfig>,
-    /// For those that it accepts; nodes only.
+    /// Configuration for incoming connections; nodes only.
     pub(crate) server: Option<Serving>,
 }
 
-/// How a node accepts connections.
+/// A node's server configurations.
 #[derive(Debug)]
 pub(crate) struct Serving {
-    /// From those with a certificate.
+    /// Requires a client certificate.
     pub(crate) known: Arc<ServerConfig>,
-    /// From everybody; a certificate is looked at where there is one.
+    /// Accepts any client, and verifies a certificate if one is presented.
     pub(crate) anybody: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     own: CertificateDer<'static>,
 }
 
-/// A host as certificates have it: an IPv6 address without brackets, a full name without the dot at its end.
+/// Normalizes a host to its form in certificates: no brackets around an IPv6 address, and no
+/// trailing dot.
 pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     let bare = host.trim_matches(['[', ']']).trim_end_matches('.');
     ServerName::try_from(bare.to_owned())
 }
 
-/// The files as they are.
+/// The raw contents of the files.
 #[derive(PartialEq, Eq)]
 struct Contents {
     authorities: Vec<u8>,
@@ -106,7 +109,7 @@ struct Own {
     key: Vec<u8>,
 }
 
-/// Keys are not to get into logs.
+/// Omits the contents, to keep private keys out of logs.
 impl std::fmt::Debug for Contents {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Contents").finish_non_exhaustive()
@@ -114,11 +117,11 @@ impl std::fmt::Debug for Contents {
 }
 
 impl Credentials {
-    /// Reads a folder.
+    /// Loads the credentials from a directory.
     ///
     /// # Errors
     ///
-    /// [`CertsError`] names the file, and what is wrong with it.
+    /// [`CertsError`] names the file and the problem.
     pub fn open(dir: &Path, holder: Holder) -> Result<Arc<Credentials>, CertsError> {
         let current = Contents::read(dir, &holder)?.build(dir, &holder)?;
         Ok(Arc::new(Credentials {
@@ -130,12 +133,12 @@ impl Credentials {
         }))
     }
 
-    /// Looks at the files again, and uses them from now on if they have changed; returns whether they had.
-    /// Reads a few small files: not for a thread that must not wait.
+    /// Rereads the files and switches to them if they have changed. Returns whether they had.
+    /// Performs blocking I/O on a few small files.
     ///
     /// # Errors
     ///
-    /// They do not fit together, or cannot be read: what was in use still is.
+    /// The files are inconsistent or unreadable. The previous ones stay in use.
     pub fn refresh(&self) -> Result<bool, CertsError> {
         let contents = Contents::read(&self.dir, &self.holder)?;
         if contents == self.current().contents {
@@ -147,8 +150,8 @@ impl Credentials {
         Ok(true)
     }
 
-    /// Whether clients may come in without a certificate from now on: only where each of their requests has to
-    /// show something else.
+    /// Sets whether clients may connect without a certificate. Enable this only if every request
+    /// must authenticate by other means.
     pub fn admit_unproved(&self, may: bool) {
         self.admits_unproved.store(may, Ordering::Relaxed);
     }
@@ -157,7 +160,7 @@ impl Credentials {
         self.admits_unproved.load(Ordering::Relaxed)
     }
 
-    /// The folder.
+    /// The directory that the credentials were loaded from.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -167,12 +170,13 @@ impl Credentials {
         self.current().installed.clone()
     }
 
-    /// Tells each time that other files are in use.
+    /// Returns a receiver that is notified whenever new files are loaded.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// Whether others could connect to this node at a host: a name or an IP address, without brackets.
+    /// Whether this node's certificate is valid for `host`, a DNS name or an IP address without
+    /// brackets.
     pub fn are_for(&self, host: &str) -> bool {
         let current = self.current();
         let own = current.server.as_ref().map(|server| &server.own);
@@ -182,8 +186,8 @@ impl Credentials {
             .is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
     }
 
-    /// Whether a caller's certificate, with those between it and the CA, would be accepted now. Only nodes
-    /// accept any.
+    /// Whether a client's certificate chain would be accepted now. Always false unless these are a
+    /// node's credentials.
     pub fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let current = self.current();
         let (Some(server), Some((own, between))) = (&current.server, chain.split_first()) else {
@@ -219,7 +223,7 @@ impl Contents {
         Ok(Contents { authorities, own })
     }
 
-    /// Makes of the files what connections need, if they fit together.
+    /// Validates the files against each other and builds the TLS configurations.
     fn build(self, dir: &Path, holder: &Holder) -> Result<Current, CertsError> {
         let (roots, mut installed) = self.authorities(dir)?;
         let roots = Arc::new(roots);
@@ -255,7 +259,7 @@ impl Contents {
             }
             None => client.with_no_client_auth(),
         };
-        // A connection that is taken up again would not be held to certificates that are new since.
+        // A resumed session would bypass verification against reloaded certificates.
         client.resumption = Resumption::disabled();
         Ok(Current {
             contents: self,
@@ -326,7 +330,8 @@ impl Own {
         Ok((chain, key))
     }
 
-    /// A node's own certificate must be one that the others accept, on both sides of a connection.
+    /// Builds the server configurations. Checks that other nodes would accept this node's
+    /// certificate, both as server and as client.
     fn serving(
         &self,
         dir: &Path,
@@ -367,7 +372,8 @@ impl Own {
                 .with_safe_default_protocol_versions()?
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(chain.to_vec(), key.clone_key())?;
-            // As with the client: each connection is held to the certificates of its day.
+            // Disable resumption, as on the client, so that every connection is verified against
+            // the current certificates.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             Ok(Arc::new(config))
@@ -381,7 +387,7 @@ impl Own {
         })
     }
 
-    /// What it means that a certificate and a key are not taken together.
+    /// Converts the error from loading a certificate together with its key.
     fn mismatch(&self, dir: &Path, error: &rustls::Error) -> CertsError {
         let path = dir.join(&self.key_file);
         if !matches!(error, rustls::Error::InconsistentKeys(_)) {

@@ -1,4 +1,4 @@
-//! What can be wrong with a file of certificates or keys, and what to do about it.
+//! Errors in certificate and key files, with hints for fixing them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[error("{} {problem}", path.display())]
 pub struct CertsError {
-    /// The file or folder.
+    /// The file or directory.
     pub path: PathBuf,
     /// What is wrong with it.
     pub problem: Problem,
@@ -19,65 +19,65 @@ pub struct CertsError {
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum Problem {
-    /// No such file.
+    /// The file does not exist.
     #[error("is not there")]
     Missing,
-    /// The system does not let us read it.
+    /// Reading the file failed.
     #[error("cannot be read: {0}")]
     Unreadable(io::Error),
-    /// Larger than any file of certificates.
+    /// The file is too large to be a certificate file.
     #[error("has more than {max_bytes} bytes, and is no file of certificates")]
     TooLarge { max_bytes: u64 },
     /// A private key that others can read.
     #[error("can be read by others than its owner (mode {mode:04o})")]
     Exposed {
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
-        /// It belongs to root: then its group may read it.
+        /// Whether root owns the file, in which case it may be group-readable.
         is_roots: bool,
     },
-    /// Nothing is in it.
+    /// The file is empty or contains only whitespace.
     #[error("is empty")]
     Empty,
-    /// Some other kind of file.
+    /// The file is not in PEM format.
     #[error("is not PEM, the text form of certificates and keys")]
     NotPem {
-        /// It looks like the binary form.
+        /// Whether the file looks like DER.
         is_der: bool,
     },
-    /// The last block has no end.
+    /// The last PEM block has no end marker.
     #[error("ends in the middle of a block: it was not written or copied in full")]
     Cut,
-    /// A block that is damaged.
+    /// The contents are malformed.
     #[error("is damaged: {0}")]
     Damaged(String),
-    /// PEM, with other things in it.
+    /// The file is PEM, but has no block of the expected type.
     #[error("holds no {wanted}, but {found}")]
     Other {
-        /// What it should hold.
+        /// The expected kind of block.
         wanted: &'static str,
-        /// What it holds.
+        /// The labels of the blocks found.
         found: String,
     },
     /// A key that needs a passphrase.
     #[error("is protected by a passphrase, which nobody is there to type")]
     Encrypted,
-    /// A certificate that may not sign others.
+    /// A certificate in the CA file is not a CA certificate.
     #[error("holds the certificate of {name:?}, which is no CA")]
     NoAuthority { name: String },
-    /// The key of another certificate.
+    /// The key does not match the certificate.
     #[error("is not the key of {certificate}")]
     OtherKey { certificate: String },
-    /// A client's certificate where a node's is wanted.
+    /// A node certificate is required, but this is not one.
     #[error("is not a node's certificate: its subject does not have O={organization}")]
     NoNode { organization: &'static str },
-    /// Nobody would accept it.
+    /// The certificate fails validation, so the other side would reject it.
     #[error("{0}")]
     Refused(String),
-    /// Certificates of several users, and none was chosen.
+    /// The directory has certificates for several users, and none was selected.
     #[error("has certificates of several users: {}", users.join(", "))]
     SeveralUsers { users: Vec<String> },
-    /// No certificate of this user.
+    /// The directory has no certificate for this user.
     #[error("has no certificate of user {user:?}")]
     NoUser { user: String },
 }
@@ -89,7 +89,7 @@ impl Problem {
 }
 
 impl CertsError {
-    /// A problem of a file.
+    /// Creates an error for `path`.
     pub fn new(path: &Path, problem: Problem) -> CertsError {
         CertsError {
             path: path.to_owned(),
@@ -97,7 +97,7 @@ impl CertsError {
         }
     }
 
-    /// What to do about it.
+    /// A suggestion for fixing the problem.
     pub fn hint(&self) -> String {
         let path = self.path.display();
         match &self.problem {

@@ -1,7 +1,7 @@
 //! The files of a `--certs-dir`: their names, and how they are read.
 //!
-//! A private key that others can read is refused: whoever has it is that node, or that user. Where root owns
-//! it a group may read it, which is how Kubernetes mounts secrets.
+//! A private key that others can read is rejected, because anyone who has it can impersonate its
+//! node or user. A key owned by root may be group-readable, which is how Kubernetes mounts secrets.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,11 +18,11 @@ use crate::pem;
 pub const CA_CERTIFICATE: &str = "ca.crt";
 /// The key that signs new certificates. No node and no client needs it.
 pub const CA_KEY: &str = "ca.key";
-/// A node's certificate, with those between it and the CA.
+/// A node's certificate, followed by any intermediates.
 pub const NODE_CERTIFICATE: &str = "node.crt";
 /// A node's key.
 pub const NODE_KEY: &str = "node.key";
-/// Largest file that is read, bytes.
+/// Maximum size of a certificate or key file.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
 /// The name of the file with a user's certificate.
@@ -35,11 +35,11 @@ pub fn client_key(user: &str) -> String {
     format!("client.{user}.key")
 }
 
-/// The users whose certificates are in a folder, by name.
+/// Lists the users that have a certificate in `dir`, sorted by name.
 ///
 /// # Errors
 ///
-/// The folder cannot be read.
+/// The directory cannot be read.
 pub fn users(dir: &Path) -> Result<Vec<String>, CertsError> {
     let failed = |error| CertsError::new(dir, of_system(error));
     let mut users = Vec::new();
@@ -55,7 +55,7 @@ pub fn users(dir: &Path) -> Result<Vec<String>, CertsError> {
     Ok(users)
 }
 
-/// The certificates of a file, in their order; at least one.
+/// Reads the certificates in a file, in order. Returns at least one.
 ///
 /// # Errors
 ///
@@ -73,7 +73,7 @@ pub fn read_certificates(
     parsed.collect()
 }
 
-/// The private key of a file, if nobody else can read it.
+/// Reads the private key in a file, after checking the file's permissions.
 ///
 /// # Errors
 ///
@@ -82,17 +82,17 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, CertsErro
     pem::private_key(&read_key(path)?).map_err(|problem| CertsError::new(path, problem))
 }
 
-/// Reads a file that everybody may see.
+/// Reads a public file, without checking its permissions.
 ///
 /// # Errors
 ///
-/// It is not there, cannot be read, or is larger than such files are.
+/// The file is missing, unreadable or too large.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
     let file = File::open(path).map_err(|error| CertsError::new(path, of_system(error)))?;
     read_open(path, file)
 }
 
-/// Reads a private key, if nobody else can.
+/// Reads a private key file, after checking its permissions.
 ///
 /// # Errors
 ///
@@ -100,7 +100,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
 pub(crate) fn read_key(path: &Path) -> Result<Vec<u8>, CertsError> {
     let failed = |error| CertsError::new(path, of_system(error));
     let file = File::open(path).map_err(failed)?;
-    // Of what was opened: it may have been replaced since.
+    // Check the open file, not the path, which may have been replaced in the meantime.
     let found = file.metadata().map_err(failed)?;
     let (mode, is_roots) = (found.mode() & 0o7777, found.uid() == 0);
     let is_exposed = if is_roots {

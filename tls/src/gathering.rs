@@ -1,9 +1,9 @@
-//! Sends a small call, or a small answer, in one packet.
+//! Write coalescing: sends a small request or response in one packet.
 //!
-//! HTTP/2 hands over a frame of 256 bytes or more apart from its head, and flushes it before it takes the
-//! next frame. An answer and the status behind it would so be two system calls and two packets, and wake
-//! the client twice. A call would be three, since its headers go first, and cost the node a packet that
-//! only acknowledges them.
+//! The HTTP/2 library writes a frame of 256 bytes or more separately from its header, and flushes
+//! it before taking the next frame. A response and its trailing status would therefore take two
+//! system calls and two packets, and wake the client twice. A request would take three, because its
+//! headers go first, and the node would send an extra packet just to acknowledge them.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,29 +15,30 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 use tower_service::Service;
 
-/// More than this is not worth copying.
+/// Maximum bytes to buffer. Larger writes are not worth copying.
 const HELD_MAX_BYTES: usize = 8 << 10;
 
-/// A connection that holds back a small write, past one flush, for what follows it.
+/// A connection that buffers a small write across one flush, to coalesce it with the next write.
 ///
-/// Only for a writer that flushes whenever its task runs, as HTTP's do, and shuts down at its end.
+/// Use it only with a writer that flushes every time its task runs, as HTTP connections do, and
+/// that shuts the connection down when it is done.
 #[derive(Debug)]
 pub struct Gathering<T> {
     connection: T,
     held: Vec<u8>,
-    /// The last write was held, and no flush has come since.
+    /// Whether the last write was buffered and no flush has happened since.
     expects_more: bool,
-    /// A write of fewer pieces is known to be the last of its message.
+    /// A vectored write with fewer slices than this is known to end its message.
     pieces_min: usize,
 }
 
 impl<T> Gathering<T> {
-    /// A server's end.
+    /// Wraps the server side of a connection.
     pub fn of_answers(connection: T) -> Gathering<T> {
         Gathering::holding(connection, 2)
     }
 
-    /// A client's end.
+    /// Wraps the client side of a connection.
     fn of_calls(connection: T) -> Gathering<T> {
         Gathering::holding(connection, 1)
     }
@@ -57,7 +58,7 @@ impl<T: AsyncWrite + Unpin> Gathering<T> {
         while !self.held.is_empty() {
             match ready!(Pin::new(&mut self.connection).poll_write(task, &self.held))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                // A connection that rests keeps no memory.
+                // Reallocate, so that an idle connection holds no buffer.
                 sent => self.held = self.held[sent..].to_vec(),
             }
         }
@@ -99,7 +100,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathering<T> {
 
     fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
         if std::mem::take(&mut self.expects_more) {
-            // Nothing more may come: then the next flush does.
+            // Wake the task, so that the next flush sends the data even if no write follows.
             task.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
@@ -131,7 +132,7 @@ impl<T: Connected> Connected for Gathering<T> {
     }
 }
 
-/// A connector for `tonic`'s channels whose connections gather their calls.
+/// A connector for `tonic` channels that wraps each connection in [`Gathering`].
 #[derive(Clone, Debug)]
 pub struct Gathered<C>(pub C);
 

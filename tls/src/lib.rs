@@ -1,9 +1,9 @@
-//! Certificates of nodes and clients, and connections that are held to them: reads the files of a
-//! `--certs-dir`, takes up new ones while connections go on, accepts and makes TLS connections. With or
-//! without TLS, small writes on them leave in one packet.
+//! TLS for nodes and clients: reads the files in a `--certs-dir`, reloads them without dropping
+//! connections, and accepts and opens TLS connections. It also coalesces small writes into one
+//! packet, with or without TLS.
 //!
-//! What is *not* here: how certificates are made (the binary's `quorate cert`), what a caller may do
-//! (whoever serves it), and anything above a stream of bytes.
+//! Not in this crate: issuing certificates (`quorate cert` in the binary), authorization (the
+//! server that handles the request), and any protocol above the byte stream.
 
 mod accept;
 mod caller;

@@ -1,7 +1,7 @@
-//! PEM as people save it: with Windows' line ends, a byte-order mark, UTF-16, spaces around lines, and
-//! several certificates in one file.
+//! Lenient PEM parsing. Accepts Windows line endings, a byte-order mark, UTF-16, whitespace around
+//! lines, and several certificates in one file.
 //!
-//! Not here: which file is read, and what its certificates say.
+//! Reading files is in `files`, and parsing certificate fields in `certificate`.
 
 use rustls_pki_types::pem::{Error, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -9,7 +9,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::error::Problem;
 
 const BEGIN: &str = "-----BEGIN ";
-/// What DER, the binary form, begins with: a sequence whose length takes two bytes.
+/// The first bytes of a DER file: a sequence with a two-byte length.
 const DER_BEGIN: [u8; 2] = [0x30, 0x82];
 
 /// All certificates of a file, in their order; at least one.
@@ -33,7 +33,7 @@ pub(crate) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Proble
     })
 }
 
-/// The text with plain line ends, whatever the editor has made of them.
+/// Decodes the text and normalizes line endings and whitespace.
 fn text(bytes: &[u8]) -> Result<String, Problem> {
     let text = match bytes {
         [] => return Err(Problem::Empty),
@@ -77,7 +77,7 @@ fn problem(error: Error) -> Problem {
     }
 }
 
-/// Names what is there instead.
+/// Builds an error that lists the block types found instead of `wanted`.
 fn other(wanted: &'static str, text: &str) -> Problem {
     let blocks = text.lines().filter_map(|line| line.strip_prefix(BEGIN));
     let mut found: Vec<&str> = blocks.map(|block| block.trim_end_matches('-')).collect();

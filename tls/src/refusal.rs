@@ -1,5 +1,5 @@
-//! Why a connection did not come about, in words that name the cause and the way out. What the library below
-//! says is written for its own authors.
+//! Translates TLS connection failures into messages that give the cause and a fix. The messages of
+//! rustls are not written for end users.
 
 use std::error::Error;
 use std::io;
@@ -8,13 +8,13 @@ use quorate_types::Timestamp;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 use thiserror::Error;
 
-/// A connection that did not come about. Nothing was sent on it.
+/// A failed TLS connection attempt. No request was sent.
 #[derive(Clone, Debug, Error)]
 #[error("{0}")]
 pub(crate) struct Refusal(pub(crate) String);
 
-/// Why a connection was refused by either side, if an error or what led to it is that. Not so where nobody
-/// listens, or answers.
+/// Returns the message if `error` or one of its sources is a TLS rejection by either side. Returns
+/// `None` if the server is not listening or is unreachable.
 pub fn refusal_of(error: &(dyn Error + 'static)) -> Option<String> {
     match error.downcast_ref::<Refusal>() {
         Some(refusal) => Some(refusal.0.clone()),
@@ -22,7 +22,7 @@ pub fn refusal_of(error: &(dyn Error + 'static)) -> Option<String> {
     }
 }
 
-/// What a certificate is refused for, as it follows on its name.
+/// Describes why a certificate was rejected, as a phrase that follows the certificate's name.
 pub(crate) fn of_certificate(error: &CertificateError) -> String {
     match error {
         CertificateError::Expired => "has expired".to_owned(),
@@ -59,13 +59,13 @@ pub(crate) fn of_certificate(error: &CertificateError) -> String {
     }
 }
 
-/// `DnsName("a")` and `IpAddress(10.0.0.1)` are how the library writes names.
+/// Extracts the name from the library's notation, such as `DnsName("a")` or `IpAddress(10.0.0.1)`.
 fn plain_name(name: &str) -> &str {
     let inner = name.split_once('(').map_or(name, |(_, inner)| inner);
     inner.trim_end_matches(')').trim_matches('"')
 }
 
-/// What a client is told whose connection to `host` ended before it could be used.
+/// Builds the error for a connection to `host` that failed before it could be used.
 pub(crate) fn of_connection(error: &io::Error, host: &str) -> Refusal {
     let inner = error.get_ref().map(|inner| inner as &(dyn Error + 'static));
     let text = match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -100,7 +100,7 @@ pub(crate) fn of_connection(error: &io::Error, host: &str) -> Refusal {
     Refusal(text)
 }
 
-/// What the other side has said of this one.
+/// Describes a TLS alert received from the server.
 fn of_alert(alert: AlertDescription, host: &str) -> String {
     const RENEW: &str = "`quorate cert create-client USER` makes one";
     match alert {
@@ -128,7 +128,7 @@ fn of_alert(alert: AlertDescription, host: &str) -> String {
     }
 }
 
-/// `2026-12-24T06:00:00Z`.
+/// Formats Unix seconds as `2026-12-24T06:00:00Z`.
 pub(crate) fn date(seconds: u64) -> String {
     let exact = Timestamp::from_millis(seconds.saturating_mul(1000)).to_rfc3339();
     let seconds = exact.split('.').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A stream of which the first bytes were read already, to see what it is: whoever reads on gets them again.
+//! A stream wrapper that replays bytes that were already read to inspect the connection.
 
 use std::io;
 use std::pin::Pin;
@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream with the bytes that were read from it too early.
+/// A stream that yields the bytes read ahead before reading from the inner stream.
 #[derive(Debug)]
 pub struct Replay<S> {
     early: Vec<u8>,
@@ -18,7 +18,7 @@ impl<S> Replay<S> {
         Replay { early, inner }
     }
 
-    /// The stream itself.
+    /// The inner stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }
