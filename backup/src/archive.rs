@@ -1,4 +1,4 @@
-//! The backups in one place: their names, and reading, checking and removing them. No cluster is needed.
+//! The backups in one location: naming, reading, verifying and deleting them. Needs no cluster.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use crate::{BackupError, Observer};
 const MANIFEST: &str = ".manifest";
 const CHUNK: &str = ".rows";
 const DRAFT: &str = "draft";
-/// Small objects that are asked for at a time.
+/// Maximum number of concurrent requests for small objects.
 const REQUESTS_MAX: usize = 16;
-/// Each 0 stands for a digit.
+/// The pattern of a backup ID. Each 0 stands for a digit.
 const ID_SHAPE: &str = "00000000T000000.000000Z";
 
-/// A place with backups.
+/// A directory or bucket that holds backups.
 pub struct Archive {
     store: Store,
     key: Option<Key>,
@@ -29,18 +29,18 @@ pub struct Archive {
 /// A backup as of its last pass.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    /// The time of its beginning.
+    /// The backup's ID, which is its start time.
     pub id: String,
-    /// Says what can be restored.
+    /// The latest manifest, which lists the restorable time spans.
     pub last: Manifest,
-    /// The keyspaces that it has.
+    /// The saved catalog, which lists the keyspaces in the backup.
     pub catalog: SavedCatalog,
 }
 
-/// A backup's id, and the backup; none: its first pass has not ended.
+/// A backup's ID and the result of reading it. `None` if its first pass has not finished.
 pub type Listed = (String, Result<Option<Backup>, BackupError>);
 
-/// Ids sort as their times do.
+/// Formats a time as a backup ID. IDs sort chronologically.
 pub(crate) fn id_at(time: Timestamp) -> String {
     time.to_rfc3339().replace(['-', ':'], "")
 }
@@ -50,10 +50,11 @@ fn manifest_name(id: &str, number: u64) -> String {
 }
 
 impl Archive {
-    /// The backups in a folder, or at `s3://`, `gs://` or `az://`. `makes`: a missing folder is made.
+    /// Opens a directory, or an `s3://`, `gs://` or `az://` URL. If `makes` is set, creates a
+    /// missing directory.
     ///
     /// # Errors
-    /// The place cannot be used.
+    /// The location cannot be used.
     pub fn open(url: &str, key: Option<Key>, makes: bool) -> Result<Archive, BackupError> {
         Ok(Archive {
             store: Store::open(url, makes)?,
@@ -61,12 +62,12 @@ impl Archive {
         })
     }
 
-    /// Where it is.
+    /// The archive's path or URL.
     pub fn url(&self) -> &str {
         &self.store.url
     }
 
-    /// An object with its checksum; none: it is not there.
+    /// Reads an object and returns it with its checksum, or `None` if it does not exist.
     async fn read<M: Message + Default>(
         &self,
         name: &str,
@@ -92,13 +93,13 @@ impl Archive {
         }
     }
 
-    /// The manifests of a backup up to one, in order.
+    /// Streams a backup's manifests in order, up to and including number `last`.
     pub(crate) fn manifests<'a>(
         &'a self,
         id: &'a str,
         last: u64,
     ) -> impl Stream<Item = Result<Manifest, BackupError>> + 'a {
-        // In whole groups: no request waits half done while the reader works.
+        // Complete each group of requests, so that none is left suspended while the consumer works.
         let groups = stream::iter(0..=last).chunks(REQUESTS_MAX);
         let read = groups.then(move |numbers| {
             futures::future::join_all(numbers.into_iter().map(|number| self.manifest(id, number)))
@@ -141,7 +142,7 @@ impl Archive {
         })
     }
 
-    /// With this a pass counts.
+    /// Writes a manifest, which commits its pass.
     pub(crate) async fn add_manifest(
         &self,
         id: &str,
@@ -151,7 +152,8 @@ impl Archive {
         self.store.create(&name, self.sealed(&name, manifest)).await
     }
 
-    /// How far a pass had come that was broken off. A damaged draft only costs that work again.
+    /// Reads the progress of an interrupted pass. A corrupt draft is ignored, which only repeats
+    /// its work.
     pub(crate) async fn draft(&self, id: &str) -> Result<Option<Draft>, BackupError> {
         match self.read(&format!("{id}/{DRAFT}")).await {
             Err(BackupError::Damaged { .. }) => Ok(None),
@@ -171,14 +173,14 @@ impl Archive {
         }
     }
 
-    /// The oldest first. What has another kind of name is not ours.
+    /// Lists backup IDs, oldest first. Ignores names that are not backup IDs.
     pub(crate) async fn ids(&self) -> Result<Vec<String>, BackupError> {
         let mut names = self.store.list("").await?;
         names.retain(|name| name.replace(|sign: char| sign.is_ascii_digit(), "0") == ID_SHAPE);
         Ok(names)
     }
 
-    /// None: it has no pass.
+    /// Reads a backup's latest state. Returns `None` if it has no completed pass.
     pub(crate) async fn backup(&self, id: &str) -> Result<Option<Backup>, BackupError> {
         let names = self.store.list(id).await?;
         let numbers = names
@@ -203,7 +205,7 @@ impl Archive {
     /// All backups, the oldest first.
     ///
     /// # Errors
-    /// The place cannot be listed.
+    /// The location cannot be listed.
     pub async fn list(&self) -> Result<Vec<Listed>, BackupError> {
         let mut listed = Vec::new();
         for id in self.ids().await? {
@@ -213,12 +215,12 @@ impl Archive {
         Ok(listed)
     }
 
-    /// The backup of this id, or else the one whose last moment is the latest; of those that can restore
-    /// `at`. One that has the `keyspaces` (none: all) comes before one that has not.
+    /// Selects a backup that can restore `at`: the one with `id` if given, otherwise the one with
+    /// the latest restore point. Prefers backups that contain `keyspaces` (all keyspaces if empty).
     ///
     /// # Errors
-    /// [`BackupError::NotFound`] names the nearest moment. A backup that cannot be read is passed over
-    /// only for one that was begun later.
+    /// [`BackupError::NotFound`] names the nearest restore point. An unreadable backup is skipped
+    /// only if a suitable backup was started after it.
     pub async fn choose(
         &self,
         id: Option<&str>,
@@ -289,7 +291,7 @@ impl Archive {
     /// Reads and decodes all of a backup.
     ///
     /// # Errors
-    /// [`BackupError::Damaged`] with the first object that is not as it was written.
+    /// [`BackupError::Damaged`] names the first corrupt object.
     pub async fn verify(
         &self,
         backup: &Backup,
@@ -312,17 +314,17 @@ impl Archive {
         Ok(())
     }
 
-    /// The backups that have no moment from `before` on, but for the newest of each cluster and choice
-    /// of keyspaces.
+    /// Lists the backups with no restore point at or after `before`, except the newest backup of
+    /// each cluster and keyspace selection.
     ///
     /// # Errors
-    /// The place cannot be read. Backups that are damaged stay.
+    /// The location cannot be read. Corrupt backups are not an error, and never expire.
     pub async fn expired(&self, before: Timestamp) -> Result<Vec<String>, BackupError> {
         let (mut whole, mut expired) = (Vec::new(), Vec::new());
         for (id, found) in self.list().await?.into_iter().rev() {
             match found {
                 Ok(Some(backup)) => whole.push(backup),
-                // Without a later whole one it may still be in the making.
+                // Unless a later backup is complete, this one may still be in progress.
                 Ok(None) if !whole.is_empty() && id < id_at(before) => expired.push(id),
                 Ok(None) | Err(BackupError::Damaged { .. }) => {}
                 Err(error) => return Err(error),
@@ -338,10 +340,11 @@ impl Archive {
         Ok(expired)
     }
 
-    /// Removes a backup from its end, so that what a break leaves can still be restored.
+    /// Deletes a backup, newest pass first, so that the remainder is restorable after an
+    /// interruption.
     ///
     /// # Errors
-    /// The store's.
+    /// Listing or deleting objects fails.
     pub async fn remove(&self, id: &str) -> Result<(), BackupError> {
         let names = self.store.list(id).await?;
         for kind in [DRAFT, MANIFEST, CHUNK] {

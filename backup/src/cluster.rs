@@ -1,4 +1,4 @@
-//! Asking a cluster during long work, which outlasts elections and restarts.
+//! Cluster requests for long-running jobs, which must survive elections and restarts.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::BackupError;
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks again while the failure may pass, for a minute at most.
+/// Retries a request on retryable errors, for up to a minute.
 pub(crate) async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
     doing: &str,
     ask: impl Fn() -> F,
@@ -34,7 +34,7 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
     }
 }
 
-/// The first question of all work: a wrong address is told at once.
+/// Surveys the cluster at the start of a job. Does not retry, so that a wrong address fails fast.
 pub(crate) async fn survey(admin: &Admin) -> Result<v1::SurveyResponse, BackupError> {
     let asked = admin.survey(v1::SurveyRequest {}).await;
     asked.map_err(|source| BackupError::Client {

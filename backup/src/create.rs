@@ -1,4 +1,4 @@
-//! Which backup a pass is added to, as of which revision, and how often.
+//! Schedules passes: chooses the backup to append to, the revision of each pass, and the interval.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,59 +15,59 @@ use crate::cluster::{patiently, survey};
 use crate::pass::{Pass, RANGES_AT_ONCE, Seen, parts};
 use crate::{Archive, Backup, BackupError, Observer};
 
-/// How often the cluster is told what history is still needed.
+/// How often to tell the cluster which history to retain.
 const KEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Ranges without history begin to keep it within this time.
+/// Maximum time for ranges without history to start retaining it.
 const HISTORY_BEGIN: Duration = Duration::from_millis(500);
-/// How often a pass begins anew because the cluster, or the backup, has changed under it.
+/// Maximum attempts at a pass when the cluster or the backup changes concurrently.
 const ATTEMPTS_MAX: u32 = 8;
-/// A follower that is further behind says so.
+/// A continuous backup reports its lag when it exceeds this.
 const LAG_TOLD: Duration = Duration::from_secs(10);
 
-/// Makes backups of one cluster in one place.
+/// Backs up one cluster to one location.
 pub struct Saver<'a> {
-    /// The cluster.
+    /// The client for the cluster to back up.
     pub admin: Admin,
-    /// The place.
+    /// The backup location.
     pub archive: &'a Archive,
-    /// Which keyspaces, sorted; none: all.
+    /// The keyspaces to back up, sorted. Empty means all.
     pub keyspaces: Vec<String>,
-    /// Read at most; 0: as fast as it goes.
+    /// The read rate limit. 0 means unlimited.
     pub bytes_per_second: u64,
-    /// Nothing is added to an older backup: a new one begins.
+    /// The age at which a new full backup is started instead of appending to the last one.
     pub full_every: Duration,
-    /// Who is told.
+    /// Receives progress reports and warnings.
     pub observer: &'a dyn Observer,
 }
 
-/// What [`Saver::create`] has done.
+/// The result of [`Saver::create`].
 #[derive(Debug)]
 pub struct Saved {
-    /// The backup as it is now.
+    /// The backup, including the new pass.
     pub backup: Backup,
-    /// Its last pass before; none: it is new.
+    /// The backup's previous last pass, or `None` if the backup is new.
     pub before: Option<Manifest>,
 }
 
-/// A backup that grows.
+/// A backup that passes are being appended to.
 #[derive(Default)]
 struct Growing {
     id: String,
     cluster_id: u64,
     backup: Option<Backup>,
     draft: Option<Draft>,
-    /// None: this process has not made the last pass.
+    /// `None` if the last pass was not made by this process.
     seen: Option<Seen>,
     kept: v1::KeepHistoryRequest,
     kept_at: Option<Instant>,
 }
 
 impl Saver<'_> {
-    /// Saves all that was acknowledged before the call: what has changed since the last backup of the
-    /// same keyspaces, or else everything. It goes on where an earlier call was broken off.
+    /// Saves every write acknowledged before the call: incrementally if there is a recent backup of
+    /// the same keyspaces, otherwise in full. Resumes an interrupted call.
     ///
     /// # Errors
-    /// See [`BackupError`]; backups from before stay as they are.
+    /// See [`BackupError`]. Existing backups are unaffected.
     pub async fn create(&self) -> Result<Saved, BackupError> {
         let mut growing = self.find(self.full_every, "create").await?;
         let before = growing.backup.as_ref().map(|backup| backup.last.clone());
@@ -80,11 +80,11 @@ impl Saver<'_> {
         Ok(Saved { backup, before })
     }
 
-    /// Adds a pass so often, until it is dropped. Once one has succeeded it outlasts failures of the
-    /// cluster and of the place.
+    /// Appends a pass at the interval `every` until the future is dropped. After the first
+    /// successful pass, it survives failures of the cluster and of the backup location.
     ///
     /// # Errors
-    /// What will not pass by itself.
+    /// The first pass fails, or a later one fails with a permanent error.
     pub async fn follow(&self, every: Duration) -> Result<Infallible, BackupError> {
         let mut growing = self.find(self.full_every, "follow").await?;
         let mut backup = self.add_pass(&mut growing).await?;
@@ -96,7 +96,7 @@ impl Saver<'_> {
             ));
             let begun = backup.last.spans.first().map_or(0, |span| span.from);
             let age = Duration::from_micros(backup.last.through.saturating_sub(begun));
-            // The old one goes on until the new one has caught up.
+            // Keep appending to the old backup until the new one has caught up.
             let next = tokio::select! {
                 error = self.keep_up(&mut growing, every) => return Err(error),
                 next = self.successor(self.full_every.saturating_sub(age).max(every)) => next,
@@ -108,7 +108,7 @@ impl Saver<'_> {
 
     async fn keep_up(&self, growing: &mut Growing, every: Duration) -> BackupError {
         let mut begun = Instant::now();
-        // The last pass is of the moment at which it began.
+        // The last pass reflects the state at its start, so its duration counts as lag.
         let took = growing.backup.as_ref().map_or(0, |backup| {
             backup.last.ended.saturating_sub(backup.last.through)
         });
@@ -136,7 +136,7 @@ impl Saver<'_> {
         }
     }
 
-    /// A new backup, after a while.
+    /// Waits for `wait`, then starts a new backup. Retries until it succeeds.
     async fn successor(&self, mut wait: Duration) -> (Growing, Backup) {
         loop {
             sleep(wait).await;
@@ -156,7 +156,8 @@ impl Saver<'_> {
         }
     }
 
-    /// The newest backup of this cluster and these keyspaces, if it is young or unfinished; else a new one.
+    /// Returns the newest backup of this cluster and these keyspaces if it is younger than
+    /// `age_max` or unfinished, and otherwise a new one.
     async fn find(&self, age_max: Duration, role: &str) -> Result<Growing, BackupError> {
         let found = survey(&self.admin).await?;
         let (now, catalog) = (Timestamp(found.now), found.catalog.unwrap_or_default());
@@ -175,7 +176,7 @@ impl Saver<'_> {
             cluster_id: catalog.cluster_id,
             ..Growing::default()
         };
-        // A cluster of the first release has no id, and may be any.
+        // A cluster of the first release has no ID, so it cannot be matched to a backup.
         let is_ours = |pass: &Manifest, of: &SavedCatalog| {
             pass.chosen == self.keyspaces
                 && of.cluster_id == catalog.cluster_id
@@ -279,7 +280,7 @@ impl Saver<'_> {
         };
         (growing.backup, growing.seen) = (Some(backup.clone()), Some(seen));
         if !backup.last.chunks.is_empty() {
-            // One that stays is of a pass that is there, and is passed over.
+            // Ignore failure: a leftover draft belongs to a committed pass and is skipped.
             let _ = self.archive.set_draft(&growing.id, None).await;
         }
         Ok(backup)
@@ -360,7 +361,8 @@ impl Saver<'_> {
         })
     }
 
-    /// Leaves in a catalog what is to be saved, and says what is missing of that.
+    /// Reduces the catalog to the data to back up, and returns descriptions of anything that has to
+    /// be omitted.
     fn narrow(&self, catalog: &mut SavedCatalog) -> Vec<String> {
         let mut left_out = Vec::new();
         if !self.keyspaces.is_empty() {
@@ -376,7 +378,7 @@ impl Saver<'_> {
         left_out
     }
 
-    /// Raises a pass's revision until it has all that was acknowledged, whatever the clocks say.
+    /// Raises a pass's revision until it covers every acknowledged write, regardless of clock skew.
     async fn settle(&self, catalog: &SavedCatalog, pass: &mut Manifest) -> Result<(), BackupError> {
         let mut is_unsure = false;
         for some in parts(catalog).chunks(RANGES_AT_ONCE) {
@@ -416,7 +418,7 @@ impl Saver<'_> {
     }
 
     async fn release(&self, growing: Growing) {
-        // It ends by itself too.
+        // Ignore failure: the retention also expires by itself.
         let _ = self
             .admin
             .keep_history(v1::KeepHistoryRequest {

@@ -1,47 +1,47 @@
-//! Why a backup, a restore, a salvage or an import has stopped.
+//! Errors of backup, restore, salvage and import.
 
 use std::error::Error;
 
 use quorate_client::ClientError;
 use quorate_types::Reason;
 
-/// Why it was not done, or not all of it. The same command may be run again after each.
+/// An operation failed or completed only in part. It is always safe to rerun the same command.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum BackupError {
-    /// A file, an object store, or etcd.
+    /// Accessing a file, an object store or etcd failed.
     #[error("cannot {doing}")]
     Outside {
         doing: String,
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The cluster, or the way to it.
+    /// A request to the cluster failed.
     #[error("cannot {doing}")]
     Client {
         doing: String,
         #[source]
         source: ClientError,
     },
-    /// Something is not as it was written. Nothing of it was used.
+    /// An object or file is corrupt. None of its data was used.
     #[error("{name} is damaged: {problem}")]
     Damaged { name: String, problem: String },
-    /// A backup, a keyspace or a moment is not there.
+    /// A backup, keyspace or restore point does not exist.
     #[error("{problem}")]
     NotFound { problem: String, hint: String },
-    /// What was asked for cannot be done so.
+    /// The operation cannot be performed as requested.
     #[error("{problem}")]
     Refused { problem: String, hint: &'static str },
     /// A restore never writes to a keyspace that has keys.
     #[error("keyspace {name} is there already, and has keys")]
     Exists { name: String },
-    /// Another process was faster.
+    /// Another process wrote the object first.
     #[error("another backup has written {name} meanwhile")]
     Raced { name: String },
 }
 
 impl BackupError {
-    /// For `map_err`: what could not be done outside of the cluster.
+    /// Returns a `map_err` adapter for failures outside the cluster.
     pub fn outside<E: Into<Box<dyn Error + Send + Sync>>>(
         doing: impl Into<String>,
     ) -> impl FnOnce(E) -> Self {
@@ -65,7 +65,7 @@ impl BackupError {
         }
     }
 
-    /// Why the cluster has refused, if it has.
+    /// The reason that the cluster gave for rejecting the request, if any.
     pub(crate) fn reason(&self) -> Option<Reason> {
         let Self::Client { source, .. } = self else {
             return None;
@@ -73,7 +73,7 @@ impl BackupError {
         source.reason()
     }
 
-    /// What to do about it.
+    /// A suggestion for fixing the problem.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Raced { .. } => {

@@ -1,4 +1,5 @@
-//! A keyspace that is closed to clients while rows come into it, in numbered portions.
+//! Bulk loading of a keyspace in numbered batches ("portions"). The keyspace rejects clients until
+//! the load finishes.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +11,31 @@ use quorate_types::{KeyspaceOptions, Mode, Reason};
 use crate::cluster::{options_of, patiently};
 use crate::{BackupError, Observer};
 
-/// A portion has no more, but that one row always fits.
+/// Maximum size of a portion. A single larger row is still accepted.
 const PORTION_BYTES_MAX: usize = 1 << 20;
-/// The same in rows, and in leases: a replica applies a portion in one go.
+/// Maximum rows or leases in a portion. A replica applies each portion in one step.
 const PORTION_ROWS_MAX: usize = 4096;
 
-/// One such keyspace.
+/// A keyspace that is being loaded.
 pub(crate) struct Filling<'a> {
     admin: &'a Admin,
     observer: &'a dyn Observer,
     keyspace: v1::KeyspaceRef,
     options: KeyspaceOptions,
-    /// By an author's number in the source, less one.
+    /// Maps an author's number in the source, minus one, to its number in the target cluster.
     authors: Vec<u32>,
-    /// Values so far in each bucket, where there is no log.
+    /// For `eventual` keyspaces, the number of values loaded so far in each hash partition.
     values: BTreeMap<Option<u16>, u64>,
     portion: SavedPage,
     portion_bytes: usize,
     sent: u64,
-    /// They come last, so that their time begins then.
+    /// Leases are sent last, so that their TTLs start when the load ends.
     pub(crate) leases: BTreeMap<u64, SavedLease>,
-    /// How it will end.
+    /// The request that will finish the load.
     pub(crate) end: v1::EndRestoreRequest,
 }
 
-/// Gives a keyspace no more copies than there are nodes.
+/// Caps a keyspace's replication factor at the number of nodes.
 pub(crate) fn fit(keyspace: &mut SavedKeyspace, nodes: u32, observer: &dyn Observer) {
     if let Some(options) = keyspace
         .options
@@ -73,12 +74,12 @@ async fn begin(
     }
 }
 
-/// Refuses a name whose keyspace has keys, and changes nothing.
+/// Fails if a keyspace with this name has keys. Changes nothing.
 pub(crate) async fn check_free(admin: &Admin, keyspace: &SavedKeyspace) -> Result<(), BackupError> {
     begin(admin, keyspace, &[], true).await.map(drop)
 }
 
-/// Adds a catalog's users and roles, and says how many users were new.
+/// Adds a catalog's users and roles, and returns the number of new users.
 pub(crate) async fn add_users(
     admin: &Admin,
     catalog: &v1::SavedCatalog,
@@ -99,7 +100,8 @@ pub(crate) async fn add_users(
 }
 
 impl<'a> Filling<'a> {
-    /// Makes the keyspace. `authors`: whom the numbers in its rows mean.
+    /// Creates the keyspace. `authors` lists the names that the author numbers in the rows refer
+    /// to.
     pub(crate) async fn begin(
         admin: &'a Admin,
         saved: &SavedKeyspace,
@@ -134,7 +136,7 @@ impl<'a> Filling<'a> {
         })
     }
 
-    /// Takes all of a page, behind what came before.
+    /// Appends the contents of a page.
     pub(crate) async fn add_page(&mut self, page: SavedPage) -> Result<(), BackupError> {
         self.end.floor = self.end.floor.max(page.floor);
         self.end.etcd_revision = self.end.etcd_revision.max(page.etcd_revision);
@@ -154,7 +156,7 @@ impl<'a> Filling<'a> {
         Ok(())
     }
 
-    /// Takes a key's next version.
+    /// Appends the next version of a key.
     pub(crate) async fn add(&mut self, mut row: SavedRow) -> Result<(), BackupError> {
         for author in row
             .values
@@ -209,8 +211,8 @@ impl<'a> Filling<'a> {
         Ok(())
     }
 
-    /// The source went on after `as_of`, with at most one of etcd's revisions a microsecond: none of
-    /// those is given out again.
+    /// Skips the revisions that the source may have issued after `as_of`, so that none is reused.
+    /// Assumes at most one etcd revision per microsecond.
     pub(crate) fn skip_lost_revisions(&mut self, as_of: u64, now: u64) {
         self.end.through = self.end.through.max(as_of);
         self.end.etcd_revision += now.saturating_sub(as_of).cast_signed();

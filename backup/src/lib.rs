@@ -1,12 +1,13 @@
-//! All ways in which a whole store leaves a cluster, or comes into one.
+//! Backup, restore, salvage and import from etcd.
 //!
-//! A backup is a row of passes over a cluster: the first has everything, each further one what has
-//! changed (`pass`, driven by `create`). They are sealed objects (`seal`, `store`) in an [`Archive`].
-//! [`restore`] replays them up to a moment, [`salvage`] reads the folders of lost nodes, [`etcd`] reads
-//! etcd; all three write through `filling`. Byte by byte: `docs/FORMAT-BACKUP.md`.
+//! A backup is a sequence of passes over a cluster: one full pass, then incremental ones (`pass`,
+//! driven by `create`). Passes are stored as checksummed, optionally encrypted objects (`seal`,
+//! `store`) in an [`Archive`]. [`restore`] replays them up to a point in time, [`salvage`] reads
+//! the data directories of a lost cluster, and [`etcd`] reads from etcd. All three write through
+//! `filling`. `docs/FORMAT-BACKUP.md` describes the format.
 //!
-//! Not here: how a replica reads and loads pages (`quorate-gateway`), arguments and tables (the command
-//! line).
+//! Not in this crate: how a replica reads and loads pages (`quorate-gateway`), and argument parsing
+//! and output (the command line).
 
 mod archive;
 mod cluster;
@@ -25,10 +26,10 @@ pub use create::{Saved, Saver};
 pub use error::BackupError;
 pub use seal::Key;
 
-/// Who is told how long work goes.
+/// Receives progress reports from a long-running operation.
 pub trait Observer: Sync {
-    /// So many versions of keys, and bytes, were dealt with since the last call.
+    /// Reports the number of key versions and bytes processed since the last call.
     fn advanced(&self, rows: u64, bytes: u64);
-    /// Something that the operator should know; the work goes on.
+    /// Reports a message for the operator. The operation continues.
     fn remark(&self, text: &str);
 }

@@ -1,4 +1,5 @@
-//! One pass over a cluster: the pages of all ranges as of one revision, gathered into chunks.
+//! One pass over a cluster: reads the pages of all ranges at one revision and groups them into
+//! chunks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +14,15 @@ use tokio::time::Instant;
 use crate::cluster::patiently;
 use crate::{Backup, BackupError, Saver};
 
-/// The page that crosses it is the last of a chunk.
+/// Target chunk size. The page that reaches it ends the chunk.
 const CHUNK_BYTES: usize = 8 << 20;
-/// So much stands in a manifest itself.
+/// Maximum size of the pages stored inline in a manifest.
 const REST_BYTES_MAX: usize = 64 << 10;
-/// Ranges that are asked at a time.
+/// Maximum number of ranges queried concurrently.
 pub(crate) const RANGES_AT_ONCE: usize = 16;
 
-/// How far the changes of each range without a log are saved, by incarnation and number.
+/// For each range without a log, the cursor up to which changes are saved. Keyed by keyspace
+/// incarnation and part number.
 pub(crate) type Seen = BTreeMap<(u64, u32), v1::ReplicaCursor>;
 
 /// The ranges of all keyspaces, each with the request for its first page.
@@ -62,7 +64,7 @@ pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
     parts
 }
 
-/// A pass in the making.
+/// A pass in progress.
 pub(crate) struct Pass<'a> {
     saver: &'a Saver<'a>,
     id: &'a str,
@@ -70,12 +72,13 @@ pub(crate) struct Pass<'a> {
     seen: Seen,
     chunk: Chunk,
     chunk_bytes: usize,
-    /// When the throttle lets the next page be read.
+    /// The earliest time at which the rate limit allows the next read.
     next_read: Instant,
 }
 
 impl<'a> Pass<'a> {
-    /// Reads what a draft lacks. Its chunks are stored; its manifest is the caller's to complete.
+    /// Reads the pages that `draft` does not cover yet, and stores their chunks. The caller
+    /// completes and writes the manifest.
     pub(crate) async fn run(
         saver: &'a Saver<'a>,
         id: &'a str,
@@ -113,7 +116,8 @@ impl<'a> Pass<'a> {
             chunk_bytes: 0,
             next_read: Instant::now(),
         };
-        // Most ranges have few changes; a first pass would only read in bursts.
+        // Incremental passes read ranges concurrently, since most have few changes. In a full pass
+        // that would only cause bursts.
         for some in left.chunks(if before.is_some() { RANGES_AT_ONCE } else { 1 }) {
             let firsts =
                 try_join_all(some.iter().map(|(_, request)| pass.read(request.clone()))).await?;
@@ -150,7 +154,7 @@ impl<'a> Pass<'a> {
         patiently(&doing, || self.saver.admin.read_rows(request.clone())).await
     }
 
-    /// Takes a page, and says where its range goes on.
+    /// Adds a page to the pass, and returns the cursor of the range's next page, if any.
     async fn take(
         &mut self,
         part: Part,

@@ -1,5 +1,5 @@
-//! The envelope of each object: its format, encryption where a key is given, and a checksum that tells
-//! damage from a wrong key.
+//! The envelope of each backup object: format version, optional encryption, and a checksum that
+//! distinguishes corruption from a wrong key.
 
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
@@ -15,14 +15,14 @@ const SALT_BYTES: usize = 32;
 /// Keys are not stretched, so a short one could be guessed.
 const KEY_MIN_BYTES: usize = 32;
 
-/// What backups are encrypted with.
+/// A backup encryption key.
 pub struct Key(String);
 
 impl Key {
-    /// From a file with one line of random text, in any encoding that editors save.
+    /// Parses a key file: one line of random text, in any encoding that editors commonly use.
     ///
     /// # Errors
-    /// It is no such line, or has fewer than 32 characters.
+    /// The file is not one line of printable ASCII, or has fewer than 32 characters.
     pub fn from_file(bytes: &[u8]) -> Result<Key, BackupError> {
         let text = quorate_documents::text_of(bytes).unwrap_or_default();
         let text = text.trim();
@@ -41,7 +41,7 @@ impl Key {
         Ok(Key(text.to_owned()))
     }
 
-    /// Each object has a key of its own, so one nonce does for all.
+    /// Derives a separate key for each object, which makes a fixed nonce safe.
     fn of_object(&self, salt: &[u8]) -> (LessSafeKey, Nonce) {
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
         let key = secret
@@ -71,7 +71,8 @@ pub(crate) fn checksum_of(sealed: &[u8]) -> String {
     hexadecimal(&sealed[sealed.len().saturating_sub(SHA256_OUTPUT_LEN)..])
 }
 
-/// An encrypted object opens under this name alone.
+/// Wraps `content` in the envelope. An encrypted object can be decrypted only under the same
+/// `name`.
 pub(crate) fn seal(name: &str, mut content: Vec<u8>, key: Option<&Key>) -> Bytes {
     let mut sealed = [&MAGIC[..], &[FORMAT, key.is_some().into()]].concat();
     if let Some(key) = key {

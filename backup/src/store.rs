@@ -1,4 +1,4 @@
-//! A folder or a bucket, as objects that are there whole or not at all.
+//! An object store over a directory or bucket. Object writes are atomic.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
@@ -13,21 +13,22 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 
 use crate::BackupError;
 
-/// How often an object is sent whose arrival is in doubt. The library repeats what is safe by itself.
+/// Maximum attempts to create an object when the outcome is uncertain. `object_store` itself
+/// retries only requests that are safe to repeat.
 const CREATE_ATTEMPTS: u32 = 5;
 const CREATE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Where objects are kept.
+/// A directory or bucket that holds objects.
 pub(crate) struct Store {
     objects: Box<dyn ObjectStore>,
     root: Path,
-    /// As the operator has named it.
+    /// The location as the operator specified it.
     pub(crate) url: String,
 }
 
 impl Store {
-    /// Credentials come from the environment, as each provider's tools take them. `makes`: a folder that
-    /// is missing is made, for its owner alone.
+    /// Opens a store, with credentials from each provider's usual environment variables. If `makes`
+    /// is set, creates a missing directory with mode 0700.
     pub(crate) fn open(url: &str, makes: bool) -> Result<Store, BackupError> {
         fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
             Box::new(store)
@@ -77,12 +78,13 @@ impl Store {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    /// The library's messages repeat their sources.
+    /// Keeps only the error's message, because `object_store` messages already include their
+    /// sources.
     fn failed(&self, doing: &str, name: &str, error: &Error) -> BackupError {
         BackupError::outside(format!("{doing} {}/{name}", self.url))(error.to_string())
     }
 
-    /// None: there is no such object.
+    /// Reads an object. Returns `None` if it does not exist.
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
         match async { self.objects.get(&self.path(name)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -98,7 +100,7 @@ impl Store {
             .map_err(|error| self.failed("write", name, &error))
     }
 
-    /// The same where no other object may have the name: [`BackupError::Raced`].
+    /// Like `put`, but fails with [`BackupError::Raced`] if a different object has the name.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
         let mut attempts = 1;
         loop {
@@ -112,7 +114,7 @@ impl Store {
                 .await;
             let Err(error) = put else { return Ok(()) };
             match self.get(name).await? {
-                // Only the answer was lost.
+                // The write succeeded, and only the response was lost.
                 Some(there) if there == bytes => return Ok(()),
                 Some(_) => {
                     return Err(BackupError::Raced {
@@ -135,7 +137,7 @@ impl Store {
         }
     }
 
-    /// The names of the objects and folders in a folder, sorted.
+    /// Lists the objects and subdirectories in a directory, sorted by name.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
         let listed = self
             .objects

@@ -1,7 +1,7 @@
-//! Reading a file of bbolt, etcd's engine: the rows of a bucket, in order.
+//! A reader for bbolt, etcd's storage engine, that iterates over a bucket in key order.
 //!
-//! Two pages name the root; trees of branches and leaves follow. Numbers are little-endian. No length or
-//! page number in the file is trusted.
+//! Two meta pages point to the root of a B+tree of branch and leaf pages. Numbers are
+//! little-endian. All lengths and page numbers in the file are treated as untrusted.
 
 use std::fs::File;
 use std::io;
@@ -10,9 +10,9 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 
 const MAGIC: u64 = 0xED0C_DAED;
-/// Of a page's header, of an element, and of what names a bucket.
+/// Size of a page header, of a page element, and of a bucket header.
 const HEAD_BYTES: usize = 16;
-/// A page's header, what it says of the file, and the checksum of that.
+/// Size of a meta page's header, metadata and checksum.
 const META_BYTES: usize = 80;
 const BRANCH: u64 = 0x01;
 const LEAF: u64 = 0x02;
@@ -34,7 +34,7 @@ fn number(bytes: &Bytes, at: usize, length: usize) -> io::Result<u64> {
         .rfold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
-/// An open file.
+/// An open bbolt file.
 pub(super) struct Bolt {
     file: File,
     length: u64,
@@ -100,7 +100,7 @@ impl Bolt {
         while let Some((key, value)) = buckets.next()? {
             if key == name {
                 return Ok(self.rows(match number(&value, 0, 8)? {
-                    // A small one stands behind what names it.
+                    // A small bucket is stored inline, after its header.
                     0 => value.slice(HEAD_BYTES.min(value.len())..),
                     root => self.page(root)?,
                 }));
@@ -110,12 +110,12 @@ impl Bolt {
     }
 }
 
-/// A walk through a tree.
+/// An in-order iterator over a tree.
 pub(super) struct Rows<'a> {
     bolt: &'a Bolt,
-    /// Pages from the root down, each with its next element.
+    /// The path from the root, with the index of the next element in each page.
     way: Vec<(Bytes, usize)>,
-    /// No tree is larger than its file.
+    /// Detects cycles: a tree cannot be larger than its file.
     bytes_left: u64,
 }
 

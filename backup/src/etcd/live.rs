@@ -1,4 +1,4 @@
-//! A living etcd: its keys as of one revision, then each change by a watch, until the switch.
+//! Import from a running etcd: copies its keys at one revision, then follows a watch until cutover.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -21,11 +21,11 @@ use crate::filling::Filling;
 use crate::{BackupError, Observer};
 
 const PAGE_KEYS: i64 = 500;
-/// As both ends of a range: all keys.
+/// Used as both ends of a range, selects all keys.
 const ALL: Bytes = Bytes::from_static(&[0]);
-/// A connection that is silent for so long is asked whether it lives, and given up after as long again.
+/// The connect timeout, the keep-alive ping interval, and the timeout of each ping.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// A watch that broke is begun again so often in a row.
+/// Maximum consecutive attempts to reestablish a broken watch.
 const WATCH_ATTEMPTS: u32 = 60;
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
 
@@ -53,10 +53,11 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
 }
 
 impl Source {
-    /// `HOST:PORT` or a URL. In PEM: the authorities to trust, and a client's certificate with its key.
+    /// Creates a source for `endpoint`, a `HOST:PORT` or URL. `authorities` holds the trusted CAs
+    /// and `identity` a client certificate with its key, both in PEM.
     ///
     /// # Errors
-    /// One of them cannot be used.
+    /// The endpoint or a certificate is invalid.
     pub fn new(
         endpoint: &str,
         authorities: Option<&str>,
@@ -137,7 +138,7 @@ impl Source {
         Ok(client.watch(requests).await?.into_inner())
     }
 
-    /// Their ids and seconds.
+    /// Lists the leases as pairs of ID and granted TTL in seconds.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Status> {
         let mut client = LeaseClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(usize::MAX);
@@ -158,7 +159,7 @@ impl Source {
     }
 }
 
-/// The changes behind a revision. etcd never parts those of one revision.
+/// The changes after a revision. etcd never splits one revision's events across responses.
 struct Changes<'a> {
     source: &'a Source,
     revision: i64,
@@ -166,7 +167,7 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// The next answer. It may be cancelled.
+    /// Returns the next watch response. Cancellation-safe.
     async fn next(&mut self) -> Result<etcd::WatchResponse, BackupError> {
         let mut attempts = 1;
         loop {
@@ -215,7 +216,7 @@ impl Changes<'_> {
         Ok(())
     }
 
-    /// Passes on all that etcd has acknowledged by now.
+    /// Loads every change that etcd has acknowledged so far.
     async fn catch_up(&mut self, filling: &mut Filling<'_>) -> Result<(), BackupError> {
         let wanted = self.source.revision().await?;
         while self.revision < wanted {
@@ -226,7 +227,7 @@ impl Changes<'_> {
     }
 }
 
-/// Copies etcd into a keyspace that is not there or has no keys, and keeps up until `switch` ends or
+/// Copies etcd into a new or empty keyspace, and follows changes until `switch` completes or
 /// nothing has changed for `quiet`. `switch` is first polled once the copy has caught up.
 ///
 /// # Errors
@@ -274,7 +275,7 @@ pub async fn import_live(
         };
         match next {
             Ok(answer) => changes.pass_on(answer?, &mut filling).await?,
-            // A watch that broke is quiet too.
+            // A broken watch is also silent, so check etcd's revision.
             Err(_) if source.revision().await? == changes.revision => break,
             Err(_) => changes.catch_up(&mut filling).await?,
         }

@@ -1,6 +1,6 @@
-//! Moving from etcd: its keys with their revisions, versions and leases come into a keyspace with its
-//! API, from a snapshot or from a living cluster. The counter goes on where etcd's stood; earlier
-//! revisions count as compacted.
+//! Migration from etcd: imports keys with their revisions, versions and leases into a keyspace that
+//! serves the etcd API, from a snapshot or a running cluster. The revision counter continues from
+//! etcd's, and earlier revisions count as compacted.
 
 mod bolt;
 mod live;
@@ -19,16 +19,16 @@ use crate::cluster::{options_of, survey};
 use crate::filling::{Filling, fit};
 use crate::{BackupError, Observer};
 
-/// What has come.
+/// The result of an import.
 #[derive(Clone, Copy, Debug)]
 pub struct Imported {
     /// etcd's last revision.
     pub revision: i64,
-    /// Leases, each with its whole time again.
+    /// Number of leases imported. Each restarts with its full TTL.
     pub leases: usize,
 }
 
-/// An empty keyspace of the name passes on its options.
+/// Creates the target keyspace. If an empty keyspace with that name exists, its options are kept.
 async fn begin<'a>(
     admin: &'a Admin,
     name: &str,
@@ -62,7 +62,7 @@ async fn begin<'a>(
     Filling::begin(admin, &keyspace, &[], observer).await
 }
 
-/// A put or a delete as such a keyspace stores it.
+/// Converts a put or delete to the row format of an etcd keyspace.
 fn row(mut record: KeyValue, is_delete: bool) -> SavedRow {
     let (key, revision) = (
         std::mem::take(&mut record.key),
@@ -82,7 +82,7 @@ fn row(mut record: KeyValue, is_delete: bool) -> SavedRow {
     }
 }
 
-/// `leases`: their ids and seconds.
+/// Completes the import. `leases` holds pairs of ID and TTL in seconds.
 async fn finish(
     mut filling: Filling<'_>,
     revision: i64,

@@ -1,4 +1,4 @@
-//! What `etcdctl snapshot save` writes: etcd's engine, and its SHA-256 behind it.
+//! Import from the output of `etcdctl snapshot save`: a bbolt file followed by its SHA-256.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,7 +13,8 @@ use super::bolt::Bolt;
 use super::{Imported, begin, finish, row};
 use crate::{BackupError, Observer};
 
-/// A revision, `_`, and a count within it. A delete has one byte more.
+/// Length of a revision key: main revision, `_`, and sub-revision. A tombstone's key has one more
+/// byte.
 const REVISION_KEY_BYTES: usize = 17;
 const READ_BYTES: u64 = 1 << 20;
 
@@ -26,7 +27,7 @@ struct Lease {
     seconds: i64,
 }
 
-/// Whether a file begins as a snapshot does.
+/// Whether the file has the magic number of an etcd snapshot.
 pub fn is_snapshot(path: &Path) -> bool {
     path.is_file() && File::open(path).is_ok_and(|file| Bolt::is_one(&file))
 }
@@ -60,7 +61,7 @@ fn revision_of(key: &[u8]) -> io::Result<i64> {
     Ok(i64::from_be_bytes(*main))
 }
 
-/// Up to where it was compacted, and its leases.
+/// Reads the compacted revision and the leases.
 fn beside_keys(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
     let (mut revision, mut leases) = (1, Vec::new());
     let mut rows = bolt.bucket("meta")?;
@@ -77,7 +78,7 @@ fn beside_keys(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
     Ok((revision, leases))
 }
 
-/// Brings a snapshot into a keyspace that is not there, or has no keys.
+/// Imports a snapshot into a new or empty keyspace.
 ///
 /// # Errors
 /// [`BackupError::Damaged`], [`BackupError::Exists`]; or the cluster fails.

@@ -1,4 +1,4 @@
-//! Bringing keyspaces back as they were at a moment. All is read and checked before anything is written.
+//! Point-in-time restore of keyspaces. All data is read and verified before anything is written.
 
 mod moment;
 
@@ -16,53 +16,54 @@ use crate::cluster::{options_of, patiently, survey};
 use crate::filling::{Filling, add_users, check_free, fit};
 use crate::{Archive, BackupError, Observer};
 
-/// What is wanted.
+/// Selects the data to restore.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// The backup; none: the newest that has the moment.
+    /// The backup's ID. `None` selects the newest backup that covers the restore point.
     pub id: Option<String>,
-    /// The moment; none: the backup's last.
+    /// The restore point. `None` selects the backup's latest.
     pub at: Option<Timestamp>,
-    /// Names in the backup, each with the name that it gets. None: all, and the users.
+    /// Pairs of name in the backup and name to restore to. If empty, all keyspaces and the users
+    /// are restored.
     pub keyspaces: Vec<(String, String)>,
-    /// Only keys that begin with it.
+    /// Restore only keys with this prefix.
     pub prefix: Bytes,
-    /// Count the keys that will be there. That takes memory for all of them.
+    /// Whether to count the keys to be restored. Counting holds all keys in memory.
     pub counts_keys: bool,
 }
 
-/// What is there under a keyspace's name.
+/// The current state of the keyspace that a restore targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Nothing.
+    /// The keyspace does not exist.
     New,
-    /// A keyspace without keys, as each new cluster has one. It is replaced.
+    /// The keyspace is empty, like the one in every new cluster. It is replaced.
     Empty,
-    /// What a restore has left that was broken off. It is replaced.
+    /// The keyspace is left over from an interrupted restore. It is replaced.
     Begun,
-    /// The result of the same restore. It stays.
+    /// The same restore has already completed this keyspace. It is kept.
     Done,
 }
 
-/// A keyspace that is restored.
+/// The plan for restoring one keyspace.
 #[derive(Debug)]
 pub struct Planned {
     /// Its name in the backup.
     pub from: String,
-    /// As it will be.
+    /// The definition of the keyspace to create.
     pub keyspace: SavedKeyspace,
-    /// What is there.
+    /// The current state of the target keyspace.
     pub target: Target,
-    /// The moment of its state.
+    /// The time of the restored state.
     pub as_of: Timestamp,
-    /// Versions of keys that are loaded.
+    /// Number of key versions to load.
     pub rows: u64,
     partitioning: Partitioning,
     positions: Option<BTreeSet<Bytes>>,
 }
 
 impl Planned {
-    /// The keys that it had then, where they were counted.
+    /// The number of keys at the restore point, if they were counted.
     pub fn keys(&self) -> Option<usize> {
         self.positions.as_ref().map(BTreeSet::len)
     }
@@ -95,18 +96,18 @@ impl Planned {
     }
 }
 
-/// A restore that has changed nothing yet.
+/// A verified restore plan. Nothing has been written yet.
 pub struct Plan<'a> {
-    /// The backup.
+    /// The ID of the selected backup.
     pub id: String,
-    /// What it will make.
+    /// The keyspaces to restore.
     pub keyspaces: Vec<Planned>,
     moment: Moment<'a>,
     choice: &'a Choice,
 }
 
 impl<'a> Plan<'a> {
-    /// Looks at the cluster, and reads all that is needed of the backup.
+    /// Surveys the cluster, and reads and verifies all required backup data.
     ///
     /// # Errors
     /// [`BackupError::NotFound`], [`BackupError::Exists`], [`BackupError::Damaged`], and more.
@@ -174,7 +175,8 @@ impl<'a> Plan<'a> {
                 positions: choice.counts_keys.then(BTreeSet::new),
             });
         }
-        // Who restores again what was restored whole wants later changes undone, and must hear that they are not.
+        // A user who repeats a completed restore expects later changes to be undone. They would not
+        // be, so fail.
         if let Some(done) = keyspaces.iter().find(|one| one.target == Target::Done)
             && keyspaces.iter().all(|one| one.target != Target::Begun)
         {
@@ -206,15 +208,15 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// The moment that is restored.
+    /// The restore point.
     pub fn at(&self) -> Timestamp {
         self.moment.at
     }
 
-    /// Restores. Says how many users were added.
+    /// Performs the restore, and returns the number of users added.
     ///
     /// # Errors
-    /// Keyspaces that are not whole stay closed to clients, until the restore is run again.
+    /// After a failure, incomplete keyspaces stay closed to clients until the restore is run again.
     pub async fn run(&self, admin: &Admin, observer: &dyn Observer) -> Result<u32, BackupError> {
         let catalog = &self.moment.catalog;
         let mut fillings = Vec::new();
@@ -263,7 +265,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// The keyspaces that are wanted, each with the name that it gets.
+/// Returns the selected keyspaces, each with its target name.
 fn chosen<'a>(
     saved: &'a [SavedKeyspace],
     choice: &Choice,

@@ -1,4 +1,4 @@
-//! Which pages of a backup make up one moment.
+//! Determines which pages of a backup make up the state at one point in time.
 
 use std::collections::BTreeMap;
 
@@ -11,29 +11,29 @@ use quorate_types::{Mode, Timestamp};
 use crate::cluster::options_of;
 use crate::{Archive, Backup, BackupError};
 
-/// The passes that count for one keyspace.
+/// The passes that apply to one keyspace.
 #[derive(Debug, Default)]
 struct Passes {
     last: u64,
     as_of: u64,
-    /// Leases of earlier ones are told again here.
+    /// The last pass that lists all leases. Leases in earlier passes are ignored.
     leases_from: u64,
-    /// By range without a log, the last that has all of it.
+    /// For each range without a log, the last pass that copied it in full.
     copies: BTreeMap<u32, u64>,
 }
 
-/// A moment of a backup.
+/// A restore point in a backup.
 pub(super) struct Moment<'a> {
     archive: &'a Archive,
     id: String,
     pub(super) at: Timestamp,
-    /// What there was. Changes of it are known to the pass, no closer.
+    /// The catalog at the restore point. Catalog changes are recorded only once per pass.
     pub(super) catalog: SavedCatalog,
     passes: BTreeMap<u64, Passes>,
 }
 
 impl<'a> Moment<'a> {
-    /// Reads the manifests up to the one that has `at`.
+    /// Reads the manifests up to the one that covers `at`.
     pub(super) async fn find(
         archive: &'a Archive,
         backup: &Backup,
@@ -92,8 +92,8 @@ impl<'a> Moment<'a> {
         Ok(())
     }
 
-    /// Between two passes, what was dropped or changed counts as still there: that may be the very
-    /// mistake which is to be undone.
+    /// For a restore point between two passes, prefers the earlier version of dropped or altered
+    /// keyspaces and of the users. The change may be the mistake that the restore is meant to undo.
     fn prefer(&mut self, before: SavedCatalog) {
         let keyspaces = &mut self.catalog.keyspaces;
         keyspaces.retain(|new| before.keyspaces.iter().all(|old| old.name != new.name));
@@ -101,7 +101,7 @@ impl<'a> Moment<'a> {
         self.catalog.users = before.users;
     }
 
-    /// The revision whose state a keyspace gets.
+    /// The revision at which `keyspace` is restored.
     pub(super) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
         Timestamp(
             self.passes
@@ -110,7 +110,8 @@ impl<'a> Moment<'a> {
         )
     }
 
-    /// Hands over the pages of some keyspaces in order, by incarnation, without what came later.
+    /// Passes the pages of the `wanted` keyspace incarnations to `take`, in order, omitting data
+    /// after the restore point.
     pub(super) async fn replay(
         &self,
         wanted: &[u64],
@@ -155,7 +156,7 @@ impl<'a> Moment<'a> {
             let first = passes.copies.get(&part.number).copied().unwrap_or(0);
             page.rows
                 .retain(|row| row.revision <= at && row.key.starts_with(prefix));
-            // A few rows that wait for more must not keep their chunks in memory.
+            // Copy the bytes, so that a few buffered rows do not pin whole chunks in memory.
             for row in &mut page.rows {
                 for bytes in row
                     .values
