@@ -1,5 +1,5 @@
-//! Which entries' payloads are in memory: those written last, over all
-//! groups. The payloads themselves are in the groups' slots.
+//! Tracks which entry payloads stay in memory: the most recently written ones, across all groups.
+//! The payloads themselves are stored in the groups' slots.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::LogEntry;
 use super::group::Group;
 
-/// What an entry is taken to cost in memory besides its payload.
+/// Estimated memory overhead of an entry, in addition to its payload.
 const ENTRY_BYTES: u64 = 64;
 
-/// Entries of one request.
+/// The entries of one append request.
 struct Cached {
     group: Arc<Group>,
     first: u64,
@@ -18,7 +18,7 @@ struct Cached {
     bytes: u64,
 }
 
-/// The order in which payloads leave memory.
+/// A FIFO eviction queue for payloads.
 pub(super) struct Cache {
     oldest_first: VecDeque<Cached>,
     bytes: u64,
@@ -34,7 +34,7 @@ impl Cache {
         }
     }
 
-    /// Takes note of entries that are synced.
+    /// Registers entries that have been synced.
     pub(super) fn add(&mut self, group: &Arc<Group>, entries: &[LogEntry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else {
             return;
@@ -51,9 +51,9 @@ impl Cache {
         });
     }
 
-    /// Drops the oldest payloads until the others are within the limit. Where
-    /// a younger entry has an old one's index, its payload may leave too
-    /// early: it is read back like any other.
+    /// Evicts the oldest payloads until the cache is within its limit. If a newer entry has reused
+    /// an evicted index, its payload may be evicted early; it is then read from disk like any
+    /// other.
     pub(super) fn shrink(&mut self) {
         while self.bytes > self.bytes_max {
             let Some(oldest) = self.oldest_first.pop_front() else {
@@ -62,7 +62,7 @@ impl Cache {
             self.bytes -= oldest.bytes;
             let mut state = oldest.group.lock();
             for index in oldest.first..oldest.first + oldest.count {
-                // What is not synced can only be read from memory.
+                // An unsynced entry can only be read from memory, so keep it.
                 if let Some(slot) = state.slot_mut(index).filter(|slot| slot.segment != 0) {
                     slot.payload = None;
                 }

@@ -1,9 +1,9 @@
-//! The commit worker: takes all that is queued, writes once, syncs once, and
-//! then fires every acknowledgement, in order.
+//! The group commit worker: takes all queued requests, writes once, syncs once, and then
+//! acknowledges the requests in order.
 //!
-//! Each step of the worker is one part of that, so that a simulation can do
-//! other things in between. Between commits it seals the log, prepares the
-//! next segment, moves what pins an old one, and takes free ones back.
+//! Each worker step performs one of these phases, so that a simulation can interleave other events.
+//! Between commits the worker seals the log, prepares the next segment, moves live records out of
+//! old segments, and reclaims free segments.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use super::scan::End;
 use super::segment_allocator::Room;
 use crate::disk::{Disk, FolderLock, Next, Worker};
 
-/// For a planted bug.
+/// How long the planted bug `AcknowledgeBeforeWrite` delays a write.
 const WRITTEN_LATE: Duration = Duration::from_millis(100);
 
-/// What a step does next.
+/// The phase that the next step performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Gather,
@@ -39,17 +39,17 @@ enum Phase {
     Acknowledge,
 }
 
-/// What is in the batch that is being written.
+/// An element of the batch being written.
 pub(super) enum Written {
-    /// A request.
+    /// A queued request.
     Item(Item),
-    /// A group's single record that leaves an old segment.
+    /// A group's vote, committed position or purge, moved out of an old segment.
     MovedSingle { group: u64, record: Record },
-    /// An entry that leaves an old segment.
+    /// An entry moved out of an old segment.
     MovedEntry(Moving),
 }
 
-/// The worker.
+/// The commit worker.
 pub(super) struct Committer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
@@ -58,26 +58,26 @@ pub(super) struct Committer {
     moves: Moves,
     cache: Cache,
     phase: Phase,
-    /// The last batch.
+    /// The chain link to the last batch.
     link: Link,
-    /// What the last batch said is the oldest segment that is needed.
+    /// The oldest segment still needed, as recorded in the last batch.
     first_needed: u64,
-    /// Where the next one goes in the active segment.
+    /// Offset of the next batch in the active segment.
     offset: u64,
     taken: VecDeque<Item>,
-    /// The batch as it goes to disk.
+    /// The encoded batch.
     buffer: Vec<u8>,
-    /// What is in the batch, with its place: in the batch first, in the
-    /// segment once it is written.
+    /// The batch's elements with their offsets: relative to the batch until it is written, then
+    /// relative to the segment.
     written: Vec<(u32, Written)>,
-    /// Whether the last batch lacks its seal on disk.
+    /// Whether the last batch has no seal on disk yet.
     unsealed: bool,
-    /// Whether the lazy delay has passed since there was work.
+    /// Whether the lazy delay has elapsed since the last work.
     has_waited: bool,
     stopped: bool,
-    /// For a negative control: since when that waits which was acknowledged early.
+    /// For the planted bug: when the prematurely acknowledged requests started waiting.
     early_since: Option<Duration>,
-    /// Frees the folder when the worker is gone, not before.
+    /// Keeps the directory locked until the worker is dropped.
     _lock: Box<dyn FolderLock>,
 }
 
@@ -111,13 +111,13 @@ impl Committer {
         }
     }
 
-    /// Continues the log after `end`: makes sure that all that was read is
-    /// durable, and writes over what a torn tail may have left.
+    /// Resumes the log after `end`: makes all recovered data durable, and overwrites the start of
+    /// any torn tail.
     pub(super) fn begin(&mut self, end: &End) -> Result<(), LogError> {
         (self.link, self.offset) = (end.link, end.offset);
         let found = &self.shared.counts.found;
         found.store(self.link.sequence, Ordering::Relaxed);
-        // The last batch may have been read from the system's memory alone.
+        // The last batch may have been only in the page cache.
         self.sync()?;
         self.start_batch();
         Record::Opened {
@@ -145,7 +145,7 @@ impl Committer {
         }
     }
 
-    /// Writes the next batch if there is reason to.
+    /// Writes the next batch if one is due.
     fn gather(&mut self) -> Result<Next, LogError> {
         let found = self.shared.queue.take(&mut self.taken);
         if let Some(left) = self.acknowledge_early(found.closing) {
@@ -162,8 +162,8 @@ impl Committer {
         self.idle(&found)
     }
 
-    /// A planted bug: says of all that waits that it is synced, and how long it
-    /// is to wait until it is.
+    /// Planted bug: acknowledges all waiting requests before they are written. Returns how much
+    /// longer to delay the write.
     fn acknowledge_early(&mut self, closing: bool) -> Option<Duration> {
         if !is_planted(Bug::AcknowledgeBeforeWrite) || self.taken.is_empty() {
             return None;
@@ -180,9 +180,9 @@ impl Committer {
         Some(left)
     }
 
-    /// There is nothing that anybody waits for.
+    /// Does background work while no request is waiting.
     fn idle(&mut self, found: &Taken) -> Result<Next, LogError> {
-        // Not at once: the next batch mostly comes soon, and proves the same.
+        // Delay the seal: another batch usually follows soon and proves the sync just as well.
         if self.unsealed && (found.closing || self.has_waited) {
             self.write_seal()?;
             self.sync()?;
@@ -199,13 +199,12 @@ impl Committer {
         if !found.has_lazy && !self.unsealed {
             return Ok(Next::Wait);
         }
-        // The bell rings only for what is new: a step that finds nothing new
-        // comes because the time is over.
+        // The bell rings only for new work, so a step that finds none means the delay has elapsed.
         self.has_waited = true;
         Ok(Next::WaitAtMost(self.shared.options.lazy_delay))
     }
 
-    /// Makes a batch of what is to be moved and of what fits, and writes it.
+    /// Builds a batch from the pending moves and as many requests as fit, and writes it.
     fn assemble(&mut self) -> Result<(), LogError> {
         self.start_batch();
         let mut records = self.moves.encode(
@@ -225,7 +224,7 @@ impl Committer {
             self.written.push((place, Written::Item(item)));
         }
         self.phase = Phase::Acknowledge;
-        // Barriers alone wait for nothing that is not synced.
+        // A batch of only barriers needs no write or sync: everything before it is synced.
         if records > 0 {
             self.write_batch(records)?;
             self.phase = Phase::Sync;
@@ -239,12 +238,12 @@ impl Committer {
         self.buffer.resize(BATCH_HEADER_BYTES, 0);
     }
 
-    /// Writes the records in the buffer as a batch, in the next segment if
-    /// need be, and gives what was written its place.
+    /// Writes the buffered records as a batch, in the next segment if necessary, and converts their
+    /// offsets to segment offsets.
     fn write_batch(&mut self, records: u32) -> Result<(), LogError> {
         let body_bytes = self.buffer.len() - BATCH_HEADER_BYTES;
         let bytes = whole_batch_bytes(body_bytes as u64);
-        // Its seal must fit behind it.
+        // Leave space for a seal after the batch.
         if self.offset + bytes + SECTOR_BYTES > self.room.active().bytes {
             self.room.advance(bytes + SECTOR_BYTES)?;
             self.offset = SEGMENT_HEADER_BYTES;
@@ -268,8 +267,7 @@ impl Committer {
         Ok(())
     }
 
-    /// Writes, where the next batch will go, the proof that the last one was
-    /// synced.
+    /// Writes a seal at the offset of the next batch, as proof that the last batch was synced.
     fn write_seal(&mut self) -> Result<(), LogError> {
         self.start_batch();
         let mut header = self.header(BatchKind::Seal);
@@ -309,7 +307,8 @@ impl Committer {
         Ok(())
     }
 
-    /// The batch is synced: entries learn their places, waiters the news.
+    /// Called once the batch is synced: records the entries' disk locations and notifies the
+    /// waiters.
     fn acknowledge(&mut self) {
         let segment = self.link.segment;
         let mut waiters = Vec::new();
@@ -338,7 +337,7 @@ impl Committer {
         self.cache.shrink();
     }
 
-    /// Takes note of what a synced request has done to the log.
+    /// Updates slots and live-record counts for a synced request.
     fn settle(&mut self, segment: u64, place: u32, item: &Item) {
         let group = item.group.id;
         match &item.action {
@@ -379,7 +378,7 @@ impl Committer {
         }
     }
 
-    /// Looks after the segments between two batches.
+    /// Performs segment maintenance between two batches.
     fn make_room(&mut self) -> Result<(), LogError> {
         self.room.take_back(self.first_needed)?;
         if self.moves.is_empty()
@@ -395,8 +394,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Ends the log's service: nothing is written any more, and everybody who
-    /// waits or comes learns why.
+    /// Stops the log: nothing more is written, and all pending and future requests fail with
+    /// `error`.
     fn fail(&mut self, error: LogError) {
         self.stopped = true;
         let error = Arc::new(error);
@@ -433,14 +432,14 @@ impl Worker for Committer {
 
 impl Drop for Committer {
     fn drop(&mut self) {
-        // A worker that was torn from its work owes its waiters an answer.
+        // If the worker is dropped while running, its waiters must still get a result.
         if !self.stopped {
             self.fail(LogError::Closed);
         }
     }
 }
 
-/// Appends a request's records to `buffer`; gives their number.
+/// Appends a request's records to `buffer` and returns their count.
 fn encode(item: &Item, buffer: &mut Vec<u8>) -> u32 {
     let group = item.group.id;
     let record = match &item.action {

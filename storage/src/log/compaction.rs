@@ -1,9 +1,8 @@
-//! Moves what is alive out of the oldest segment, so that no idle group can
-//! keep it for ever.
+//! Compaction: moves live records out of the oldest segment, so that an idle group cannot pin it
+//! forever.
 //!
-//! What is moved goes to the front of a batch, and only what is alive at that
-//! moment: everything that may cancel it is queued, and so comes later in the
-//! log.
+//! Moved records go at the front of a batch, and only if they are still live at that point. Any
+//! record that could cancel them is still queued, and so comes later in the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,30 +16,30 @@ use super::live_records::LiveRecords;
 use super::node::{Shared, read_segment};
 use super::record::{Record, decode};
 
-/// An entry on its way out of an old segment.
+/// An entry being moved out of an old segment.
 pub(super) struct Moving {
     pub(super) group: Arc<Group>,
     pub(super) index: u64,
     ticket: u64,
-    /// The segment that it leaves.
+    /// The source segment.
     from: u64,
 }
 
-/// What is to be moved.
+/// The pending moves.
 #[derive(Default)]
 pub(super) struct Moves {
-    /// The segment that is emptied, while there is something left in it.
+    /// The segment being emptied; `None` once nothing is left to move.
     segment: Option<u64>,
     entries: VecDeque<Moving>,
 }
 
 impl Moving {
-    /// The entry's slot, if it is still what it was when it was found.
+    /// Returns the slot if it still holds the entry that was planned for the move.
     fn is_alive<'a>(&self, slot: Option<&'a Slot>) -> Option<&'a Slot> {
         slot.filter(|slot| slot.ticket == self.ticket && slot.segment == self.from)
     }
 
-    /// Takes note that the entry is synced at its new place.
+    /// Records that the entry has been synced at its new location.
     pub(super) fn arrive(&self, segment: u64, offset: u32, live: &mut LiveRecords) {
         let mut state = self.group.lock();
         let bytes = state
@@ -48,7 +47,7 @@ impl Moving {
             .map(Slot::record_bytes)
             .unwrap_or_default();
         if self.is_alive(state.slot(self.index)).is_none() {
-            // Cancelled since; the record that says so is not synced yet.
+            // The entry was cancelled in the meantime, by a record that is not synced yet.
             live.add_cancelled_entry(self.group.id, segment, 0);
             return;
         }
@@ -61,12 +60,12 @@ impl Moving {
 }
 
 impl Moves {
-    /// Whether there is anything to move.
+    /// Whether no moves are pending.
     pub(super) fn is_empty(&self) -> bool {
         self.segment.is_none()
     }
 
-    /// Finds what is alive in `segment`.
+    /// Collects the live records in `segment`.
     pub(super) fn plan(&mut self, segment: u64, live: &LiveRecords, shared: &Shared) {
         self.entries.clear();
         for group in shared.groups.read().values() {
@@ -87,8 +86,7 @@ impl Moves {
         self.segment = any.then_some(segment);
     }
 
-    /// Writes the next records to the empty batch in `buffer`; gives their
-    /// number.
+    /// Encodes the next records to move into the empty batch in `buffer`, and returns their count.
     pub(super) fn encode(
         &mut self,
         live: &LiveRecords,
@@ -126,7 +124,7 @@ impl Moves {
     }
 }
 
-/// Writes the entry to `buffer`, if it is still alive.
+/// Encodes the entry into `buffer` if it is still live. Returns whether it was.
 fn encode_entry(moving: &Moving, shared: &Shared, buffer: &mut Vec<u8>) -> Result<bool, LogError> {
     let state = moving.group.lock();
     let Some(slot) = moving.is_alive(state.slot(moving.index)).cloned() else {
@@ -142,7 +140,7 @@ fn encode_entry(moving: &Moving, shared: &Shared, buffer: &mut Vec<u8>) -> Resul
         Record::MovedEntry(id).encode(group, payload, buffer);
         return Ok(true);
     }
-    // Only this worker takes segments back: the place stays what it is.
+    // Only this worker reclaims segments, so the location stays valid.
     let offset = u64::from(slot.offset);
     let bytes = read_segment(&shared.segments, slot.segment, offset, slot.record_bytes())?;
     let damaged = |detail| LogError::Damaged {

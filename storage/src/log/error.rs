@@ -1,32 +1,31 @@
-//! What can go wrong with a log. No error here is worth a retry on the same
-//! open log unless its text says so.
+//! Node log errors. Retrying on the same open log does not help, unless the variant says otherwise.
 
 use std::io;
 
 /// An error of the node log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk failed. After a failed write or sync the log takes nothing
-    /// more, since what reached the disk is unknown.
+    /// A disk operation failed. After a failed write or sync the log rejects all further writes,
+    /// because the state on disk is unknown.
     #[error("the disk failed to {action}")]
     Disk {
-        /// What the log wanted of the disk.
+        /// The operation that failed.
         action: &'static str,
-        /// What the disk said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Bytes that were durable are not what was written. Nothing was changed.
+    /// Durable data is corrupt. Nothing was modified.
     #[error("the log is damaged in segment {segment} at byte {offset}: {detail}")]
     Damaged {
         /// The segment's number.
         segment: u64,
-        /// The byte in its file at which the damage was seen.
+        /// The file offset at which the corruption was detected.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         detail: &'static str,
     },
-    /// The folder belongs to another node or cluster. Nothing was changed.
+    /// The directory belongs to another node or cluster. Nothing was modified.
     #[error(
         "the log belongs to node {found_node} of cluster {found_cluster}, \
          not to node {node} of cluster {cluster}"
@@ -41,51 +40,50 @@ pub enum LogError {
         /// The cluster of the node that opens it, in hexadecimal.
         cluster: String,
     },
-    /// The folder was written in a format that this program does not know.
-    /// Nothing was changed.
+    /// The log has a format version that this binary does not support. Nothing was modified.
     #[error("the log has format version {found}, this program reads up to {supported}")]
     Version {
-        /// The version found.
+        /// The version on disk.
         found: u32,
-        /// The newest version known.
+        /// The newest supported version.
         supported: u32,
     },
-    /// Another log, of this process or another, has the folder open.
+    /// The directory is locked by another open log, in this or another process.
     #[error("the log's folder is in use")]
     InUse,
     /// The log was closed before the request was durable.
     #[error("the log is closed")]
     Closed,
-    /// An entry is over the limit. Nothing was changed.
+    /// An entry exceeds the size limit. Nothing was modified.
     #[error("an entry of {bytes} bytes is over the log's limit of {bytes_max}")]
     EntryTooLarge {
-        /// The entry's payload.
+        /// The payload size in bytes.
         bytes: u64,
-        /// The largest payload.
+        /// The maximum payload size in bytes.
         bytes_max: u64,
     },
-    /// Entries do not follow the group's last one. Nothing was changed.
+    /// The appended entries are not consecutive with the group's last entry. Nothing was modified.
     #[error("entry {index} does not follow the last entry of group {group}, which is {last:?}")]
     NotConsecutive {
-        /// The group.
+        /// The group's ID.
         group: u64,
-        /// The index that breaks the order.
+        /// The out-of-order index.
         index: u64,
         /// The index that it should have followed.
         last: Option<u64>,
     },
-    /// The entry is purged already.
+    /// The entry has already been purged.
     #[error("entry {index} of group {group} is purged")]
     Purged {
-        /// The group.
+        /// The group's ID.
         group: u64,
-        /// The first index that was asked for.
+        /// The first requested index.
         index: u64,
     },
 }
 
 impl LogError {
-    /// For `map_err` on calls of the disk.
+    /// Returns a `map_err` adapter for disk calls.
     pub(super) fn disk(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Disk { action, source }
     }

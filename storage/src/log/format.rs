@@ -1,27 +1,27 @@
-//! The log's bytes, but for records: segment headers and batch headers.
-//! `docs/FORMAT-LOG.md` is the reference; numbers are little-endian.
+//! Encoding of segment headers and batch headers; records are in `record`. `docs/FORMAT-LOG.md` is
+//! the reference. Numbers are little-endian.
 
 use super::{LogError, LogIdentity};
 
-/// Version of the format that this program writes, and the newest it reads.
+/// The format version that this binary writes, and the newest it reads.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// What a disk writes as a whole or not at all. Batches start at its
-/// multiples, so that no later write touches a sector that was synced.
+/// The unit that a disk writes atomically. Batches start on sector boundaries, so that no later
+/// write touches a synced sector.
 pub(super) const SECTOR_BYTES: u64 = 512;
-/// Where the first batch of a segment starts.
+/// Offset of the first batch in a segment.
 pub(super) const SEGMENT_HEADER_BYTES: u64 = 4096;
-/// What of it is used.
+/// Bytes of the segment header that are in use.
 const SEGMENT_HEADER_USED: usize = 64;
-/// A batch's header.
+/// Size of a batch header.
 pub(super) const BATCH_HEADER_BYTES: usize = 64;
-/// A record's header.
+/// Size of a record header.
 pub(super) const RECORD_HEADER_BYTES: usize = 36;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"QUORALOG";
 const BATCH_MAGIC: [u8; 4] = *b"QBAT";
 
-/// The bytes of a segment's header up to its checksum and with it.
+/// Encodes a segment header, up to and including its checksum.
 pub(super) fn encode_segment_header(
     identity: &LogIdentity,
     segment: u64,
@@ -39,7 +39,7 @@ pub(super) fn encode_segment_header(
     bytes
 }
 
-/// What a segment's header says.
+/// A decoded segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) identity: LogIdentity,
@@ -47,7 +47,7 @@ pub(super) struct SegmentHeader {
     pub(super) segment_bytes: u64,
 }
 
-/// Reads the header of the segment that is called `segment`.
+/// Decodes and validates the header of the file named for `segment`.
 pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<SegmentHeader, LogError> {
     let damaged = |detail| LogError::Damaged {
         segment,
@@ -86,7 +86,7 @@ pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<Segmen
     Ok(header)
 }
 
-/// Fails if the header is another log's.
+/// Fails if the header belongs to another node or cluster.
 pub(super) fn check_identity(header: &SegmentHeader, own: &LogIdentity) -> Result<(), LogError> {
     if header.identity == *own {
         return Ok(());
@@ -103,21 +103,20 @@ fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Whether a header starts a batch or stands in for the next one's.
+/// Whether a header starts a batch or is a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchKind {
     /// Records follow.
     Batch,
-    /// Nothing follows; proves that the batch before was synced. The next
-    /// batch takes its place.
+    /// A header without records that proves the previous batch was synced. The next batch
+    /// overwrites it.
     Seal,
 }
 
 const KIND_BATCH: u8 = 1;
 const KIND_SEAL: u8 = 2;
 
-/// Where a batch ended and what it was: the link of the chain that the next
-/// batch carries.
+/// Identifies a batch and its end offset. The next batch stores these to form a chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Link {
     pub(super) sequence: u64,
@@ -126,15 +125,15 @@ pub(super) struct Link {
     pub(super) checksum: u32,
 }
 
-/// What a batch's header says.
+/// A decoded batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchHeader {
     pub(super) kind: BatchKind,
     pub(super) segment: u64,
-    /// Number of the batch in the log's whole life.
+    /// The batch's number, counted over the lifetime of the log.
     pub(super) sequence: u64,
-    /// The oldest segment that the log still needs: older ones are taken back
-    /// once this batch is synced.
+    /// The oldest segment that the log still needs. Older ones are reclaimed once this batch is
+    /// synced.
     pub(super) first_segment: u64,
     pub(super) previous_segment: u64,
     pub(super) previous_end: u32,
@@ -142,12 +141,12 @@ pub(super) struct BatchHeader {
     pub(super) body_bytes: u32,
     pub(super) records: u32,
     pub(super) body_checksum: u32,
-    /// Of the header itself; filled in by [`BatchHeader::encode`].
+    /// Checksum of the header itself; set by [`BatchHeader::encode`].
     pub(super) checksum: u32,
 }
 
 impl BatchHeader {
-    /// A header that continues the chain after `link`, of no records yet.
+    /// Creates a header without records that continues the chain after `link`.
     pub(super) fn after(link: &Link, kind: BatchKind, segment: u64, first_segment: u64) -> Self {
         Self {
             kind,
@@ -183,12 +182,12 @@ impl BatchHeader {
         }
     }
 
-    /// Header, records and padding.
+    /// Size on disk, including header, records and padding.
     pub(super) fn whole_bytes(&self) -> u64 {
         whole_batch_bytes(u64::from(self.body_bytes))
     }
 
-    /// Writes the header to the first bytes of `out`, and its checksum here.
+    /// Encodes the header at the start of `out`, and stores its checksum in `self`.
     pub(super) fn encode(&mut self, out: &mut [u8]) {
         out[0..4].copy_from_slice(&BATCH_MAGIC);
         out[4] = match self.kind {
@@ -209,7 +208,7 @@ impl BatchHeader {
         out[60..64].copy_from_slice(&self.checksum.to_le_bytes());
     }
 
-    /// Reads a header whose checksum is right; `None` for anything else.
+    /// Decodes a header. Returns `None` unless its magic, kind and checksum are valid.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() < BATCH_HEADER_BYTES || bytes[0..4] != BATCH_MAGIC {
             return None;
@@ -239,10 +238,9 @@ impl BatchHeader {
     }
 }
 
-/// Whether bytes that are no valid header were one once. A header lies in one
-/// sector, which is written as a whole or not at all: so it cannot be torn,
-/// and two of its three marks without a right checksum mean damage. A seal is
-/// excepted: nothing is lost with it.
+/// Whether bytes that failed to decode are a corrupted header. A header lies within one sector, so
+/// it cannot be torn: two of its three markers (magic, segment, sequence) without a valid checksum
+/// indicate corruption. Seals are exempt, because losing one loses no data.
 pub(super) fn is_broken_header(bytes: &[u8], segment: u64, sequence: Option<u64>) -> bool {
     if bytes.len() < BATCH_HEADER_BYTES {
         return false;
@@ -256,7 +254,7 @@ pub(super) fn is_broken_header(bytes: &[u8], segment: u64, sequence: Option<u64>
     marks.into_iter().filter(|mark| *mark).count() >= 2 && !was_seal
 }
 
-/// Size on disk of a batch with so many bytes of records.
+/// Size on disk of a batch with `body_bytes` bytes of records.
 pub(super) fn whole_batch_bytes(body_bytes: u64) -> u64 {
     (BATCH_HEADER_BYTES as u64 + body_bytes).next_multiple_of(SECTOR_BYTES)
 }

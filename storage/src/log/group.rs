@@ -1,8 +1,7 @@
-//! A group's log: what is in it, as its readers and writers see it.
+//! One group's view of the node log, for readers and writers.
 //!
-//! Memory comes first: a request changes it at once, and then queues for the
-//! disk. Entries know where they are on disk as soon as they are synced, and
-//! may lose their copy in memory from then on.
+//! A request updates the in-memory state immediately and is then queued for the disk. Once an entry
+//! is synced, its slot records its disk location and its payload may be evicted from memory.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,24 +17,24 @@ use super::queue::{Action, Item};
 use super::record::{Record, decode};
 use super::{Done, LogEntry, LogError, LogId, Vote};
 
-/// An entry's place in its group.
+/// In-memory metadata of one entry, and its payload while cached.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) term: u64,
-    /// Tells this entry from others that had, or will have, its index.
+    /// Distinguishes this entry from earlier or later entries with the same index.
     pub(super) ticket: u64,
-    /// Segment in which it is synced; 0 before.
+    /// The segment that holds the entry; 0 until it is synced.
     pub(super) segment: u64,
     pub(super) offset: u32,
     pub(super) payload_bytes: u32,
     pub(super) payload: Option<Bytes>,
-    /// Where its record ends if those of its group stand one behind the other, counted from some
-    /// moment before the first one that is here.
+    /// Cumulative size of the group's records up to and including this one. The origin is
+    /// arbitrary, so only differences are meaningful.
     pub(super) end: u64,
 }
 
 impl Slot {
-    /// Size of its record.
+    /// Size of the entry's record in bytes.
     pub(super) fn record_bytes(&self) -> u64 {
         RECORD_HEADER_BYTES as u64 + u64::from(self.payload_bytes)
     }
@@ -45,7 +44,7 @@ impl Slot {
     }
 }
 
-/// A group as the log knows it.
+/// A group's ID and in-memory state.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: u64,
@@ -65,13 +64,13 @@ impl Group {
     }
 }
 
-/// What is in a group's log.
+/// The contents of a group's log.
 #[derive(Debug, Default)]
 pub(super) struct GroupState {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
-    /// Index of the first slot; without meaning where there is none.
+    /// Index of the first slot; meaningless if there are no slots.
     pub(super) first: u64,
     pub(super) slots: VecDeque<Slot>,
     pub(super) last_ticket: u64,
@@ -105,14 +104,14 @@ impl GroupState {
         self.slots.get_mut(usize::try_from(at).ok()?)
     }
 
-    /// Adds a slot behind the others.
+    /// Appends a slot.
     pub(super) fn push_slot(&mut self, mut slot: Slot) {
         slot.end = self.slots.back().map_or(0, |last| last.end) + slot.record_bytes();
         self.slots.push_back(slot);
     }
 
-    /// Where the record of `index` ends, see [`Slot::end`]; of one that is not here: where the
-    /// nearest one that is begins, or ends.
+    /// Returns [`Slot::end`] for `index`. An index before the first slot maps to the start of that
+    /// slot, and an index after the last slot to its end.
     fn end_of(&self, index: u64) -> u64 {
         let first = self.slots.front().filter(|_| index < self.first);
         match (first, self.slot(index).or(self.slots.back())) {
@@ -122,7 +121,7 @@ impl GroupState {
         }
     }
 
-    /// Fails unless `entries` follow each other and the last one.
+    /// Fails unless `entries` are consecutive and directly follow the last entry.
     fn check_consecutive(&self, group: u64, entries: &[LogEntry]) -> Result<(), LogError> {
         let mut last = self.last().map(|last| last.index);
         for entry in entries {
@@ -138,7 +137,7 @@ impl GroupState {
         Ok(())
     }
 
-    /// Adds an entry that follows; gives its ticket.
+    /// Appends the next entry and returns its ticket.
     fn push(&mut self, entry: &LogEntry) -> u64 {
         if self.slots.is_empty() {
             self.first = entry.index;
@@ -184,7 +183,7 @@ impl GroupState {
     }
 }
 
-/// Those that are not synced yet are the commit worker's to release.
+/// Sums the removed slots by segment. Unsynced slots are skipped; the commit worker releases those.
 fn release(slots: impl Iterator<Item = Slot>) -> Released {
     let mut released = Released::default();
     for slot in slots.filter(|slot| slot.segment != 0) {
@@ -193,7 +192,7 @@ fn release(slots: impl Iterator<Item = Slot>) -> Released {
     released
 }
 
-/// One group's log. Cloning gives another handle of the same.
+/// A handle to one group's log. Clones share the same log.
 #[derive(Clone, Debug)]
 pub struct GroupLog {
     node: NodeLog,
@@ -210,7 +209,7 @@ impl GroupLog {
         self.group.id
     }
 
-    /// The node's log, of which this is a part.
+    /// The node log that contains this group.
     pub fn node(&self) -> &NodeLog {
         &self.node
     }
@@ -236,7 +235,7 @@ impl GroupLog {
         self.group.lock().last()
     }
 
-    /// The id of an entry that is there, or of the last purged one.
+    /// The ID of the entry at `index`, if it is present or is the last purged entry.
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         let state = self.group.lock();
         match state.slot(index) {
@@ -254,13 +253,14 @@ impl GroupLog {
         (!state.slots.is_empty()).then_some(state.first)
     }
 
-    /// Size of the entries behind `after`, up to `upto`, in bytes of log.
+    /// Total record size in bytes of the entries in `(after, upto]`.
     pub fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         let state = self.group.lock();
         state.end_of(upto).saturating_sub(state.end_of(after))
     }
 
-    /// The first entry from which on those up to `upto` have at most `bytes_max` bytes of log.
+    /// The lowest index such that the records from it through `upto` total at most `bytes_max`
+    /// bytes.
     pub fn first_within(&self, upto: u64, bytes_max: u64) -> u64 {
         let state = self.group.lock();
         let end = state.end_of(upto);
@@ -268,8 +268,8 @@ impl GroupLog {
         state.first + state.slots.partition_point(is_before) as u64
     }
 
-    /// Adds entries that follow the last one (any index starts an empty
-    /// group). They can be read when this returns.
+    /// Appends entries, which must directly follow the last one. An empty group may start at any
+    /// index. The entries are readable as soon as this returns.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
         let bytes_max = self.node.options().entry_bytes_max();
         let large = entries.iter().map(|entry| entry.payload.len() as u64).max();
@@ -316,9 +316,8 @@ impl GroupLog {
         refuse(refused);
     }
 
-    /// Replaces the committed position. Nobody waits for it: it goes to disk
-    /// with the next batch, or after [`LogOptions::lazy_delay`], and a crash
-    /// may bring an older one back.
+    /// Sets the committed position without waiting for the disk. It is written with the next batch
+    /// or after [`LogOptions::lazy_delay`], so a crash may restore an older position.
     ///
     /// [`LogOptions::lazy_delay`]: super::LogOptions::lazy_delay
     pub fn save_committed(&self, committed: Option<LogId>) {
@@ -327,7 +326,7 @@ impl GroupLog {
         self.node.queue().put_committed(&self.group, committed);
     }
 
-    /// Removes the entries after `index`, or all.
+    /// Removes the entries after `index`, or all entries if it is `None`.
     pub fn truncate_after(&self, index: Option<u64>, done: Done) {
         let mut state = self.group.lock();
         let released = state.truncate_after(index);
@@ -342,8 +341,8 @@ impl GroupLog {
         refuse(refused);
     }
 
-    /// Removes the entries up to `id`, whether they were ever here or not.
-    /// Without effect if they are purged already.
+    /// Removes the entries up to and including `id`, even if this log never held them. Does nothing
+    /// if they are already purged.
     pub fn purge(&self, id: LogId, done: Done) {
         let mut state = self.group.lock();
         let action = match state.purged {
@@ -358,7 +357,7 @@ impl GroupLog {
         refuse(refused);
     }
 
-    /// Removes everything of the group.
+    /// Removes all state of the group.
     pub(super) fn remove(&self, done: Done) {
         let mut state = self.group.lock();
         let released = state.clear();
@@ -367,9 +366,9 @@ impl GroupLog {
         refuse(refused);
     }
 
-    /// Queues a request. Under the group's lock, so that the queue's order is
-    /// that of the changes in memory; a refused request is told to its owner
-    /// only after the lock is gone, since it may come back to the group.
+    /// Queues a request. Call this under the group's lock, so that the queue order matches the
+    /// order of the in-memory changes. Run the callback of a rejected request only after releasing
+    /// the lock, because it may call back into the group.
     fn push(&self, action: Action, done: Option<Done>) -> Option<(Item, Arc<LogError>)> {
         let item = Item {
             group: Arc::clone(&self.group),
@@ -379,17 +378,16 @@ impl GroupLog {
         self.node.queue().push(item).err()
     }
 
-    /// Entries of these indexes, from the first on, as long as their payloads
-    /// together stay within `bytes_max`; at least one, if it is there. Ends
-    /// early at the last entry. Fails if the first one is purged or, on disk,
-    /// is not what was written.
+    /// Reads entries from the start of `indexes` while their payloads total at most `bytes_max`.
+    /// Returns at least one entry if the first exists, and stops at the end of the log. Fails if
+    /// the first entry is purged or an entry is corrupt on disk.
     pub fn read(&self, indexes: Range<u64>, bytes_max: u64) -> Result<Vec<LogEntry>, LogError> {
         loop {
             let slots = self.slots(indexes.clone(), bytes_max)?;
             match self.load(indexes.start, &slots) {
                 Ok(entries) => return Ok(entries),
-                // Meanwhile entries may have been moved, or removed and their
-                // segment re-used: then it was no error.
+                // The entries may have been moved concurrently, or removed and their segment
+                // reused. That is not an error, so retry.
                 Err(_) if self.have_moved(indexes.start, &slots) => {}
                 Err(error) => return Err(error),
             }
@@ -446,7 +444,7 @@ impl GroupLog {
         Ok(entries)
     }
 
-    /// Loads entries that lie close together by one read.
+    /// Loads entries that are close together on disk with a single read.
     fn load_run(
         &self,
         first: u64,
@@ -486,12 +484,12 @@ impl GroupLog {
     }
 }
 
-/// Bytes between two records for which one read is still better than two.
+/// Largest gap between two records for which one read is still cheaper than two.
 const GAP_BYTES_MAX: u64 = 16 << 10;
-/// Bytes that one read takes.
+/// Maximum size of one coalesced read.
 const RUN_BYTES_MAX: u64 = 1 << 20;
 
-/// How many of the first slots one read should load.
+/// The number of leading slots to load with one read.
 fn run_length(slots: &[Slot]) -> usize {
     let first = &slots[0];
     let mut end = u64::from(first.offset) + first.record_bytes();
@@ -508,8 +506,8 @@ fn run_length(slots: &[Slot]) -> usize {
     slots.len()
 }
 
-/// Splits entries, so that each part fits into a batch if it can; no entries
-/// are one part.
+/// Splits entries into parts that each fit in a batch; an oversized entry is a part by itself. An
+/// empty input yields one empty part.
 fn split(entries: Vec<LogEntry>, bytes_max: u64) -> impl Iterator<Item = Vec<LogEntry>> {
     let mut rest = Some(entries);
     std::iter::from_fn(move || {

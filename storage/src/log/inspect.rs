@@ -1,4 +1,4 @@
-//! Reports what is in a log's folder, without changing anything.
+//! Read-only inspection of a log directory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,57 +12,57 @@ use super::segment::{Folder, Segment};
 use super::{LogError, LogId, LogIdentity, Vote};
 use crate::disk::{Disk, OpenMode};
 
-/// What a log's folder holds.
+/// The contents of a log directory.
 #[derive(Debug)]
 pub struct LogReport {
-    /// Version of its format.
+    /// The log's format version.
     pub version: u32,
-    /// Whose it is, as the oldest segment says; none if there is no segment
-    /// with a good header.
+    /// The owner recorded in the oldest segment; `None` if no segment with a valid header could be
+    /// opened.
     pub identity: Option<LogIdentity>,
     /// Segments, the oldest first.
     pub segments: Vec<SegmentReport>,
-    /// Groups by id, as of the last batch that reads well.
+    /// Groups by ID, as of the last valid batch.
     pub groups: BTreeMap<u64, GroupReport>,
-    /// Number of the last batch that reads well, in the log's whole life.
+    /// Sequence number of the last valid batch.
     pub last_batch: u64,
-    /// Segment and byte at which the next batch would go.
+    /// Segment and offset at which the next batch would be written.
     pub end: (u64, u64),
-    /// Why the log cannot be opened, if so.
+    /// The error that prevents the log from being opened, if any.
     pub damage: Option<LogError>,
 }
 
-/// What a segment holds.
+/// Statistics of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Its number.
+    /// The segment number, as in the file name.
     pub number: u64,
-    /// Size of its file.
+    /// Size of the segment in bytes.
     pub bytes: u64,
-    /// Batches that read well.
+    /// Number of valid batches.
     pub batches: u64,
-    /// Records in them.
+    /// Number of records in those batches.
     pub records: u64,
 }
 
-/// What a group has in the log.
+/// The state of one group in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupReport {
-    /// Its vote.
+    /// The last saved vote.
     pub vote: Option<Vote>,
-    /// What it last wrote as committed.
+    /// The last saved committed position.
     pub committed: Option<LogId>,
-    /// Its last purged entry.
+    /// The last purged entry.
     pub purged: Option<LogId>,
-    /// Index of its first entry.
+    /// Index of the first entry.
     pub first: Option<u64>,
-    /// Its last entry, the last purged one if there is no other.
+    /// The last entry, or the last purged entry if none is left.
     pub last: Option<LogId>,
-    /// Payload bytes of its entries.
+    /// Total payload size of the entries.
     pub payload_bytes: u64,
 }
 
-/// Counts, and replays.
+/// A visitor that counts batches and records per segment while replaying them.
 #[derive(Default)]
 struct Inspection {
     replay: Replay,
@@ -81,9 +81,8 @@ impl Visitor for Inspection {
     }
 }
 
-/// Reads the log in `dir` as far as it can be read. The log should not be
-/// open: the report of one that is being written may show damage that is
-/// none. Fails only if the folder cannot be listed.
+/// Reads as much of the log in `dir` as possible. The log should not be open: concurrent writes can
+/// be misreported as corruption. Fails only if the directory cannot be listed.
 pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> {
     let folder = Folder {
         disk: Arc::clone(disk),

@@ -1,9 +1,8 @@
-//! Counts what keeps old segments alive.
+//! Counts the live records in each segment.
 //!
-//! A record is alive until the record that replaces it is synced; a segment
-//! may go once nothing in it is alive, the oldest first. Because the oldest
-//! goes first, records that only cancel older ones (truncations, removals)
-//! keep nothing alive.
+//! A record is live until the record that replaces it is synced. A segment can be reclaimed once it
+//! has no live records, oldest first. Because of this order, records that only cancel older ones
+//! (truncations, removals) never pin a segment.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,7 +17,7 @@ pub(super) struct Usage {
     pub(super) bytes: u64,
 }
 
-/// Live records that lose their reason, by segment. Neighbours mostly share a
+/// Records that are about to become dead, summed by segment. Adjacent entries usually share a
 /// segment, so the list stays short.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Released {
@@ -38,7 +37,7 @@ impl Released {
     }
 }
 
-/// A group's latest single records, as the log has them, with their segments.
+/// A group's latest "single" records (vote, committed position, purge), each with its segment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Singles {
     pub(super) vote: Option<(Vote, u64)>,
@@ -47,8 +46,8 @@ pub(super) struct Singles {
 }
 
 impl Singles {
-    /// Takes note of a single record in `segment`; gives the segment of the
-    /// one that it replaces. Other records change nothing.
+    /// Registers a single record in `segment`, and returns the segment of the record it replaces.
+    /// Ignores other kinds of record.
     fn replace(&mut self, record: Record, segment: u64) -> Option<u64> {
         match record {
             Record::Vote(vote) => self.vote.replace((vote, segment)).map(|old| old.1),
@@ -79,14 +78,14 @@ impl Singles {
 
 const SINGLE_BYTES: u64 = RECORD_HEADER_BYTES as u64;
 
-/// What is alive in all segments. Owned by the commit worker, and changed
-/// only for what is synced.
+/// Live-record counts for all segments. Owned by the commit worker, and updated only for synced
+/// records.
 #[derive(Debug, Default)]
 pub(super) struct LiveRecords {
     segments: BTreeMap<u64, Usage>,
     singles: HashMap<u64, Singles>,
-    /// Entries that were cancelled in memory before they were written; they
-    /// stay until the record that cancels them, which follows, is synced.
+    /// Entries that were cancelled in memory before they were written. They stay live until the
+    /// later record that cancels them is synced.
     cancelled: HashMap<u64, Released>,
 }
 
@@ -98,18 +97,18 @@ impl LiveRecords {
         usage.bytes += bytes;
     }
 
-    /// Adds an entry of `group` that the group's memory has dropped already.
+    /// Adds an entry that `group` has already dropped from memory.
     pub(super) fn add_cancelled_entry(&mut self, group: u64, segment: u64, bytes: u64) {
         self.add_entry(segment, bytes);
         self.cancelled.entry(group).or_default().add(segment, bytes);
     }
 
-    /// Takes an entry away.
+    /// Removes a live entry of `bytes` bytes.
     pub(super) fn remove_entry(&mut self, segment: u64, bytes: u64) {
         self.subtract(segment, Usage { records: 1, bytes });
     }
 
-    /// Takes entries of `group` away whose cancelling record is synced.
+    /// Removes entries of `group` once the record that cancels them is synced.
     pub(super) fn release(&mut self, group: u64, released: &Released) {
         let cancelled = self.cancelled.remove(&group).unwrap_or_default();
         for (segment, usage) in released.parts.iter().chain(&cancelled.parts) {
@@ -117,7 +116,7 @@ impl LiveRecords {
         }
     }
 
-    /// Takes note of a vote, a committed position or a purge.
+    /// Registers a vote, a committed position or a purge.
     pub(super) fn put_single(&mut self, group: u64, record: Record, segment: u64) {
         let replaced = self
             .singles
@@ -146,12 +145,12 @@ impl LiveRecords {
             .filter(|(_, _, at)| *at == segment)
             .map(|(group, record, _)| (group, record))
             .collect();
-        // The map's order is chance; the log's must not be.
+        // Hash map order is random, but the log's order must be deterministic.
         found.sort_by_key(|(group, _)| *group);
         found
     }
 
-    /// Whether nothing in `segment` is alive.
+    /// Whether `segment` has no live records.
     pub(super) fn is_free(&self, segment: u64) -> bool {
         !self.segments.contains_key(&segment)
     }

@@ -1,18 +1,17 @@
-//! The node log: one ordered, segmented, checksummed log for all groups of a
-//! node, with one commit worker that writes once and syncs once for everything
-//! that is queued.
+//! The node log: one ordered, segmented, checksummed write-ahead log (WAL) shared by all groups of
+//! a node. A single worker performs group commit: one write and one sync for all queued requests.
 //!
-//! The log keeps entries, votes, truncations and purges of many groups, and
-//! gives entries back; payloads are opaque to it. It knows no consensus and
-//! no state machine. `docs/FORMAT-LOG.md` describes its files byte by byte.
+//! The log stores the entries, votes, truncations and purges of many groups, and reads entries
+//! back. Payloads are opaque to it, and it knows nothing of consensus or state machines.
+//! `docs/FORMAT-LOG.md` describes the file format.
 //!
-//! - [`NodeLog`] opens a folder and hands out a [`GroupLog`] per group;
-//! - `queue` is what waits for the worker, `commit` the worker itself;
-//! - `format` and `record` are the bytes, `segment` the files;
-//! - `scan` reads bytes back and tells torn from damaged, `recover` rebuilds
-//!   the groups from it, `inspect` only reports;
-//! - `segment_allocator` gives batches their place, and takes old segments back;
-//! - `live_records` counts what keeps old segments alive, `compaction` moves it;
+//! - [`NodeLog`] opens a directory and provides a [`GroupLog`] per group.
+//! - `queue` holds pending requests, and `commit` is the worker.
+//! - `format` and `record` define the encoding, and `segment` manages the files.
+//! - `scan` reads batches and distinguishes torn writes from corruption. `recover` rebuilds the
+//!   groups from them, and `inspect` produces a read-only report.
+//! - `segment_allocator` allocates and reclaims segments.
+//! - `live_records` counts the records that pin old segments, and `compaction` moves them.
 //! - `cache` decides which payloads stay in memory.
 
 mod cache;
@@ -49,10 +48,9 @@ use bytes::Bytes;
 pub struct LogEntry {
     /// The leader's term.
     pub term: u64,
-    /// The position in the group's log; entries follow each other by one.
+    /// The position in the group's log. Indexes are consecutive.
     pub index: u64,
-    /// What the log keeps without looking at it. At most
-    /// [`LogOptions::entry_bytes_max`].
+    /// Opaque data of at most [`LogOptions::entry_bytes_max`] bytes.
     pub payload: Bytes,
 }
 
@@ -61,13 +59,13 @@ pub struct LogEntry {
 pub struct Vote {
     /// The term voted in.
     pub term: u64,
-    /// The node voted for; 0 is none.
+    /// The node voted for; 0 if none.
     pub node: u64,
-    /// Whether a majority is known to have voted so.
+    /// Whether a majority is known to have granted this vote.
     pub committed: bool,
 }
 
-/// Names an entry.
+/// Identifies an entry by term and index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogId {
     /// The entry's term.
@@ -76,6 +74,6 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// Called once, from the commit worker, after the sync that covers the
-/// request, or with the error that made it impossible. Must not block.
+/// Completion callback. The commit worker calls it once, after the sync that covers the request, or
+/// with the error that prevented the sync. Must not block.
 pub type Done = Box<dyn FnOnce(Result<(), Arc<LogError>>) + Send>;

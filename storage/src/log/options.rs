@@ -1,10 +1,10 @@
-//! What an owner decides about a log: its limits and whose it is.
+//! Configuration of a log: its identity and limits.
 
 use std::time::Duration;
 
 use super::format::{BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, SECTOR_BYTES, SEGMENT_HEADER_BYTES};
 
-/// Whose log it is; stands in every segment.
+/// The cluster and node that own a log. Stored in every segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogIdentity {
     /// The cluster's id.
@@ -13,34 +13,34 @@ pub struct LogIdentity {
     pub node: u64,
 }
 
-/// Limits of a log. May differ from start to start.
+/// Tuning parameters of a log. They may change between restarts.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// Size of a segment's file. Small ones are soon free again: until then each byte of log costs
-    /// another one of zeros.
+    /// Size of a segment file. Small segments are recycled sooner. Until one is recycled, every
+    /// byte of log costs an extra byte of zero-fill.
     pub segment_bytes: u64,
-    /// Size up to which a segment is made larger for one entry that needs it.
+    /// Maximum size of a segment that is enlarged to hold one large entry.
     pub large_segment_bytes: u64,
-    /// Size of the first segment of a new log: small, since a start waits for
-    /// its zeros.
+    /// Size of the first segment of a new log. It is small because startup waits for it to be
+    /// zero-filled.
     pub first_segment_bytes: u64,
-    /// A batch takes no further request once it would pass this size.
+    /// A batch accepts no further request that would take it over this size.
     pub batch_bytes_max: u64,
-    /// The youngest entries, over all groups, that stay in memory.
+    /// Memory budget for the most recent entries, across all groups.
     pub cache_bytes_max: u64,
-    /// Queued bytes past which [`NodeLog::ready`](super::NodeLog::ready)
-    /// waits.
+    /// Backpressure threshold: [`NodeLog::ready`](super::NodeLog::ready) waits while more bytes
+    /// than this are queued.
     pub queue_bytes_max: u64,
-    /// Zeros written to a future segment in one step, between two commits.
+    /// Bytes of zeros written to the next segment in one step, between two commits.
     pub fill_step_bytes: u64,
-    /// Live records that are moved out of an old segment in one batch.
+    /// Bytes of live records moved out of an old segment per batch.
     pub move_bytes_max: u64,
-    /// Past so many segments, what is still alive in the oldest one is moved,
-    /// provided that half of the log is dead.
+    /// With more segments than this, live records are moved out of the oldest one, provided that at
+    /// least half of the log is dead.
     pub segments_kept_target: usize,
-    /// Free segments that are kept for re-use.
+    /// Maximum number of free segments kept for reuse.
     pub spare_segments_max: usize,
-    /// How long what needs no sync of its own waits for company.
+    /// How long a write that needs no sync of its own waits to share another batch.
     pub lazy_delay: Duration,
 }
 
@@ -78,7 +78,7 @@ impl LogOptions {
         }
     }
 
-    /// The largest payload of an entry, in bytes: a segment must hold it.
+    /// The maximum payload size of an entry in bytes. An entry must fit in one segment.
     pub fn entry_bytes_max(&self) -> u64 {
         let around = SEGMENT_HEADER_BYTES
             + (BATCH_HEADER_BYTES + RECORD_HEADER_BYTES) as u64
@@ -89,9 +89,9 @@ impl LogOptions {
             .min(u64::from(u32::MAX / 4))
     }
 
-    /// The same options with everything in its bounds.
+    /// Clamps the options to their valid ranges.
     pub(super) fn bounded(mut self) -> Self {
-        /// Offsets are 32 bits wide, and a segment must hold some batches.
+        /// Offsets are 32 bits wide, and a segment must hold several batches.
         const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 16 << 10..=1 << 30;
         let round = |bytes: u64| {
             bytes.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end()) / SECTOR_BYTES * SECTOR_BYTES

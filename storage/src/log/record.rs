@@ -1,4 +1,4 @@
-//! The log's records: what a batch is made of.
+//! Encoding of the records that make up a batch.
 //!
 //! Every kind has the same header of [`RECORD_HEADER_BYTES`]; only entries
 //! have a payload.
@@ -19,29 +19,29 @@ const KIND_PURGE: u8 = 10;
 const KIND_REMOVE_GROUP: u8 = 11;
 // 64 to 79 are reserved for tentative writes, 80 to 95 for hints.
 
-/// A record, but for its group and its payload.
+/// A record, without its group and payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    /// The log was opened; `sequence` is the batch's. Belongs to no group.
+    /// The log was opened; `sequence` is the batch's sequence number. Belongs to no group.
     Opened { sequence: u64 },
-    /// An entry; replaces those of its index and after.
+    /// An entry. Replaces all entries from its index onward.
     Entry(LogId),
-    /// An entry that was moved from an old segment; replaces nothing else.
+    /// An entry moved out of an old segment. Does not affect other indexes.
     MovedEntry(LogId),
     /// The group's vote.
     Vote(Vote),
-    /// What the group knew as committed.
+    /// The group's last known committed position.
     Committed(Option<LogId>),
-    /// Entries after this index, or all, are gone.
+    /// Removes the entries after this index, or all entries if `None`.
     Truncate(Option<u64>),
-    /// Entries up to this one are gone.
+    /// Removes the entries up to and including this one.
     Purge(LogId),
-    /// The group has nothing any more.
+    /// Removes all state of the group.
     RemoveGroup,
 }
 
 impl Record {
-    /// The three numbers that stand for it.
+    /// Returns the kind, term and index fields of the record header.
     fn to_parts(self) -> (u8, u64, u64) {
         match self {
             Self::Opened { sequence } => (KIND_OPENED, 0, sequence),
@@ -109,7 +109,7 @@ impl Record {
     }
 }
 
-/// A record as it was read.
+/// A decoded record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Decoded<'a> {
     pub(super) group: u64,

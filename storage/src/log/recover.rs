@@ -9,11 +9,11 @@ use super::record::{Decoded, Record};
 use super::scan::{Position, Visitor};
 use super::{LogId, Vote};
 
-/// Entries between two neighbours that may still be missing while records
-/// are read, because they were moved to where the reading has not come yet.
+/// Maximum gap in a group's indexes during replay. Gaps occur when compaction has moved entries to
+/// a part of the log that has not been read yet.
 const GAP_ENTRIES_MAX: u64 = 1 << 24;
 
-/// All groups, as far as the log was read.
+/// The state of all groups, as far as the log has been replayed.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     groups: BTreeMap<u64, ReplayedGroup>,
@@ -63,7 +63,7 @@ impl ReplayedGroup {
     }
 
     fn purge(&mut self, id: LogId, segment: u64) {
-        // Written purges never go back.
+        // Purge positions in the log never decrease.
         self.purged = Some((id, segment));
         let gone = id.index.saturating_add(1).saturating_sub(self.first);
         let gone = usize::try_from(gone)
@@ -110,7 +110,7 @@ impl ReplayedGroup {
         Ok(())
     }
 
-    /// The group, if its entries are all there.
+    /// Returns the group's state, or `None` if entries are missing.
     fn finish(self) -> Option<GroupState> {
         let mut state = GroupState {
             vote: self.vote.map(|(vote, _)| vote),
@@ -148,8 +148,8 @@ impl ReplayedGroup {
 }
 
 impl Replay {
-    /// The groups, and what they keep alive. `end` is where the log ends, for
-    /// the error of a group whose entries are not all there.
+    /// Returns the groups and their live-record counts. `end` is the end of the log, used as the
+    /// error location if a group has missing entries.
     pub(super) fn finish(
         self,
         end: Position,

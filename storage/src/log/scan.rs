@@ -1,10 +1,10 @@
-//! Reads a log's bytes back in order, and tells the end from damage.
+//! Scans the log in order, and distinguishes its end from corruption.
 //!
-//! A batch is written only after the one before it was synced, and carries
-//! that one's end and checksum. So what does not read well is a torn tail,
-//! never acknowledged, if nothing valid was written after it; otherwise it is
-//! damage. Bytes of a re-used file's former life carry other segment numbers;
-//! those of a cut tail, no later number than the batch that took its place.
+//! A batch is written only after the previous one was synced, and stores that batch's end offset
+//! and checksum. Invalid data is therefore an unacknowledged torn tail if nothing valid was written
+//! after it, and corruption otherwise. Stale batches in a recycled file carry other segment
+//! numbers. Leftovers of a torn tail carry no higher sequence number than the batch that overwrote
+//! it.
 
 use super::LogError;
 use super::format::{
@@ -17,19 +17,19 @@ use super::segment::Segment;
 /// Bytes read from a segment at once, unless a batch is larger.
 const WINDOW_BYTES: u64 = 1 << 20;
 
-/// What lies at a place where a batch may start.
+/// The result of examining an offset at which a batch may start.
 enum Found {
-    /// A whole batch.
+    /// A complete batch with valid checksums.
     Batch(BatchHeader),
-    /// A seal.
+    /// A valid seal.
     Seal(BatchHeader),
-    /// Nothing that was ever acknowledged as far as this place shows.
+    /// No evidence at this offset of an acknowledged batch.
     Nothing,
-    /// What cannot come from a torn write.
+    /// Invalid data that a torn write cannot explain.
     Broken(&'static str),
 }
 
-/// Reads one segment through a window.
+/// A buffered reader for one segment.
 struct Reader<'a> {
     segment: &'a Segment,
     window: Vec<u8>,
@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
         Ok(&self.window[from..from + len as usize])
     }
 
-    /// Looks at a place where the batch numbered `expected` may start.
+    /// Examines an offset at which the batch with sequence number `expected` may start.
     fn examine(&mut self, offset: u64, expected: Option<u64>) -> Result<Found, LogError> {
         let number = self.segment.number;
         let room = self.segment.bytes.saturating_sub(offset);
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
         if crc32fast::hash(body) == header.body_checksum {
             return Ok(Found::Batch(header));
         }
-        // One sector is written as a whole or not at all.
+        // A single-sector batch is written atomically, so it cannot be torn.
         Ok(
             if header.whole_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
                 Found::Broken("a batch's checksum is wrong")
@@ -104,8 +104,8 @@ impl<'a> Reader<'a> {
         )
     }
 
-    /// Whether anything after `offset` proves that the batch `sequence`, or
-    /// the place where it would be, was passed by.
+    /// Whether a header at or after `offset` has a higher number than `sequence`, which proves that
+    /// batch `sequence` was synced.
     fn is_proven(&mut self, offset: u64, sequence: u64) -> Result<bool, LogError> {
         let mut at = offset;
         while at + SECTOR_BYTES <= self.segment.bytes {
@@ -127,27 +127,26 @@ pub(super) struct Position {
     pub(super) offset: u32,
 }
 
-/// What a walk through a log has come to.
+/// The end of the log, as far as it has been scanned.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct End {
-    /// The last batch; nothing of the log's own where there is none.
+    /// The link to the last batch; the default value if there is none.
     pub(super) link: Link,
-    /// The segment in which the next batch goes, and where.
+    /// The segment and offset of the next batch.
     pub(super) segment: u64,
     pub(super) offset: u64,
-    /// The oldest segment that is needed, as the last batch says.
+    /// The oldest segment still needed, as recorded in the last batch.
     pub(super) first_segment: u64,
     pub(super) batches: u64,
 }
 
-/// Told of each batch and record, in order.
+/// Receives each batch and record, in order.
 pub(super) trait Visitor {
     fn batch(&mut self, segment: u64, records: u32);
     fn record(&mut self, at: Position, found: Decoded<'_>) -> Result<(), LogError>;
 }
 
-/// Walks through `segments`, the oldest first. `end` is up to date even when
-/// the walk fails.
+/// Scans `segments`, oldest first. `end` is up to date even if the scan fails.
 pub(super) fn walk(
     segments: &[Segment],
     visitor: &mut dyn Visitor,

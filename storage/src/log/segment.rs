@@ -1,8 +1,8 @@
-//! The log's files: their names, how they come into being, how they leave.
+//! Segment files: naming, creation and retirement.
 //!
-//! A segment is prepared under a spare's name: filled with zeros, its header
-//! written and synced; only then it gets its own name. So a file that has a
-//! segment's name has a whole header, or is damaged.
+//! A segment is prepared under a spare name: it is filled with zeros, and its header is written and
+//! synced. Only then is it renamed. A file with a segment name therefore has a complete header, or
+//! is corrupt.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,18 +24,18 @@ pub(super) struct Segment {
     pub(super) bytes: u64,
 }
 
-/// All open segments by number: the commit worker changes them, readers look
-/// files up.
+/// All open segments by number. The commit worker modifies the map, and readers look up files in
+/// it.
 pub(super) type Segments = Arc<RwLock<BTreeMap<u64, Segment>>>;
 
-/// The log's folder.
+/// The log's directory.
 #[derive(Clone, Debug)]
 pub(super) struct Folder {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) path: PathBuf,
 }
 
-/// The names found in a folder.
+/// The segments and spares found in a directory.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     /// Numbers of segments, ascending.
@@ -48,8 +48,8 @@ const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
 const SUFFIX: &str = ".log";
 
-/// Name of a spare that was no segment yet. Segments count from 1, and become
-/// spares of their own number: so no two files ever want the same name.
+/// The number of a spare that has never been a segment. Segments are numbered from 1 and keep their
+/// number as spares, so file names never collide.
 pub(super) const NEW_SPARE: u64 = 0;
 
 impl Folder {
@@ -63,7 +63,7 @@ impl Folder {
             .join(format!("{SPARE_PREFIX}{number:016x}{SUFFIX}"))
     }
 
-    /// Lists segments and spares; other files are not the log's business.
+    /// Lists segments and spares, and ignores other files.
     pub(super) fn list(&self) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for name in self.disk.list(&self.path)? {
@@ -75,7 +75,7 @@ impl Folder {
         Ok(listing)
     }
 
-    /// Opens a segment and checks its header; against `identity` if given.
+    /// Opens a segment and validates its header, including against `identity` if given.
     pub(super) fn open(
         &self,
         number: u64,
@@ -112,7 +112,8 @@ impl Folder {
         ))
     }
 
-    /// Takes a segment's name away, oldest first: to a spare's or for good.
+    /// Renames a segment to a spare if `keep` is set, and deletes it otherwise. Call this for the
+    /// oldest segment first.
     pub(super) fn retire(&self, number: u64, keep: bool) -> Result<(), LogError> {
         let path = self.segment_path(number);
         if keep {
@@ -120,7 +121,7 @@ impl Folder {
         } else {
             self.disk.remove(&path)
         }
-        // Before the next one leaves: names must vanish in their order.
+        // Sync before retiring the next one: segments must disappear in order.
         .and_then(|()| self.disk.sync_dir(&self.path))
         .map_err(LogError::disk("retire a segment"))
     }
@@ -139,7 +140,7 @@ fn number_in(name: &str, prefix: &str) -> Option<u64> {
         .flatten()
 }
 
-/// A file on its way to be a segment.
+/// A file that is being preallocated as a segment.
 #[derive(Debug)]
 pub(super) struct Filling {
     file: Arc<dyn DiskFile>,
@@ -149,7 +150,7 @@ pub(super) struct Filling {
 }
 
 impl Filling {
-    /// Starts with the spare of this name, or with a new file.
+    /// Opens the spare with this number, creating it if necessary.
     pub(super) fn start(folder: &Folder, spare: u64, step_bytes: u64) -> Result<Self, LogError> {
         let begin = || {
             let file = folder
@@ -171,10 +172,9 @@ impl Filling {
         self.filled
     }
 
-    /// Writes some more zeros, never past `target`. Zeros and not a mere
-    /// length, since a sync into unwritten space has to sync the file
-    /// system's books as well. Synced in steps, so that no commit waits for
-    /// all of it.
+    /// Writes the next block of zeros, up to `target` at most. Setting the file length is not
+    /// enough, because syncing a write into unwritten space must also sync file system metadata.
+    /// Each step is synced separately, so that no commit waits for the whole file.
     pub(super) fn step(&mut self, target: u64) -> Result<(), LogError> {
         let step = target
             .saturating_sub(self.filled)
@@ -187,7 +187,7 @@ impl Filling {
         Ok(())
     }
 
-    /// Makes it the segment `number`.
+    /// Writes the header and renames the file to segment `number`.
     pub(super) fn finish(
         self,
         folder: &Folder,

@@ -1,12 +1,11 @@
-//! Gives batches their place: which segment is written, which comes next,
-//! which old ones may go.
+//! Segment allocation: tracks the active segment, prepares the next one, and reclaims old ones.
 
 use super::format::SEGMENT_HEADER_BYTES;
 use super::live_records::LiveRecords;
 use super::segment::{Filling, Folder, NEW_SPARE, Segment, Segments};
 use super::{LogError, LogIdentity, LogOptions};
 
-/// The segments, as the commit worker sees them.
+/// The commit worker's segment allocator.
 pub(super) struct Room {
     folder: Folder,
     identity: LogIdentity,
@@ -14,15 +13,14 @@ pub(super) struct Room {
     segments: Segments,
     active: Segment,
     filling: Option<Filling>,
-    /// Names of files that may be filled again.
+    /// Numbers of the spare files available for reuse.
     spares: Vec<u64>,
-    /// Preparing ahead failed: not tried again before it must succeed.
+    /// Set when background preallocation fails. It is not retried until the segment is needed.
     ahead_failed: bool,
 }
 
 impl Room {
-    /// Room in a folder whose `segments` are open; `active` is the one in
-    /// which the next batch goes.
+    /// Creates an allocator over the open `segments`. The next batch goes to `active`.
     pub(super) fn new(
         folder: Folder,
         identity: LogIdentity,
@@ -55,12 +53,12 @@ impl Room {
         filling.finish(folder, identity, 1)
     }
 
-    /// The segment in which batches go.
+    /// The segment that receives new batches.
     pub(super) fn active(&self) -> &Segment {
         &self.active
     }
 
-    /// The oldest segment in which anything is alive, or the active one.
+    /// The oldest segment with live records, or else the active segment.
     pub(super) fn first_needed(&self, live: &LiveRecords) -> u64 {
         let segments = self.segments.read();
         let mut old = segments
@@ -75,8 +73,7 @@ impl Room {
         self.segments.read().len()
     }
 
-    /// Makes the next segment that has `bytes` behind its header the active
-    /// one.
+    /// Advances to the next segment that has `bytes` of space after its header.
     pub(super) fn advance(&mut self, bytes: u64) -> Result<(), LogError> {
         loop {
             let next = self.segments.read().get(&(self.active.number + 1)).cloned();
@@ -84,15 +81,15 @@ impl Room {
                 Some(next) => next,
                 None => self.prepare_next(bytes)?,
             };
-            // One that was prepared by an earlier start may be too small.
+            // A segment prepared before a restart may be too small.
             if SEGMENT_HEADER_BYTES + bytes <= self.active.bytes {
                 return Ok(());
             }
         }
     }
 
-    /// Prepares the next segment now, as large as it is filled already if
-    /// that will do: a commit waits.
+    /// Prepares the next segment immediately. A commit is waiting, so the file is not filled
+    /// further if it is already large enough.
     fn prepare_next(&mut self, bytes: u64) -> Result<Segment, LogError> {
         let mut filling = match self.filling.take() {
             Some(filling) => filling,
@@ -123,18 +120,18 @@ impl Room {
         Ok(segment)
     }
 
-    /// Whether the next segment should be prepared, now that the active one
-    /// is used up to `offset`.
+    /// Whether to start preparing the next segment, given that the active one is used up to
+    /// `offset`.
     pub(super) fn wants_preparing(&self, offset: u64) -> bool {
-        /// The active segment is left alone until this part of it is used.
+        /// Preparation starts once `1 / USED_DIVISOR` of the active segment is used.
         const USED_DIVISOR: u64 = 4;
         !self.ahead_failed
             && offset >= self.active.bytes / USED_DIVISOR
             && !self.segments.read().contains_key(&(self.active.number + 1))
     }
 
-    /// Does one step of preparing the next segment. A failure here concerns
-    /// nothing that was promised; it counts when the segment is needed.
+    /// Performs one step of preparing the next segment. A failure here affects no acknowledged
+    /// data, and is fatal only if it recurs when the segment is needed.
     pub(super) fn prepare_step(&mut self) {
         if let Err(error) = self.try_prepare_step() {
             tracing::warn!(%error, "cannot prepare the log's next segment ahead");
@@ -159,9 +156,8 @@ impl Room {
         Ok(())
     }
 
-    /// Takes back the segments before `first_needed`, the oldest first. A
-    /// synced batch must have said that they are not needed any more: so one
-    /// that is needed and missing is noticed.
+    /// Reclaims the segments before `first_needed`, oldest first. A synced batch must already
+    /// record that they are unneeded, so that recovery can detect the loss of a needed segment.
     pub(super) fn take_back(&mut self, first_needed: u64) -> Result<(), LogError> {
         let free: Vec<u64> = self
             .segments
@@ -180,9 +176,8 @@ impl Room {
         Ok(())
     }
 
-    /// The oldest segment, if what is alive in it should be moved: there are
-    /// too many segments, and at least half of the log is dead, so that
-    /// moving gains more than it costs.
+    /// Returns the oldest segment if it should be compacted: there are too many segments, and at
+    /// least half of the log is dead, so that compaction frees more than it writes.
     pub(super) fn wants_moving(&self, live: &LiveRecords) -> Option<u64> {
         let segments = self.segments.read();
         let old: u64 = segments
