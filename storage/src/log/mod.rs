@@ -74,6 +74,7 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// Completion callback. The commit worker calls it once, after the sync that covers the request, or
-/// with the error that prevented the sync. Must not block.
+/// Completion callback, called exactly once. The commit worker calls it after the sync that covers
+/// the request, or with the error that prevented the sync. If the request is rejected immediately,
+/// it runs on the caller's thread. Must not block.
 pub type Done = Box<dyn FnOnce(Result<(), Arc<LogError>>) + Send>;
