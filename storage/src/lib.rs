@@ -1,6 +1,6 @@
-//! The node's own storage: the disk seam, the log, the engine.
+//! A node's local storage: the disk abstraction, the write-ahead log, and the storage engine.
 //!
-//! Nothing here knows Raft, keyspaces or the network.
+//! This crate knows nothing of Raft, keyspaces or the network.
 
 pub mod disk;
 pub mod engine;

@@ -1,4 +1,4 @@
-//! Work that waits for the disk, done where it holds up no other task.
+//! Runs blocking disk I/O without stalling other async tasks.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::{Disk, Doorbell, Next, Worker};
 
-/// A worker of one step.
+/// A worker that runs one closure and stops.
 struct Errand<F>(Option<F>);
 
 impl<F: FnOnce() + Send> Worker for Errand<F> {
@@ -19,11 +19,12 @@ impl<F: FnOnce() + Send> Worker for Errand<F> {
     }
 }
 
-/// Does `work` as a disk's background workers do theirs: not on the caller's thread, which may be one of a
-/// runtime's. It goes on if the caller stops waiting. `None`: it has panicked.
+/// Runs `work` on one of the disk's background workers instead of the caller's thread, which may
+/// belong to an async runtime. The work continues if the caller stops waiting. Returns `None` if it
+/// panicked.
 ///
 /// # Errors
-/// No worker can be started.
+/// The worker cannot be started.
 pub async fn apart<T: Send + 'static>(
     disk: &dyn Disk,
     name: &str,
@@ -35,11 +36,11 @@ pub async fn apart<T: Send + 'static>(
     Ok(outcome.await.ok())
 }
 
-/// Does `work`, which may wait, on the caller's thread. If that is one of a runtime's, another thread takes
-/// over its other tasks meanwhile, which costs some tens of microseconds.
+/// Runs the possibly blocking `work` on the current thread. On a multi-threaded runtime, another
+/// thread takes over this thread's other tasks, which costs tens of microseconds.
 ///
-/// One thread that waits can silence a whole node: the idle ones of a runtime do not look after sockets and
-/// timers in its place.
+/// Without this, one blocked thread can stall a whole node, because the runtime's idle threads do
+/// not poll sockets and timers in its place.
 pub(crate) fn waiting<T>(work: impl FnOnce() -> T) -> T {
     if has_other_tasks() {
         tokio::task::block_in_place(work)
@@ -48,7 +49,8 @@ pub(crate) fn waiting<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Whether this thread is of a runtime that can do without it. A simulation's cannot.
+/// Whether this thread belongs to a multi-threaded runtime, which can move its tasks to another
+/// thread. Simulations are single-threaded.
 pub(super) fn has_other_tasks() -> bool {
     Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
 }

@@ -1,4 +1,4 @@
-//! A lock whose holder may wait for the disk.
+//! A mutex whose holder may block on disk I/O.
 
 use std::time::Duration;
 
@@ -6,21 +6,21 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::waiting;
 
-/// A holder that takes longer does more than work in memory.
+/// A holder that takes longer than this is probably blocked on I/O.
 const BRIEF: Duration = Duration::from_millis(2);
 
-/// A mutex that is held across reads or writes of the disk. Who waits for it for more than a moment has
-/// another thread take over the other tasks of its runtime, as the holder has.
+/// A mutex that may be held across disk I/O. A thread that waits for it more than briefly hands its
+/// other async tasks to another thread, as the holder does.
 #[derive(Debug, Default)]
 pub struct DiskMutex<T>(Mutex<T>);
 
 impl<T> DiskMutex<T> {
-    /// One that nobody holds.
+    /// Creates an unlocked mutex.
     pub fn new(value: T) -> Self {
         Self(Mutex::new(value))
     }
 
-    /// Waits until nobody else holds it.
+    /// Blocks until the lock is acquired.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         let soon = self.0.try_lock_for(BRIEF);
         soon.unwrap_or_else(|| waiting(|| self.0.lock()))

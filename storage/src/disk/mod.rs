@@ -1,11 +1,10 @@
-//! The disk seam: the one way storage reaches files, folders and threads.
+//! The disk abstraction: the only way for storage code to access files, directories and threads.
 //!
-//! [`Disk`] and [`DiskFile`] are what the log and the engine see; [`RealDisk`]
-//! is the operating system, [`SimDisk`] a memory-only disk that can lose what
-//! was not synced, and [`FaultDisk`] a real one that does the same to a process
-//! that is killed. The seam also starts the background workers ([`Worker`]),
-//! since who waits for a disk decides how the waiting is done: a thread for a
-//! real one, a task for a simulated one. No file format lives here.
+//! The log and the engine use the traits [`Disk`] and [`DiskFile`]. [`RealDisk`] calls the
+//! operating system. [`SimDisk`] is an in-memory disk that can lose unsynced data. [`FaultDisk`] is
+//! a real disk that loses unsynced data when its process is killed. The disk also starts background
+//! workers ([`Worker`]), because it determines how they wait: on a thread for a real disk, in a
+//! task for a simulated one. This module defines no file formats.
 
 mod errand;
 pub mod fault;
@@ -28,57 +27,57 @@ pub use real::RealDisk;
 pub use sim::SimDisk;
 pub use worker::{Doorbell, Next, Worker, WorkerHandle};
 
-/// How [`Disk::open`] treats a file that exists already, or does not.
+/// How [`Disk::open`] handles an existing or missing file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// The file must not exist; it is created empty.
     CreateNew,
-    /// The file is created empty where it does not exist.
+    /// The file is created empty if it does not exist.
     OpenOrCreate,
     /// The file must exist; it is opened for reading and writing.
     Existing,
-    /// The file must exist; it is opened for reading alone.
+    /// The file must exist; it is opened read-only.
     ReadOnly,
 }
 
-/// Proof of having a folder to oneself; the folder is free again when it is
-/// dropped (or the process ends, however it ends).
+/// An exclusive lock on a directory. It is released when dropped, or when the process exits for any
+/// reason.
 pub trait FolderLock: Send + Sync + Debug {}
 
-/// A disk: folders, names, files, and the workers that wait for it.
+/// A disk: its directories and files, and the workers that perform I/O on it.
 ///
-/// A name that was created, renamed or removed survives a power cut only after
-/// [`Disk::sync_dir`] of its folder; bytes only after [`DiskFile::sync_data`].
+/// A create, rename or remove survives a power failure only after [`Disk::sync_dir`] on its
+/// directory, and file contents only after [`DiskFile::sync_data`].
 pub trait Disk: Send + Sync + Debug {
-    /// Creates a folder and its parents where they are missing, durably.
+    /// Durably creates a directory and any missing parents.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Names of the files (not the folders) in `dir`, sorted.
+    /// Lists the files in `dir`, sorted by name. Omits subdirectories.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Renames a file within its folder, replacing what has the new name.
+    /// Renames a file within its directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in `dir` durable.
+    /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Whether a file or folder of this name exists.
+    /// Whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
-    /// Takes a folder for this process alone (an advisory lock on a file named
-    /// `LOCK` in it). Fails with [`io::ErrorKind::WouldBlock`] if it is taken.
+    /// Locks a directory exclusively, with an advisory lock on the file `LOCK` in it. Fails with
+    /// [`io::ErrorKind::WouldBlock`] if it is already locked.
     fn lock_folder(&self, dir: &Path) -> io::Result<Box<dyn FolderLock>>;
 
     /// Starts a background worker that is woken by `bell`.
     ///
-    /// A real disk gives it a thread called `name`, a simulated one a task of
-    /// the current tokio runtime (a thread where there is none).
+    /// A real disk runs it on a thread called `name`. A simulated disk runs it as a task on the
+    /// current tokio runtime, or on a thread if there is no runtime.
     fn spawn(
         &self,
         name: &str,
@@ -86,15 +85,15 @@ pub trait Disk: Send + Sync + Debug {
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle>;
 
-    /// Has the calling worker take the processors only as far as others leave them, for the rest of its life.
-    /// Only a worker with a thread of its own does.
+    /// Permanently lowers the CPU priority of the calling worker. Has an effect only if the worker
+    /// has its own thread.
     fn give_way(&self) {}
 
-    /// Time since some fixed moment, for measuring how long the disk takes.
+    /// Monotonic time since an arbitrary origin, for measuring disk latency.
     fn elapsed(&self) -> Duration;
 
-    /// Replaces a small file as a whole: after a power cut it has either its
-    /// old content or all of `data`. Durable when this returns.
+    /// Atomically replaces a small file: after a power failure it holds either its old contents or
+    /// all of `data`. The change is durable when this returns.
     fn write_atomically(&self, path: &Path, data: &[u8]) -> io::Result<()> {
         let (dir, temporary) = temporary_beside(path)?;
         let file = self.open(&temporary, OpenMode::OpenOrCreate)?;
@@ -105,7 +104,7 @@ pub trait Disk: Send + Sync + Debug {
         self.sync_dir(dir)
     }
 
-    /// Reads a small file whole.
+    /// Reads an entire small file.
     fn read_whole(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenMode::ReadOnly)?;
         let len = usize::try_from(file.len()?).map_err(io::Error::other)?;
@@ -125,27 +124,27 @@ pub trait DiskFile: Send + Sync + Debug {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `buffer` from `offset`; [`io::ErrorKind::UnexpectedEof`] if the
-    /// file ends before.
+    /// Fills `buffer` from `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too
+    /// short.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of `data` at `offset`, lengthening the file where needed.
+    /// Writes all of `data` at `offset`, extending the file if necessary.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes zeros for real, ahead of data that is to come in small pieces.
+    /// Preallocates space by writing zeros, for data that will arrive in small writes.
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         self.write_at(zeros, offset)
     }
 
-    /// Cuts the file, or lengthens it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Makes bytes and length durable. A failure is final: what was written
-    /// since the last success may be lost, and no retry can tell.
+    /// Makes the contents and length durable. A failure is fatal: data written since the last
+    /// successful sync may be lost, and a retry cannot detect that.
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// The name under which [`Disk::write_atomically`] prepares a file.
+/// Returns the directory and the temporary path that [`Disk::write_atomically`] uses.
 fn temporary_beside(path: &Path) -> io::Result<(&Path, std::path::PathBuf)> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));

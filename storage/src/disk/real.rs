@@ -1,7 +1,7 @@
 //! The operating system's disk.
 //!
-//! Thin on purpose: every method is one or two system calls. While one waits for the disk, a node's other
-//! tasks go on: see [`waiting`].
+//! This is deliberately a thin wrapper: each method is one or two system calls. A node's other
+//! tasks keep running while a call blocks; see [`waiting`].
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -14,11 +14,12 @@ use super::errand::{has_other_tasks, waiting};
 use super::worker::spawn_thread;
 use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle};
 
-/// Name of the file whose lock stands for its folder's.
+/// The file that is locked to lock its directory.
 const LOCK_FILE: &str = "LOCK";
-/// One write of zeros ahead of data: a page.
+/// Size of each preallocation write: one page.
 const FILL_WRITE_BYTES: usize = 4096;
-/// A tenth of a busy thread's share: enough to come to an end, since flushes may wait for that.
+/// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
+/// may be waiting for it.
 #[cfg(target_os = "linux")]
 const GIVING_WAY_NICENESS: i32 = 10;
 
@@ -27,7 +28,7 @@ const GIVING_WAY_NICENESS: i32 = 10;
 pub struct RealDisk;
 
 impl RealDisk {
-    /// The operating system's disk, ready to be shared.
+    /// Returns the real disk as a shared trait object.
     pub fn shared() -> Arc<dyn Disk> {
         Arc::new(Self)
     }
@@ -43,7 +44,7 @@ impl Disk for RealDisk {
             self.create_dir_all(parent)?;
         }
         match std::fs::create_dir(dir) {
-            // Somebody else was faster; the name is there, which is the point.
+            // Created concurrently, which is fine.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
             other => other?,
         }
@@ -69,7 +70,7 @@ impl Disk for RealDisk {
         for entry in std::fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                // Names that are not Unicode are none of ours.
+                // Quorate never creates names that are not Unicode, so skip them.
                 names.extend(entry.file_name().into_string().ok());
             }
         }
@@ -116,10 +117,10 @@ impl Disk for RealDisk {
         spawn_thread(name, bell, worker)
     }
 
-    /// Elsewhere a priority is that of the whole process.
+    /// Linux only: on other systems the priority applies to the whole process.
     #[cfg(target_os = "linux")]
     fn give_way(&self) {
-        // Where it is not allowed, the work is done all the same.
+        // If this is not permitted, the work runs at normal priority.
         let _ = rustix::process::nice(GIVING_WAY_NICENESS);
     }
 
@@ -129,7 +130,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// The lock is the open file's: the system drops it with the last handle.
+/// The lock belongs to the open file, and the OS releases it when the last handle is closed.
 #[derive(Debug)]
 struct RealLock {
     _file: File,
@@ -142,14 +143,14 @@ struct RealFile {
     file: File,
 }
 
-/// What came of a read that must not wait for the disk.
+/// The outcome of a non-blocking read from the page cache.
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
 enum Cached {
-    /// It is done.
+    /// All bytes were read.
     Whole,
-    /// Some or all of it is on the disk alone.
+    /// Some bytes are not cached.
     Lacking,
-    /// The system, or the file system, has no such reads.
+    /// The OS or file system does not support non-blocking reads.
     Unknown,
 }
 
@@ -182,7 +183,7 @@ impl DiskFile for RealFile {
         if !has_other_tasks() {
             return self.file.read_exact_at(buffer, offset);
         }
-        // Most reads find their pages in memory, and are done sooner than a thread is handed over.
+        // Most reads hit the page cache and take less time than handing tasks to another thread.
         match self.read_cached(buffer, offset) {
             Cached::Whole => Ok(()),
             Cached::Lacking => waiting(|| self.file.read_exact_at(buffer, offset)),
@@ -194,8 +195,9 @@ impl DiskFile for RealFile {
         waiting(|| self.file.write_all_at(data, offset))
     }
 
-    /// Page by page: what is written in one large piece becomes one large folio of the page cache,
-    /// and each small write into it then counts as one of its whole size (measured: 1 MiB for 1 KiB).
+    /// Writes one page at a time. One large write creates a large folio in the page cache, and each
+    /// later small write to it is then accounted at the folio's full size (measured: 1 MiB for 1
+    /// KiB).
     fn fill(&self, zeros: &[u8], offset: u64) -> io::Result<()> {
         let mut at = offset;
         for page in zeros.chunks(FILL_WRITE_BYTES) {
@@ -220,7 +222,8 @@ mod tests {
 
     use super::*;
 
-    /// A named pipe is a disk that answers only once another task has opened its other end.
+    /// A named pipe stands in for a slow disk: opening it blocks until another task opens the other
+    /// end.
     #[test]
     fn other_tasks_go_on_while_one_waits_for_the_disk() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
-//! Background workers of the disk seam: what they are, how they are woken.
+//! Background disk workers, and how they are woken.
 //!
-//! A worker is a state machine with one `step`; it never sleeps or waits by
-//! itself, so the same code runs on a thread and, in simulation, as a task.
+//! A worker is a state machine with a single `step` method. It never sleeps or waits itself, so the
+//! same code runs on a thread in production and as a task in simulation.
 
 use std::io;
 use std::sync::Arc;
@@ -11,27 +11,27 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 
-/// What a worker wants after a step.
+/// When to run a worker's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Another step at once.
+    /// Immediately.
     Again,
-    /// Another step when the bell rings.
+    /// When the bell rings.
     Wait,
-    /// Another step when the bell rings, or after this time.
+    /// When the bell rings, or after this timeout.
     WaitAtMost(Duration),
-    /// No further step.
+    /// Never: the worker has finished.
     Stop,
 }
 
-/// A background activity in steps. Dropped when it has stopped.
+/// A background job that runs in steps. It is dropped when it stops.
 pub trait Worker: Send {
-    /// Does one piece of work. May block on the disk, on nothing else.
+    /// Performs one unit of work. May block only on disk I/O.
     fn step(&mut self) -> Next;
 }
 
-/// Wakes a waiting worker. A ring is never lost: one that falls into a step
-/// leads to another step. Cloning gives another handle of the same bell.
+/// Wakes a waiting worker. Wakeups are never lost: a ring during a step causes another step. Clones
+/// share the same bell.
 #[derive(Clone, Debug, Default)]
 pub struct Doorbell {
     inner: Arc<Bell>,
@@ -46,24 +46,24 @@ struct Bell {
 }
 
 impl Doorbell {
-    /// A bell that nobody has rung.
+    /// Creates a bell with no pending wakeup.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Asks for another step. Cheap when already rung.
+    /// Requests another step. Cheap if a wakeup is already pending.
     pub fn ring(&self) {
         if self.inner.rung.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Under the lock, so that it cannot fall between a thread's look at
-        // the flag and its going to sleep.
+        // Take the lock, so that the notification cannot fall between a thread's check of the flag
+        // and its wait.
         drop(self.inner.lock.lock());
         self.inner.for_thread.notify_one();
         self.inner.for_task.notify_one();
     }
 
-    /// Takes note of all rings so far; the step that follows serves them.
+    /// Clears the pending wakeup, which the following step handles.
     fn answer(&self) {
         self.inner.rung.swap(false, Ordering::AcqRel);
     }
@@ -89,13 +89,13 @@ impl Doorbell {
         };
         match at_most {
             None => rung.await,
-            // Both outcomes mean the same: another step.
+            // A ring and a timeout both lead to another step.
             Some(time) => drop(tokio::time::timeout(time, rung).await),
         }
     }
 }
 
-/// Lets its owner wait for a worker's end.
+/// A handle for waiting until a worker has stopped.
 #[derive(Clone, Debug)]
 pub struct WorkerHandle {
     ended: watch::Receiver<bool>,
@@ -140,8 +140,8 @@ pub(super) fn spawn_thread(
     Ok(WorkerHandle { ended })
 }
 
-/// Runs a worker as a task of `runtime`. After each step the task sleeps for
-/// what `latency` says the step's disk work took.
+/// Runs a worker as a task on `runtime`. After each step, the task sleeps for the simulated disk
+/// latency that `latency` returns.
 pub(super) fn spawn_task(
     runtime: &tokio::runtime::Handle,
     bell: Doorbell,
@@ -152,7 +152,7 @@ pub(super) fn spawn_task(
     runtime.spawn(async move {
         loop {
             bell.answer();
-            // Others' work on this thread is none of this worker's time.
+            // Discard latency that other tasks incurred on this thread.
             let _ = latency();
             let next = worker.step();
             let spent = latency();

@@ -1,38 +1,39 @@
-//! What was written to one file and not synced: kept in memory in sectors, over what the file
-//! really holds. Killing the process is then what a power cut is to a disk.
+//! Buffers a file's unsynced writes in memory, sector by sector, as an overlay on the real file.
+//! Killing the process then has the effect of a power failure.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use crate::disk::DiskFile;
 
-/// What a disk writes as a whole or not at all, bytes.
+/// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const SECTOR: usize = SECTOR_BYTES as usize;
 
-/// A sector as it is seen.
+/// A buffered sector, as readers see it.
 #[derive(Clone, Debug)]
 struct Sector {
     bytes: Box<[u8; SECTOR]>,
-    /// A sync that was to write it has failed: it is seen on, and never written, as in a system's
+    /// Set if a sync of this sector failed. It stays readable but is never written, as in the OS
     /// page cache.
     doomed: bool,
 }
 
-/// One file's unsynced part.
+/// The unsynced state of one file.
 #[derive(Debug)]
 pub(super) struct Held {
-    /// The file's length as it is seen.
+    /// The file length that readers see.
     len: u64,
-    /// Its real length.
+    /// The length of the real file.
     real_len: u64,
-    /// Real bytes from here on are gone as it is seen: the file was cut since the last sync.
+    /// Set if the file was truncated since the last sync. Real bytes from this offset on are
+    /// hidden.
     floor: Option<u64>,
     sectors: BTreeMap<u64, Sector>,
 }
 
 impl Held {
-    /// Of a file of so many bytes, of which all were synced.
+    /// Creates the state for a fully synced file of `len` bytes.
     pub(super) fn new(len: u64) -> Self {
         Self {
             len,
@@ -46,12 +47,12 @@ impl Held {
         self.len
     }
 
-    /// Bytes that a power cut would drop, in whole sectors.
+    /// Bytes that a power failure would lose, in whole sectors.
     pub(super) fn bytes(&self) -> u64 {
         self.sectors.len() as u64 * SECTOR_BYTES
     }
 
-    /// Reads what is seen.
+    /// Reads the real file, overlaid with the buffered sectors.
     pub(super) fn read(
         &self,
         real: &dyn DiskFile,
@@ -75,7 +76,7 @@ impl Held {
         Ok(())
     }
 
-    /// Reads what is really there, with zeros behind it.
+    /// Reads the real file, padding with zeros past its end.
     fn read_real(&self, real: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let there = self.floor.unwrap_or(self.real_len).min(self.real_len);
         let there = there.saturating_sub(offset).min(buffer.len() as u64);
@@ -88,7 +89,7 @@ impl Held {
         }
     }
 
-    /// Takes a write; gives the numbers of its sectors.
+    /// Buffers a write and returns the numbers of the affected sectors.
     pub(super) fn write(
         &mut self,
         real: &dyn DiskFile,
@@ -120,7 +121,7 @@ impl Held {
         Ok(touched)
     }
 
-    /// Cuts or lengthens the file, as it is seen.
+    /// Truncates or extends the file as readers see it.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
             if len < self.floor.unwrap_or(self.real_len) {
@@ -134,8 +135,8 @@ impl Held {
         self.len = len;
     }
 
-    /// Writes a sector ahead of any sync, as a system does when it likes; not while a cut of the
-    /// file waits, since that would come after it.
+    /// Writes one sector to the real file before any sync, like OS writeback. Does nothing while a
+    /// truncation is pending, because the truncation would then be applied after the write.
     pub(super) fn write_back(&mut self, real: &dyn DiskFile, number: u64) -> io::Result<()> {
         let sound = self.sectors.get(&number).filter(|sector| !sector.doomed);
         let Some(sector) = sound.filter(|_| self.floor.is_none()).cloned() else {
@@ -153,7 +154,7 @@ impl Held {
         Ok(())
     }
 
-    /// Hands everything to the file, and has that synced.
+    /// Writes the buffered changes to the real file and syncs it.
     pub(super) fn sync(&mut self, real: &dyn DiskFile) -> io::Result<()> {
         if let Some(floor) = self.floor.filter(|floor| *floor < self.real_len) {
             real.set_len(floor)?;
@@ -184,7 +185,7 @@ impl Held {
         Ok(())
     }
 
-    /// A sync has failed: what it was to write never will be.
+    /// Records a failed sync: the buffered sectors will never be written.
     pub(super) fn doom(&mut self) {
         for sector in self.sectors.values_mut() {
             sector.doomed = true;

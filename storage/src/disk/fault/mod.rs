@@ -1,10 +1,10 @@
-//! The operating system's disk with faults on demand, for processes that are tested from outside.
+//! The real disk with fault injection, for black-box tests of real processes.
 //!
-//! What is written and not synced stays in this process's memory, so that killing it is a power
-//! cut: exactly what no sync has covered is lost, but for sectors that reached the disk early.
-//! A file beside the data says how the disk is slow, full or failing now. Names are another
-//! matter: creations, renames and removals take effect at once, as on a disk whose journal is
-//! always first. What it means when names are lost, too, is the simulated disk's part.
+//! Unsynced writes stay in the process's memory, so killing the process simulates a power failure:
+//! all unsynced data is lost, except sectors that were written back early. A control file specifies
+//! whether the disk is currently slow, full or failing. Directory operations (create, rename,
+//! remove) take effect immediately, as if the file system journal were always written first. Only
+//! the simulated disk models the loss of directory entries.
 
 mod held;
 mod orders;
@@ -23,22 +23,25 @@ use self::held::Held;
 use self::orders::Desk;
 use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, RealDisk, Worker, WorkerHandle};
 
-/// What a disk that is broken answers a sync.
+/// `EIO`, which a failing sync returns.
 const IO_ERROR: i32 = 5;
 
-/// Where a faulty disk with this file of orders tells what it holds and what it has done.
+/// The path of the tally file for the control file `orders`. The disk reports its buffered bytes
+/// and injected faults there.
 pub fn tally_path(orders: &Path) -> PathBuf {
     let mut name = OsString::from(orders);
     name.push(".tally");
     PathBuf::from(name)
 }
 
-/// A real disk that holds back what is not synced, and fails on demand.
+/// A real disk that buffers unsynced writes in memory and injects faults on demand.
 ///
-/// Orders are words, each on a line of its own: `sync-ms N` (each sync takes so much longer),
-/// `full` (nothing can be written, created or lengthened), `sync-error` (each sync fails, and what
-/// it was to write is never written), `write-back N` (so many percent of the sectors reach the
-/// disk before any sync).
+/// The control file has one order per line:
+///
+/// - `sync-ms N`: each sync takes N ms longer.
+/// - `full`: files cannot be written, created or extended.
+/// - `sync-error`: each sync fails, and its data is never written.
+/// - `write-back N`: N percent of written sectors reach the disk before any sync.
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
     shared: Arc<Shared>,
@@ -51,22 +54,23 @@ struct Shared {
     files: Mutex<HashMap<PathBuf, Arc<Contents>>>,
 }
 
-/// One file, whoever has it open.
+/// The state of one file, shared by all its open handles.
 #[derive(Debug)]
 struct Contents {
     real: Arc<dyn DiskFile>,
     held: Mutex<Held>,
-    /// It has a name; what is held of a file without one is nobody's loss. Changed under `held`.
+    /// Whether the file still has a directory entry. Buffered bytes of an unlinked file are not
+    /// counted. Changed only while `held` is locked.
     is_named: AtomicBool,
 }
 
 impl FaultDisk {
-    /// A disk that takes its orders from a file. Which sectors reach the disk early follows from
-    /// the seed and from what is written.
+    /// Creates a disk controlled by the file `orders`. The seed and the sequence of writes
+    /// determine which sectors are written back early.
     ///
     /// # Errors
     ///
-    /// The tally beside the file cannot be written.
+    /// The tally file cannot be created.
     pub fn new(orders: &Path, seed: u64) -> io::Result<Self> {
         let shared = Shared {
             real: RealDisk,
@@ -83,7 +87,7 @@ impl FaultDisk {
         io::Error::from(io::ErrorKind::StorageFull)
     }
 
-    /// A file leaves: nothing of it is held any more.
+    /// Stops counting the buffered bytes of a removed or replaced file.
     fn forget(&self, gone: Option<Arc<Contents>>) {
         if let Some(gone) = gone {
             let held = gone.held.lock();
@@ -112,7 +116,7 @@ impl Disk for FaultDisk {
         let contents = match known {
             Some(contents) => contents,
             None => {
-                // Others may write to what is opened for reading here.
+                // Open read-write even for a reader, because writers share this handle.
                 let real = self.shared.real.open(
                     path,
                     match mode {
@@ -191,7 +195,7 @@ impl Disk for FaultDisk {
 }
 
 impl FaultDisk {
-    /// What comes before each sync: slowness, or failure.
+    /// Injects the configured delay or failure before a sync.
     fn before_sync(&self) -> io::Result<()> {
         let desk = &self.shared.desk;
         let orders = desk.orders();
@@ -226,7 +230,7 @@ impl FaultFile {
         }
     }
 
-    /// Does something with what is held, and has it counted.
+    /// Modifies the buffered state and updates the count of buffered bytes.
     fn change<T>(
         &self,
         work: impl FnOnce(&mut Held, &dyn DiskFile) -> io::Result<T>,
@@ -253,7 +257,7 @@ impl DiskFile for FaultFile {
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.check_writable()?;
-        // A plain file does not grow by it either, however far behind its end.
+        // An empty write does not extend a real file either, even past its end.
         if data.is_empty() {
             return Ok(());
         }
@@ -277,7 +281,8 @@ impl DiskFile for FaultFile {
         })
     }
 
-    /// Slowness comes first, while writes and reads go on and a power cut still drops it all.
+    /// The delay comes first. During it, reads and writes continue, and a power failure still loses
+    /// all unsynced data.
     fn sync_data(&self) -> io::Result<()> {
         let before = self.disk.before_sync();
         self.change(|held, real| match before {

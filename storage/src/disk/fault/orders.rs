@@ -1,5 +1,5 @@
-//! What a faulty disk is told to do, by a file that is looked at before each write and sync, and
-//! what it tells of itself, in a file beside that one: the process may be killed at any time.
+//! The control file of a faulty disk, which is read before each write and sync, and the tally file
+//! next to it. The tally is kept in a file because the process may be killed at any time.
 
 use std::fs::File;
 use std::io;
@@ -12,24 +12,25 @@ use parking_lot::Mutex;
 
 use crate::disk::sim::Dice;
 
-/// Longer than a tally ever is: a shorter one leaves nothing of a longer one behind.
+/// Every tally is padded to this size, so that it completely overwrites the previous one.
 const TALLY_BYTES: usize = 128;
 
-/// What is wrong with the disk now.
+/// The faults currently in effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Orders {
-    /// Each sync takes so much longer.
+    /// Extra latency of each sync.
     pub(super) sync_slower: Duration,
-    /// Nothing more fits.
+    /// Whether the disk is out of space.
     pub(super) full: bool,
-    /// Syncs fail.
+    /// Whether syncs fail.
     pub(super) sync_error: bool,
-    /// So many of a hundred sectors reach the disk before any sync.
+    /// Percentage of written sectors that reach the disk before any sync.
     pub(super) write_back_percent: u64,
 }
 
 impl Orders {
-    /// Words that nobody knows are passed over: whoever writes them looks at the tally.
+    /// Parses a control file. Unknown orders are ignored; the test checks the tally to see whether
+    /// a fault took effect.
     fn read(text: &str) -> Self {
         let mut orders = Self::default();
         for line in text.lines() {
@@ -48,7 +49,7 @@ impl Orders {
     }
 }
 
-/// The two files.
+/// The control file, and the tally file with its counters.
 #[derive(Debug)]
 pub(super) struct Desk {
     path: PathBuf,
@@ -75,12 +76,12 @@ impl Desk {
         Ok(desk)
     }
 
-    /// What holds now. A file that is not there orders nothing.
+    /// Reads the current orders. A missing file means no faults.
     pub(super) fn orders(&self) -> Orders {
         Orders::read(&std::fs::read_to_string(&self.path).unwrap_or_default())
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns true with a probability of `percent` percent.
     pub(super) fn percent(&self, percent: u64) -> bool {
         self.dice.lock().percent(percent)
     }
@@ -90,7 +91,7 @@ impl Desk {
         self.tell();
     }
 
-    /// A file's held bytes were so many before, and are so many now.
+    /// Records that a file's buffered bytes changed from `before` to `now`.
     pub(super) fn holds(&self, before: u64, now: u64) {
         if before == now {
             return;
@@ -100,7 +101,7 @@ impl Desk {
         self.tell();
     }
 
-    /// The tally is for whoever makes the faults; a disk that cannot tell is still one.
+    /// Writes the tally. Only the test reads it, so a failure is not a disk error.
     fn tell(&self) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut text = format!(

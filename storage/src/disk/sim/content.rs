@@ -1,14 +1,14 @@
-//! One simulated file's bytes, and one simulated folder's names: as they are
-//! seen now, as they are durable, and what lies between the two.
+//! The contents of a simulated file and the entries of a simulated directory. Each has a visible
+//! state, a durable state, and the unsynced changes between them.
 
 use std::collections::BTreeMap;
 
 use quorate_types::dice::Dice;
 
-/// What a disk writes as a whole or not at all, in bytes.
+/// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
 
-/// A change of a file that no sync has covered.
+/// An unsynced change to a file.
 #[derive(Clone, Debug)]
 enum FileChange {
     Write { offset: usize, data: Vec<u8> },
@@ -37,7 +37,7 @@ impl FileChange {
         }
     }
 
-    /// The sectors whose bytes this changes, of a file that ends at `end`.
+    /// The sectors that this change affects in a file that ends at `end`.
     fn sectors(&self, end: usize) -> std::ops::Range<usize> {
         match self {
             Self::Write { data, .. } if data.is_empty() => 0..0,
@@ -48,8 +48,7 @@ impl FileChange {
         }
     }
 
-    /// Applies what of this change falls into the sector that starts at
-    /// `start`.
+    /// Applies the part of this change that falls in the sector at offset `start`.
     fn apply_to_sector(&self, sector: &mut [u8], start: usize) {
         match self {
             Self::Write { offset, data } => {
@@ -103,14 +102,14 @@ impl Content {
         }
     }
 
-    /// Forgets that anything was unsynced: no later sync makes it durable, though it is seen until
-    /// the power goes. Lengths stay: they are the file system's, and in its journal.
+    /// Discards the unsynced changes: they stay visible until a power failure, but no later sync
+    /// makes them durable. The length is kept, because the file system journals it.
     pub(super) fn lose_unsynced(&mut self) {
         self.unsynced.clear();
         self.durable.resize(self.live.len(), 0);
     }
 
-    /// Flips a bit in what is seen and in what is durable.
+    /// Flips a bit in both the visible and the durable state.
     pub(super) fn flip_bit(&mut self, offset: usize, bit: u8) {
         for bytes in [&mut self.live, &mut self.durable] {
             if let Some(byte) = bytes.get_mut(offset) {
@@ -119,7 +118,7 @@ impl Content {
         }
     }
 
-    /// What a power cut leaves: all, nothing, or a mix of what was unsynced.
+    /// Simulates a power failure, which keeps all, none or some of the unsynced changes.
     pub(super) fn cut(&mut self, dice: &mut Dice) {
         match dice.below(10) {
             0 => self.sync(),
@@ -130,9 +129,8 @@ impl Content {
         self.live.clone_from(&self.durable);
     }
 
-    /// Each sector keeps a beginning of the changes that touched it, each on
-    /// its own: a cache writes a sector back as it stands at some moment, in
-    /// any order. The length, too, is that of some moment.
+    /// Keeps an independent prefix of each sector's changes, because a cache writes sectors back at
+    /// arbitrary times and in any order. The length is also taken from an arbitrary point in time.
     fn keep_some(&mut self, dice: &mut Dice) {
         let mut end = self.durable.len();
         let mut lens = vec![end];
@@ -164,7 +162,7 @@ impl Content {
     }
 }
 
-/// A change of a folder that no sync has covered.
+/// An unsynced change to a directory.
 #[derive(Clone, Debug)]
 enum NameChange {
     Link { name: String, file: u64 },
@@ -190,7 +188,7 @@ impl NameChange {
     }
 }
 
-/// A folder's names. Its own name is durable from the beginning.
+/// A directory's entries. The directory itself is durable as soon as it is created.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Folder {
     live: BTreeMap<String, u64>,
@@ -234,8 +232,8 @@ impl Folder {
         }
     }
 
-    /// What a power cut leaves: some beginning of the unsynced changes, for
-    /// a journal keeps their order.
+    /// Simulates a power failure, which keeps a prefix of the unsynced changes because the journal
+    /// preserves their order.
     pub(super) fn cut(&mut self, dice: &mut Dice) {
         self.unsynced
             .truncate(dice.below(self.unsynced.len() as u64 + 1) as usize);

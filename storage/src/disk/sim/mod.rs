@@ -1,9 +1,9 @@
-//! A disk in memory that can fail in every way a real one does, by plan and
-//! by seed: lose, tear and reorder what was not synced, return errors, flip
-//! bits, lie about syncs, take its time.
+//! An in-memory disk with deterministic fault injection, driven by scheduled faults and a seed. It
+//! can lose, tear and reorder unsynced writes, return errors, flip bits, falsely acknowledge syncs,
+//! and add latency.
 //!
-//! Always compiled, since the tests of other parts stand on it. It is no
-//! place to keep anything.
+//! It is always compiled, because the tests of other crates depend on it. Do not use it for real
+//! data.
 
 mod content;
 
@@ -22,19 +22,18 @@ use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle
 pub use quorate_types::dice::Dice;
 
 thread_local! {
-    /// Time that the disk work on this thread should have taken, and that
-    /// nobody has slept yet.
+    /// Simulated disk latency that this thread has incurred and not yet slept for.
     static UNSLEPT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// An operation that a [`Fault`] can strike.
+/// An operation that a [`Fault`] can apply to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Opening or creating a file.
     Open,
     /// Reading from a file.
     Read,
-    /// Writing to a file; of the data up to half is written, in whole sectors.
+    /// Writing to a file. Up to half of the data is still written, in whole sectors.
     Write,
     /// Changing a file's length.
     SetLen,
@@ -42,11 +41,11 @@ pub enum Operation {
     Sync,
     /// Renaming or removing a file.
     Name,
-    /// Syncing a folder.
+    /// Syncing a directory.
     SyncDir,
 }
 
-/// What a struck operation returns.
+/// The error that a failed operation returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultError {
     /// `EIO`.
@@ -64,34 +63,34 @@ impl FaultError {
     }
 }
 
-/// A planned failure.
+/// A scheduled failure.
 #[derive(Clone, Debug)]
 pub struct Fault {
-    /// Which operations it strikes.
+    /// The kind of operation that fails.
     pub operation: Operation,
-    /// Only on files and folders whose path contains this.
+    /// The fault applies only to paths that contain this string.
     pub path_contains: String,
-    /// After so many of them went well.
+    /// Number of matching operations that succeed first.
     pub after: u64,
-    /// So often; [`u64::MAX`] is for ever.
+    /// Number of operations that then fail. [`u64::MAX`] means all.
     pub times: u64,
-    /// With this error.
+    /// The error to return.
     pub error: FaultError,
 }
 
-/// What the simulated disk has done so far, over all power cuts.
+/// Cumulative counters of a simulated disk. They are not reset by power failures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimCounts {
-    /// Bytes handed to writes.
+    /// Bytes passed to write calls.
     pub bytes_written: u64,
-    /// Syncs of files that returned without error.
+    /// Successful file syncs.
     pub syncs: u64,
-    /// Operations that change anything, syncs included.
+    /// Mutating operations, including syncs.
     pub operations: u64,
 }
 
-/// A disk in memory. Cloning gives another handle of the same disk; all
-/// handles, and the files opened through them, are dead after a power cut.
+/// An in-memory disk. Clones share the same disk. A power failure invalidates all handles and the
+/// files opened through them.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     shared: Arc<Mutex<State>>,
@@ -109,12 +108,12 @@ struct State {
     locks: BTreeSet<PathBuf>,
     faults: Vec<Fault>,
     lies_about_sync: bool,
-    /// So many syncs of files say the truth until one lies.
+    /// Number of honest file syncs before one is falsely acknowledged.
     lie_after: Option<u64>,
     misdirection: Option<Misdirection>,
-    /// A write has gone astray: the power fails before its file is synced.
+    /// The file that received a misdirected write. The power fails before it is synced.
     astray: Option<u64>,
-    /// What a power cut leaves, whatever was synced since.
+    /// If set, the state that a power failure restores, regardless of later syncs.
     held: Option<Held>,
     sync_latency: Duration,
     elapsed: Duration,
@@ -122,7 +121,7 @@ struct State {
     digest: u64,
 }
 
-/// A write that is to go to another place.
+/// A scheduled misdirected write.
 #[derive(Clone, Debug)]
 struct Misdirection {
     path_contains: String,
@@ -130,7 +129,7 @@ struct Misdirection {
     sectors: u64,
 }
 
-/// Folders and files as they were seen at one moment.
+/// A snapshot of all directories and files.
 #[derive(Clone, Debug)]
 struct Held {
     folders: BTreeMap<PathBuf, Folder>,
@@ -152,9 +151,9 @@ impl SimDisk {
         }
     }
 
-    /// Cuts the power and gives it back: unsynced bytes and names are lost,
-    /// kept or mixed (torn at 512-byte borders, reordered) as `seed` decides.
-    /// Only the returned handle works afterwards. Planned faults are gone.
+    /// Simulates a power failure and restart. Depending on `seed`, unsynced data and directory
+    /// changes are lost, kept, or partly kept (torn at 512-byte boundaries and reordered). Only the
+    /// returned handle works afterwards. Clears scheduled faults.
     #[must_use = "the old handle is dead"]
     pub fn power_cut(&self, seed: u64) -> Self {
         let mut state = self.shared.lock();
@@ -188,9 +187,9 @@ impl SimDisk {
         }
     }
 
-    /// Kills the process that uses the disk: its handles and locks are gone,
-    /// but what it wrote is there, and still not durable if it was not synced.
-    /// Only the returned handle works afterwards. Planned faults are gone.
+    /// Simulates a process crash. Handles and locks are lost. Written data stays visible, but
+    /// unsynced data is still not durable. Only the returned handle works afterwards. Clears
+    /// scheduled faults.
     #[must_use = "the old handle is dead"]
     pub fn process_kill(&self) -> Self {
         let mut state = self.shared.lock();
@@ -204,29 +203,28 @@ impl SimDisk {
         }
     }
 
-    /// Lets the power fail in the midst of the operation that comes after
-    /// `operations` more changing ones; from then on everything fails until
-    /// [`SimDisk::power_cut`] gives the power back.
+    /// Lets `operations` more mutating operations succeed, then fails the power during the next
+    /// one. Every call then fails until [`SimDisk::power_cut`] restarts the disk.
     pub fn fail_power_after(&self, operations: u64) {
         self.shared.lock().operations_until_cut = Some(operations);
     }
 
-    /// Whether the power has failed by [`SimDisk::fail_power_after`].
+    /// Whether a scheduled power failure has happened; see [`SimDisk::fail_power_after`].
     pub fn is_powered_off(&self) -> bool {
         self.shared.lock().powered_off
     }
 
-    /// Plans a failure.
+    /// Schedules a fault.
     pub fn inject(&self, fault: Fault) {
         self.shared.lock().faults.push(fault);
     }
 
-    /// Whether failures are planned.
+    /// Whether any [`Fault`] is scheduled.
     pub fn has_faults(&self) -> bool {
         !self.shared.lock().faults.is_empty()
     }
 
-    /// Forgets all planned failures, of the power too.
+    /// Clears all scheduled faults, including power failures.
     pub fn clear_faults(&self) {
         let mut state = self.shared.lock();
         state.faults.clear();
@@ -235,21 +233,22 @@ impl SimDisk {
         state.astray = None;
     }
 
-    /// From now on syncs succeed without making anything durable, or do their
-    /// duty again. The negative control of every durability test.
+    /// Sets whether syncs report success without making anything durable. This is the negative
+    /// control for every durability test.
     pub fn lie_about_sync(&self, lie: bool) {
         self.shared.lock().lies_about_sync = lie;
     }
 
-    /// The sync of a file that comes after so many more succeeds and makes nothing durable; nor does
-    /// any later one, as where a system takes pages for clean whose writing failed.
+    /// After `syncs` more file syncs, the next one reports success but persists nothing. Later
+    /// syncs do not persist that data either, as on an OS that marks pages clean after a failed
+    /// writeback.
     pub fn lie_once_after(&self, syncs: u64) {
         self.shared.lock().lie_after = Some(syncs);
     }
 
-    /// Up to now the disk keeps everything; what comes is in its cache alone, whatever its syncs
-    /// say, and lost as a whole by the next power cut. As with a cache that ignores syncs but
-    /// writes back in order, nothing in the files shows that there was more.
+    /// Makes the current state durable. All later writes, even if synced, are lost together at the
+    /// next power failure. This models a cache that ignores syncs but writes back in order, so the
+    /// files show no trace of the lost writes.
     pub fn hold_back_from_now(&self) {
         let mut state = self.shared.lock();
         let mut held = Held {
@@ -261,9 +260,9 @@ impl SimDisk {
         state.held = Some(held);
     }
 
-    /// Of files whose path contains this, the write that comes after so many more goes so many
-    /// sectors further on than it should, and the power fails before it is synced: the sync of
-    /// that file is the operation that does not come to be.
+    /// Schedules a misdirected write. After `writes` more writes to paths that contain
+    /// `path_contains`, the next one lands `sectors` sectors past its intended offset. The power
+    /// then fails during that file's next sync.
     pub fn misdirect_after(&self, path_contains: &str, writes: u64, sectors: u64) {
         self.shared.lock().misdirection = Some(Misdirection {
             path_contains: path_contains.to_owned(),
@@ -272,7 +271,7 @@ impl SimDisk {
         });
     }
 
-    /// How long a file's sync takes a worker, slept on tokio's clock.
+    /// Sets the latency of a file sync. Workers sleep for it on tokio's clock.
     pub fn set_sync_latency(&self, latency: Duration) {
         self.shared.lock().sync_latency = latency;
     }
@@ -285,12 +284,12 @@ impl SimDisk {
         Ok(())
     }
 
-    /// What was done so far.
+    /// The disk's cumulative counters.
     pub fn counts(&self) -> SimCounts {
         self.shared.lock().counts
     }
 
-    /// A hash of all changes so far, in their order: of what was written where, and of syncs.
+    /// An order-dependent hash of all changes so far: the location and data of writes, and syncs.
     pub fn digest(&self) -> u64 {
         self.shared.lock().digest
     }
@@ -317,13 +316,13 @@ impl State {
         Ok(())
     }
 
-    /// Takes a number into the hash of all changes (the multiplier is that of FNV-1a, 64 bits).
+    /// Mixes a number into the hash of all changes, using the 64-bit FNV-1a prime.
     fn digest(&mut self, number: u64) {
         let mixed = (self.digest ^ number).wrapping_mul(0x0000_0100_0000_01b3);
         self.digest = mixed.rotate_left(29);
     }
 
-    /// Counts an operation; fails if the power fails with it.
+    /// Counts a mutating operation, and fails if the power is scheduled to fail during it.
     fn spend_operation(&mut self) -> io::Result<()> {
         self.counts.operations += 1;
         self.digest(self.counts.operations);
@@ -340,7 +339,7 @@ impl State {
         }
     }
 
-    /// Fails if a planned fault strikes.
+    /// Fails if a scheduled fault applies.
     fn strike(&mut self, operation: Operation, path: &Path) -> io::Result<()> {
         let path = path.to_string_lossy();
         for fault in &mut self.faults {
@@ -361,8 +360,8 @@ impl State {
         Ok(())
     }
 
-    /// Fails if a planned fault strikes an open file, by the name that it has
-    /// now; one that has none any more keeps its last.
+    /// Fails if a scheduled fault applies to an open file. Matches the file's current name, or the
+    /// name it was opened with if it has been unlinked.
     fn strike_file(&mut self, operation: Operation, file: &SimFile) -> io::Result<()> {
         if self.faults.is_empty() {
             return Ok(());
@@ -374,7 +373,7 @@ impl State {
         self.strike(operation, &path)
     }
 
-    /// Counts a sync of a file; answers whether it is the one that lies.
+    /// Counts a file sync, and returns whether it is the one to acknowledge falsely.
     fn loses_a_sync(&mut self) -> bool {
         match self.lie_after {
             Some(0) => self.lie_after.take().is_some(),
@@ -386,7 +385,7 @@ impl State {
         }
     }
 
-    /// Where a write goes that should go to `start` of a file.
+    /// Returns the actual offset of a write aimed at `start`, after any misdirection.
     fn place_of(&mut self, path: &Path, file: u64, start: usize) -> usize {
         let is_there = |m: &&mut Misdirection| path.to_string_lossy().contains(&m.path_contains);
         match self.misdirection.as_mut().filter(is_there) {
@@ -526,7 +525,7 @@ impl Disk for SimDisk {
         }
     }
 
-    /// The time that all syncs so far have taken together.
+    /// The total latency of all syncs so far.
     fn elapsed(&self) -> Duration {
         self.shared.lock().elapsed
     }
@@ -542,7 +541,7 @@ impl FolderLock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        // After a power cut the lock is gone already, and may be another's.
+        // A power failure has already released the lock, and another owner may hold it now.
         if let Ok(mut state) = self.disk.state() {
             state.locks.remove(&self.dir);
         }
@@ -593,13 +592,13 @@ impl DiskFile for SimFile {
         let mut state = self.disk.state()?;
         let start = position(offset)?;
         if let Err(error) = state.strike_file(Operation::Write, self) {
-            // As much as a sector (512 bytes) is written whole or not at all.
+            // Each 512-byte sector is written atomically.
             let end = (start + data.len() / 2) / SECTOR_BYTES * SECTOR_BYTES;
             let written = &data[..end.saturating_sub(start)];
             state.content(self.number)?.write(start, written);
             return Err(error);
         }
-        // A write in whose midst the power fails may have reached the disk.
+        // A write that is interrupted by a power failure may still reach the disk.
         let spent = state.spend_operation();
         state.counts.bytes_written += data.len() as u64;
         let (place, sum) = (self.number << 40 ^ offset, crc32fast::hash(data));
