@@ -1,10 +1,9 @@
-//! What was written to a range after a revision: every put and every delete that took effect, read
-//! from memory and file together, key by key.
+//! Lists a range's writes after a revision: every put, and every delete that took effect. Merges
+//! the memtables and the file, key by key.
 //!
-//! Keys come in order, each one's writes newest first; whoever wants them in the order of the log
-//! sorts. A walk reads one state of the range, taken when it begins, so it can be done in parts
-//! while the range is written to. Not here: who follows a range, and what is recent enough to be
-//! in memory anyway.
+//! Keys are returned in order, and each key's writes newest first. Callers that need log order must
+//! sort them. A walk reads a snapshot taken at its start, so it can run in parts while the range is
+//! being written. Watch subscriptions and the buffer of recent events are outside the engine.
 
 use std::fmt;
 use std::ops::Bound;
@@ -24,12 +23,12 @@ use super::store::Inner;
 use super::table::RangeTable;
 use super::view::FileView;
 
-/// A state of a range, to be read for what was written after a revision.
+/// A snapshot of a range, for listing the writes after a revision.
 pub struct Changes {
     past: Past,
     interval: (Bytes, Bytes),
     above: u64,
-    /// Also the versions that were the newest ones at `above`.
+    /// Whether to include the versions that were current at `above`.
     with_base: bool,
     /// Newest first.
     layers: Vec<Arc<MemTable>>,
@@ -50,7 +49,7 @@ impl fmt::Debug for Changes {
 pub struct Written<'a> {
     /// The encoded key.
     pub key: &'a Bytes,
-    /// Of the log entry that did it.
+    /// The revision of the log entry that made the write.
     pub revision: u64,
     what: What<'a>,
 }
@@ -67,7 +66,7 @@ impl Written<'_> {
         matches!(self.what, What::Deleted(_))
     }
 
-    /// Who did it.
+    /// The user who made the write.
     pub fn author(&self) -> Author {
         match &self.what {
             What::Deleted(author) => *author,
@@ -76,7 +75,7 @@ impl Written<'_> {
         }
     }
 
-    /// What was put; none: the key was deleted. Copies what lies in the file.
+    /// The version written, or `None` for a delete. Copies the value if it is in the file.
     pub fn version(&self) -> Option<Version> {
         match &self.what {
             What::Deleted(_) => None,
@@ -87,17 +86,19 @@ impl Written<'_> {
 }
 
 impl RangeTable {
-    /// The present state of the range, to be read for what was written after revision `above`.
+    /// Takes a snapshot for listing the writes after revision `above`.
     ///
-    /// Until it is dropped, the file keeps the pages of that state.
+    /// The snapshot pins its pages in the file until it is dropped.
     ///
     /// # Errors
-    /// [`EngineError::BelowFloor`]: not all of it can be read any more. Or as [`RangeTable::get`].
+    /// [`EngineError::BelowFloor`] if some of those writes are no longer readable; or as
+    /// [`RangeTable::get`].
     pub fn changes(&self, above: u64) -> Result<Changes, EngineError> {
         self.written(Some(above))
     }
 
-    /// The same for all versions that can be read: the state at [`Changes::above`], and what followed.
+    /// Like [`RangeTable::changes`], but lists all readable versions: the state at
+    /// [`Changes::above`] and every later write.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
@@ -116,7 +117,7 @@ impl RangeTable {
                 floor,
             });
         }
-        // Copying the keys that are written to now would keep their writer waiting.
+        // Make the active memtable immutable, because copying it would block the writer.
         state.set_active_aside();
         Ok(Changes {
             past: state.past(self.range.id),
@@ -131,13 +132,13 @@ impl RangeTable {
 }
 
 impl Changes {
-    /// The revision behind which no write is left out.
+    /// The revision after which every write is listed.
     pub fn above(&self) -> u64 {
         self.above
     }
 
-    /// Shows all writes of keys from `start` up to, not including, `end` (empty: no end), and
-    /// returns where to go on after some `keys_max` keys were looked at; none: at the end.
+    /// Calls `see` for each write of the keys in `[start, end)`; an empty `end` is unbounded. Stops
+    /// after examining `keys_max` keys and returns the key to resume from, or `None` at the end.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
@@ -172,7 +173,8 @@ impl Changes {
                 return Ok(Some(key));
             }
             looked_at += 1;
-            // Heads of runs stand last. To look into a run costs a block.
+            // The runs' heads come last. Searching a run costs a block read, so skip runs without
+            // the key.
             let of_runs = heads[heads.len() - runs.len()..].iter().zip(&runs);
             let with_key = of_runs.filter(|(head, _)| head.key() == Some(&key));
             let with_key: Vec<Run> = with_key.map(|(_, run)| *run).collect();
@@ -187,7 +189,7 @@ impl Changes {
         Ok(None)
     }
 
-    /// Where keys come from that may have been written to.
+    /// Opens the sources of keys that may have been written.
     fn sources<'a>(
         &'a self,
         start: &Bytes,
@@ -220,7 +222,7 @@ impl Changes {
         sources.into_iter().map(head).collect()
     }
 
-    /// Shows the writes of one key.
+    /// Reports the writes of one key.
     fn tell(
         &self,
         key: &Bytes,
@@ -264,7 +266,7 @@ impl Changes {
                 if !goes_on || !telling.take(record.revision, What::Record(record)) {
                     return Ok(());
                 }
-                // Complements rise as revisions fall.
+                // Revisions are stored complemented, so the next older one sorts higher.
                 next = (!record.revision).checked_add(1);
             }
         }
@@ -272,20 +274,20 @@ impl Changes {
     }
 }
 
-/// The writes of one key on their way out, newest first.
+/// Filters and reports the writes of one key, newest first.
 struct Telling<'a, 's> {
     key: &'a Bytes,
     above: u64,
     with_base: bool,
-    /// The write that came next after those to come, and who did it if it was a delete.
+    /// The revision of the previously seen (next newer) write, and its author if it was a delete.
     newer: Option<(u64, Option<Author>)>,
     see: &'s mut dyn FnMut(&Written<'_>),
 }
 
 impl Telling<'_, '_> {
-    /// Takes the next older write, and says whether older ones are wanted.
+    /// Processes the next older write, and returns whether to continue with older ones.
     fn take(&mut self, revision: u64, what: What<'_>) -> bool {
-        // Of several writes of one entry the last alone was ever visible.
+        // If one entry wrote a key several times, only the last write was ever visible.
         if self.newer.is_some_and(|(newer, _)| newer == revision) {
             return true;
         }
@@ -296,7 +298,7 @@ impl Telling<'_, '_> {
         if deleter.is_none() {
             match self.newer {
                 Some((ended, _)) if ended <= self.above => return false,
-                // A delete took effect where there was something to delete.
+                // The delete took effect, because this value preceded it.
                 Some((ended, Some(author))) => self.show(ended, What::Deleted(author)),
                 Some((_, None)) | None => {}
             }
@@ -317,7 +319,7 @@ impl Telling<'_, '_> {
     }
 }
 
-/// A source, and the key that it has come to.
+/// A source and its current key.
 struct Head<'a> {
     source: Source<'a>,
     next: Option<(Bytes, bool)>,
@@ -328,7 +330,8 @@ impl Head<'_> {
         self.next.as_ref().map(|(key, _)| key)
     }
 
-    /// Goes on if it has come to `key`, and says whether it knows a write of it.
+    /// Advances if the current key is `key`, and returns whether the source has a relevant write of
+    /// it.
     fn step_past(&mut self, key: &Bytes, above: u64) -> Result<bool, EngineError> {
         match self.next.take_if(|(at, _)| at == key) {
             Some((_, was_written)) => {
@@ -342,7 +345,7 @@ impl Head<'_> {
 
 type LayerRows<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Slots)> + Send + 'a>;
 
-/// Sorted keys, each with whether the source knows a write of it.
+/// Yields sorted keys, each with whether the source has a relevant write of it.
 enum Source<'a> {
     Layer(LayerRows<'a>),
     Current(Box<Range<'static, &'static [u8], &'static [u8]>>),
@@ -372,7 +375,7 @@ impl Source<'_> {
                     return Ok(None);
                 };
                 *start = successor(&key);
-                // Alone, so that it does not keep its block in memory.
+                // Copy the key, so that it does not pin its block in memory.
                 Ok(Some((Bytes::copy_from_slice(&key), true)))
             }
         }
@@ -422,7 +425,7 @@ mod tests {
         }
     }
 
-    /// All that was written after `above`, by revision and key, in steps of `keys_max` keys.
+    /// Lists the writes after `above` by revision and key, reading `keys_max` keys at a time.
     fn told(table: &RangeTable, above: u64, keys_max: usize) -> Vec<String> {
         let changes = table.changes(above).unwrap();
         let mut told = BTreeMap::new();
@@ -451,11 +454,11 @@ mod tests {
             vec![put("a", 1), put("b", 1)],
             vec![put("a", 2)],
             vec![delete("b", 3)],
-            // Put and deleted by one entry: nothing that was ever visible.
+            // Put and deleted by the same entry, so never visible.
             vec![put("c", 4), delete("c", 4)],
             vec![put("a", 5), put("a", 5)],
             vec![delete("a", 6), put("b", 6)],
-            // Deletes of what is not there have no effect.
+            // Deletes of missing keys have no effect.
             vec![delete("a", 7), delete("z", 7)],
         ];
         let wanted = ["1:a@1", "1:b@1", "2:a@2", "3:-b", "5:a@5", "6:-a", "6:b@6"];

@@ -1,8 +1,7 @@
-//! What can go wrong in the engine.
+//! Engine errors.
 //!
-//! No error here changes what a range holds: a failed flush or import leaves
-//! the file as it was, and memory keeps what was applied. Retrying helps only
-//! where a variant says so.
+//! No error changes a range's contents: a failed flush or import leaves the file unchanged, and
+//! applied data stays in memory. Retrying helps only if the variant says so.
 
 use std::io;
 use std::sync::Arc;
@@ -11,25 +10,24 @@ use bytes::Bytes;
 
 use super::pages::PageDamage;
 
-/// Why the engine refused or failed. Cheap to clone, since one failure is told
-/// to everybody who waits.
+/// An engine error. Cheap to clone, because one failure is delivered to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum EngineError {
-    /// The disk refused. Final when it happened in a flush.
+    /// A disk operation failed. Fatal, whether it was a read or a write.
     #[error("the engine's disk failed while it {action}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// What the disk said.
+        /// The underlying I/O error.
         #[source]
         source: Arc<io::Error>,
     },
-    /// redb refused. Final when it happened in a flush.
+    /// redb returned an error. Fatal.
     #[error("the engine's table file failed")]
     Database(#[source] Arc<redb::Error>),
-    /// A block of a file does not match its checksum. Final: the file's data
-    /// can no longer be trusted, the replicas in it have to be replaced.
+    /// A block of a file does not match its checksum. Fatal: the file can no longer be trusted, and
+    /// the replicas in it must be replaced.
     #[error("file {file} is damaged at block {block}")]
     Damaged {
         /// Name of the file.
@@ -37,82 +35,82 @@ pub enum EngineError {
         /// Number of the 4096-byte block, counted from the file's start.
         block: u64,
     },
-    /// A stored record does not match its checksum, or cannot be read. The
-    /// record is never returned as data; other keys are served.
+    /// A stored record does not match its checksum, or cannot be decoded. The record is never
+    /// returned as data, and other keys are still served.
     #[error("the record of key {key:02x?} is corrupt: {what}")]
     Corrupt {
-        /// The encoded key, or the name of the record of metadata.
+        /// The encoded key, or the key of the metadata record.
         key: Bytes,
-        /// What is wrong with it.
+        /// A description of the corruption.
         what: &'static str,
     },
-    /// A read below the revision down to which history is kept.
+    /// A read requested a revision older than the retained history.
     #[error("revision {asked} is below the floor {floor}: its history is gone")]
     BelowFloor {
-        /// The revision asked for.
+        /// The requested revision.
         asked: u64,
         /// The oldest revision that can be read.
         floor: u64,
     },
-    /// A file, record or chunk of a format that this build does not know.
+    /// A file, record or chunk has a format that this build does not support.
     #[error("{what} has format version {found}, this build reads {known}")]
     Version {
-        /// What was read.
+        /// The kind of object that was read.
         what: &'static str,
-        /// The version in it.
+        /// The version found.
         found: u32,
-        /// The newest version known.
+        /// The newest supported version.
         known: u32,
     },
-    /// The folder's files do not belong together, or one is missing.
+    /// The files in the directory do not belong together, or one is missing.
     #[error("the engine's folder is not whole: {what}")]
     Folder {
-        /// What does not fit.
+        /// A description of the mismatch.
         what: String,
     },
-    /// Another process has the folder open. Retry when it has ended.
+    /// Another process has the directory open. Retry after it has exited.
     #[error("the engine's folder is in use by another process")]
     InUse,
-    /// A range was opened with another interval than it has on disk.
+    /// A range was opened with an interval that differs from the stored one.
     #[error("range {range} is stored with another interval")]
     IntervalDiffers { range: u64 },
-    /// A range was opened whose interval overlaps that of another one.
+    /// The interval of the range being opened overlaps another range.
     #[error("range {range} overlaps range {other}")]
     Overlap {
-        /// The range that was to be opened.
+        /// The range being opened.
         range: u64,
-        /// The range that has the keys already.
+        /// The range that already owns the keys.
         other: u64,
     },
-    /// Chunks to import are damaged, incomplete or of another interval. The
-    /// range is unchanged; fetch them anew.
+    /// The chunks to import are corrupt, incomplete or for a different interval. The range is
+    /// unchanged; fetch them again.
     #[error("the imported chunks are unusable: {what}")]
     Import {
-        /// What is wrong with them.
+        /// A description of the problem.
         what: &'static str,
     },
-    /// The range was dropped; this handle of it is of no more use.
+    /// The range was dropped, so this handle is no longer usable.
     #[error("range {range} was dropped")]
     Dropped { range: u64 },
-    /// The range has ended: others have its keys. Read them there.
+    /// The range has been split or merged. Read its keys from the successor ranges.
     #[error("range {range} has ended, and others have its keys")]
     Ended { range: u64 },
-    /// A range was to end before all that was applied to it was on its way to the disk.
+    /// A range cannot end yet, because some applied data has not been frozen or flushed.
     #[error("range {range} has writes in memory, and cannot end before their flush")]
     Unflushed { range: u64 },
-    /// The index does not have all of the range's rows yet, or no longer.
+    /// The index does not cover the range's rows: it is still being built, or is being dropped.
     #[error("index {index} is not built here")]
     Unindexed { index: u64 },
     /// The engine was closed.
     #[error("the engine is closed")]
     Closed,
-    /// A background worker stopped in the middle of its work. Final.
+    /// A background worker panicked. Fatal.
     #[error("the engine's flusher panicked")]
     Panicked,
 }
 
 impl EngineError {
-    /// Whether the engine cannot go on writing after this.
+    /// Whether the error is fatal, so that the engine can no longer write.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Io { .. } | Self::Database(_) | Self::Damaged { .. } | Self::Panicked => true,
@@ -142,7 +140,7 @@ impl EngineError {
         }
     }
 
-    /// What is stored under `key` passes its checksum, and is not what it should be.
+    /// Creates an [`EngineError::Corrupt`] for the record stored under `key`.
     pub fn corrupt(key: &[u8], what: &'static str) -> Self {
         Self::Corrupt {
             key: Bytes::copy_from_slice(key),

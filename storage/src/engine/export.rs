@@ -1,8 +1,8 @@
-//! A range on its way out: its durable state as checksummed chunks.
+//! Exports a range's durable state as checksummed chunks.
 //!
-//! The chunks carry a stream of items, cut without regard to their borders, so
-//! that a large value needs no large chunk. Byte by byte:
-//! docs/FORMAT-ENGINE.md. How chunks travel is decided elsewhere.
+//! The chunks carry a stream of items. Chunk boundaries are independent of item boundaries, so a
+//! large value does not need a large chunk. `docs/FORMAT-ENGINE.md` describes the format. Sending
+//! the chunks is up to the caller.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,38 +16,38 @@ use super::record::{self, RangeMeta};
 use super::view::{FileView, MetaKind, Rows};
 use crate::disk::waiting;
 
-/// Version of chunks and items.
+/// Format version of chunks and items.
 pub(super) const EXPORT_VERSION: u8 = 1;
 pub(super) const CHUNK_MAGIC: [u8; 2] = *b"QX";
 /// Flag of the last chunk.
 pub(super) const CHUNK_IS_LAST: u8 = 1;
-/// Magic, version, flags, number (8), length of the body (4).
+/// Size of a chunk header: magic, version, flags, chunk number (8), body length (4).
 pub(super) const CHUNK_HEAD_BYTES: usize = 16;
-/// Most bytes of a chunk, with head and checksum.
+/// Maximum size of a chunk, including header and checksum.
 pub(super) const CHUNK_BYTES_MAX: usize = 256 << 10;
 const BODY_BYTES_MAX: usize = CHUNK_BYTES_MAX - CHUNK_HEAD_BYTES - 4;
-/// Kind, length of the key (4), length of the value (4).
+/// Size of an item header: kind, key length (4), value length (4).
 pub(super) const ITEM_HEAD_BYTES: usize = 9;
-/// Stands for a record's key where an item has none.
+/// The key used to checksum the header item, which has no key of its own.
 pub(super) const HEADER_NAME: &[u8] = b"export";
 
-/// What an item is.
+/// The kind of an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum ItemKind {
-    /// The first one: the range's own record.
+    /// The first item: the range's metadata record.
     Header = 0,
-    /// A caller's metadata.
+    /// One caller metadata entry.
     Meta = 1,
     /// A record of the current table.
     Current = 2,
     /// A block of the history table.
     History = 3,
-    /// The last one: numbers of the other items, checksum of the stream.
+    /// The last item: the counts of the other items, and the checksum of the stream.
     Trailer = 4,
 }
 
-/// How many items there were of each kind that is data.
+/// The number of data items of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ItemCounts {
     pub(super) meta: u64,
@@ -56,7 +56,7 @@ pub(super) struct ItemCounts {
 }
 
 impl ItemCounts {
-    /// The trailer's value: counts, then the checksum of all before it.
+    /// Encodes the trailer's value: the counts, then the checksum of all preceding items.
     pub(super) fn encode(&self, sum: u32) -> Vec<u8> {
         let counts = [self.meta, self.current, self.history];
         let mut out: Vec<u8> = counts.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -67,15 +67,16 @@ impl ItemCounts {
 
 enum Stage {
     Current(Rows),
-    /// Whose, by its place among those that had the range's keys; behind them its own.
+    /// History blocks of one owner: an index into the ancestor ranges, or one past the last for the
+    /// range itself.
     History(usize, Range<'static, HistoryKey, &'static [u8]>),
     End,
 }
 
-/// An export in the making: an iterator of chunks of at most 256 KiB.
+/// An iterator over the chunks of an export, each at most 256 KiB.
 ///
-/// Equal state gives equal chunks as long as the export lives in one process;
-/// to resume one, skip the chunks that are there already.
+/// Within one process, the same state yields the same chunks. To resume an export, skip the chunks
+/// that were already received.
 pub struct Export {
     range: u64,
     view: Arc<FileView>,
@@ -125,7 +126,7 @@ impl Export {
             meta,
             view,
         };
-        // What arrives stands under the range's own id.
+        // The receiver stores all history under the range's own ID, so it has no ancestors.
         let header = RangeMeta {
             elders: Vec::new(),
             ..export.meta.clone()
@@ -139,7 +140,7 @@ impl Export {
         Ok(export)
     }
 
-    /// The position whose state this is.
+    /// The log position of the exported state.
     pub fn position(&self) -> Option<super::Position> {
         self.meta.position
     }
@@ -156,13 +157,13 @@ impl Export {
         self.sum.update(&self.pending[before..]);
     }
 
-    /// Adds the next item; false: that was the last.
+    /// Appends the next item. Returns false if there are no more.
     fn advance(&mut self) -> Result<bool, EngineError> {
         match &mut self.stage {
             Stage::Current(rows) => match rows.next() {
                 Some(row) => {
                     let (key, stored) = row?;
-                    // Damage must not travel.
+                    // Verify the record, so that corruption does not propagate.
                     record::decode(key.value(), stored.value())?;
                     self.item(ItemKind::Current, key.value(), stored.value());
                     self.counts.current += 1;
@@ -173,7 +174,7 @@ impl Export {
                 Some(row) => {
                     let (name, stored) = row?;
                     let (_, run, _, _) = name.value();
-                    // Those that had the range's keys before had others too.
+                    // An ancestor's blocks may also hold keys outside this range.
                     let part = checked_part(run, stored.value(), &self.meta.interval)?;
                     let Some((block, ..)) = part else {
                         return Ok(true);
@@ -196,8 +197,8 @@ impl Export {
         Ok(true)
     }
 
-    /// The history that stands under the id of one of those that had the range's keys before, or, behind
-    /// them, under its own.
+    /// Starts the stage for the history of ancestor number `owner`, or of the range itself after
+    /// the last ancestor.
     fn history_of(&self, owner: usize) -> Result<Stage, EngineError> {
         let elder = self.meta.elders.get(owner);
         let range = elder.map_or(self.range, |elder| elder.range);
@@ -235,7 +236,7 @@ impl Iterator for Export {
         if self.ended {
             return None;
         }
-        // Once for a chunk, and not for each of its pages.
+        // Enter blocking mode once per chunk instead of once per page.
         match waiting(|| self.fill()) {
             Ok(()) => Some(Ok(self.cut_chunk())),
             Err(error) => {

@@ -1,4 +1,4 @@
-//! One redb file: opening and creating it, its writer's lock, its view.
+//! One redb file: opening and creation, the writer lock, and the current view.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use super::record;
 use super::view::{CURRENT, FileView, META, MetaKind, meta_name};
 use crate::disk::{Disk, DiskMutex, Doorbell, FolderLock, OpenMode};
 
-/// The range number under which a file's own records stand.
+/// The reserved range ID under which a file's own records are stored.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
 
 /// A file and the ranges in it.
@@ -29,27 +29,27 @@ pub(super) struct EngineFile {
     pub(super) name: Arc<str>,
     pub(super) counts: Arc<PageCounts>,
     pub(super) bell: Doorbell,
-    /// Held for as long as a write transaction and the view it leads to are in
-    /// the making. None once closed.
+    /// The writer lock, held from the start of a write transaction until its view is installed.
+    /// `None` once the file is closed.
     open: DiskMutex<Option<Open>>,
     residents: Mutex<Residents>,
-    /// Ranges that froze something.
+    /// Ranges with frozen data to flush.
     frozen: Mutex<BTreeSet<u64>>,
 }
 
-/// What an open file has.
+/// The resources of an open file.
 struct Open {
     database: Database,
-    /// The folder is taken until no file of it can be written to any more; a
-    /// flusher may outlive the engine's last handle by a moment. Behind the
-    /// database, so that it is dropped after it.
+    /// Keeps the directory locked while any of its files can be written, since a flusher may
+    /// briefly outlive the engine's last handle. Declared after `database`, so that it is dropped
+    /// later.
     _folder: Arc<dyn FolderLock>,
 }
 
 struct Residents {
     view: Arc<FileView>,
     ranges: BTreeMap<u64, Arc<Range>>,
-    /// Set aside by a drop, until their data is removed.
+    /// Whether the file has dropped ranges whose data is not removed yet.
     dropping: bool,
 }
 
@@ -85,7 +85,7 @@ impl EngineFile {
         })
     }
 
-    /// Tells the flusher that `range` froze something.
+    /// Notifies the flusher that `range` has frozen data.
     pub(super) fn wake(&self, range: u64) {
         self.frozen.lock().insert(range);
         self.bell.ring();
@@ -105,8 +105,8 @@ impl EngineFile {
         self.residents.lock().ranges.contains_key(&range)
     }
 
-    /// The range, which `make` builds from the open ranges and the newest view
-    /// if it is not open yet.
+    /// Returns the open range `id`. If it is not open, calls `make` with the open ranges and the
+    /// newest view to build it.
     pub(super) fn range_or(
         &self,
         id: u64,
@@ -135,7 +135,7 @@ impl EngineFile {
         self.residents.lock().dropping = false;
     }
 
-    /// Takes the ranges that froze something since the last call.
+    /// Returns the ranges that have frozen data since the last call.
     pub(super) fn take_frozen(&self) -> Vec<Arc<Range>> {
         let frozen = std::mem::take(&mut *self.frozen.lock());
         let residents = self.residents.lock();
@@ -145,7 +145,7 @@ impl EngineFile {
             .collect()
     }
 
-    /// Waits for other writers and begins to write.
+    /// Acquires the writer lock, waiting for other writers.
     pub(super) fn writer(&self) -> Result<Writer<'_>, EngineError> {
         let open = self.open.lock();
         if open.is_none() {
@@ -158,29 +158,30 @@ impl EngineFile {
         })
     }
 
-    /// Closes the file cleanly; reads that go on get [`EngineError::Closed`].
+    /// Closes the file cleanly. Later reads fail with [`EngineError::Closed`].
     pub(super) fn close(&self) -> Result<(), EngineError> {
         let Some(open) = self.open.lock().take() else {
             return Ok(());
         };
-        // It commits, which panics where a page is not what it should be.
+        // Closing commits, and redb panics if a page is inconsistent.
         let closed = catch_unwind(AssertUnwindSafe(|| open.database.close()));
         Ok(closed.map_err(|_| EngineError::Panicked)??)
     }
 }
 
-/// The right to write to a file.
+/// Exclusive write access to a file.
 pub(super) struct Writer<'a> {
     file: &'a EngineFile,
     open: MutexGuard<'a, Option<Open>>,
-    /// Steps were committed that must not reach the disk without the last one.
+    /// Set while non-durable steps are committed that must not become durable without the final
+    /// one.
     is_partial: Cell<bool>,
 }
 
 impl Drop for Writer<'_> {
-    /// redb makes all steps durable when it closes a file, or commits anything
-    /// else. If the last one did not come (an error, a panic), the file is
-    /// neither closed nor written to any more: on the disk it stays as it was.
+    /// redb makes all committed steps durable when it closes the file or commits anything else. If
+    /// the final step never happened because of an error or panic, leak the database, so that the
+    /// file is neither closed nor written again and keeps its last durable state.
     fn drop(&mut self) {
         self.file.counts.syncs_early.store(false, Ordering::Relaxed);
         if self.is_partial.get()
@@ -199,21 +200,21 @@ impl Writer<'_> {
             .database
     }
 
-    /// A transaction that is durable once committed, and needs no repair
-    /// after a crash (which would read the whole file).
+    /// Begins a transaction that is durable once committed. It enables quick repair, so that
+    /// recovery after a crash does not read the whole file.
     pub(super) fn begin(&self) -> Result<WriteTransaction, EngineError> {
         begin_durable(self.database())
     }
 
-    /// Has what this writer writes reach the disk in small pieces. Syncs of the log, which clients wait
-    /// for, then stand behind one piece and not behind all. Not for flushes: their pages are scattered,
-    /// and a node would take a sixth fewer puts.
+    /// Makes this writer sync its data in small pieces, so that log syncs, which clients wait for,
+    /// queue behind one piece instead of all of it. Not used for flushes: their pages are
+    /// scattered, and put throughput would drop by a sixth.
     pub(super) fn sync_in_pieces(&self) {
         self.file.counts.syncs_early.store(true, Ordering::Relaxed);
     }
 
-    /// Ends a step of what the next durable commit makes durable as a whole,
-    /// and begins the next one.
+    /// Commits one step without durability and begins the next. The next durable commit persists
+    /// all steps atomically.
     pub(super) fn go_on(
         &self,
         mut transaction: WriteTransaction,
@@ -225,9 +226,8 @@ impl Writer<'_> {
         self.begin()
     }
 
-    /// Commits, and shows the new state to all ranges of the file: to those
-    /// with a job in one step with the end of their frozen tables. Returns the
-    /// bytes of memory that are free now.
+    /// Commits, and publishes the new view to all ranges in the file. Ranges with a job drop their
+    /// flushed memtables in the same atomic step. Returns the bytes of memory freed.
     pub(super) fn commit(
         &self,
         transaction: WriteTransaction,
@@ -237,7 +237,7 @@ impl Writer<'_> {
         Ok(self.show(&view, jobs, None))
     }
 
-    /// Commits without showing the new state to anybody yet.
+    /// Commits without publishing the new view.
     pub(super) fn commit_apart(
         &self,
         transaction: WriteTransaction,
@@ -247,7 +247,7 @@ impl Writer<'_> {
         Ok(Arc::new(FileView::new(&self.database().begin_read()?)?))
     }
 
-    /// Shows a new state to all ranges of the file, but `except`.
+    /// Publishes a view to all ranges in the file other than `except`.
     pub(super) fn show(
         &self,
         view: &Arc<FileView>,
@@ -281,9 +281,8 @@ fn file_name(number: u32) -> String {
     format!("engine-{number}.redb")
 }
 
-/// Opens all files of a folder, creating them where the folder is new.
-/// Their number is taken from `options` only then; afterwards the first file
-/// tells.
+/// Opens all files in a directory, creating them if it is new. The number of files comes from
+/// `options` for a new directory, and from the first file otherwise.
 pub(super) fn open_all(
     disk: &dyn Disk,
     dir: &Path,
@@ -306,7 +305,7 @@ pub(super) fn open_all(
     }
     let files = opener.files;
     opener.cache_bytes = options.cache_bytes / files as usize;
-    // The first file comes last: as long as it is missing, the folder is new.
+    // Create file 0 last: the directory counts as new until it exists.
     let mut opened: Vec<_> = (0..files)
         .rev()
         .map(|number| opener.open(number, is_new))
@@ -354,8 +353,8 @@ impl Opener<'_> {
         Ok(Arc::new(file))
     }
 
-    /// Creates a file under another name, so that it is whole when it gets its
-    /// own: redb does not open a file whose creation a power cut interrupted.
+    /// Creates a file under a temporary name and renames it when it is complete, because redb
+    /// cannot open a file whose creation was interrupted by a power failure.
     fn create(&self, number: u32, path: &Path) -> Result<(), EngineError> {
         let unfinished = PathBuf::from(format!("{}.new", path.display()));
         let disk = self.disk;
@@ -384,19 +383,19 @@ impl Opener<'_> {
             .map_err(EngineError::io("named a new file"))
     }
 
-    /// How many files the folder of this one has.
+    /// Reads the directory's file count from the file at `path`.
     fn stored_file_count(&self, path: &Path) -> Result<u32, EngineError> {
         let (file, record) = self.open_file(path)?;
         match file.close() {
             Ok(()) => Ok(record.files.max(1)),
-            // Nothing has been asked of it yet: it is as it was found.
+            // Nothing has been written yet, so the file was already corrupt.
             Err(EngineError::Panicked) => Err(damaged(&file.name)),
             Err(error) => Err(error),
         }
     }
 
-    /// Checksums keep flipped bits away from redb; a file that was cut short, or of whose blocks
-    /// some are older than others, still makes it panic.
+    /// Checksums keep flipped bits from reaching redb, but a truncated file, or one with stale
+    /// blocks, can still make it panic. Such a panic is reported as corruption.
     fn open_file(&self, path: &Path) -> Result<(EngineFile, FileRecord), EngineError> {
         let name: Arc<str> = path
             .file_name()
@@ -445,7 +444,7 @@ impl Opener<'_> {
     }
 }
 
-/// A file in which no block can be named that is wrong.
+/// The error for a corrupt file in which no specific block can be identified.
 fn damaged(name: &Arc<str>) -> EngineError {
     EngineError::Damaged {
         file: name.clone(),
@@ -453,7 +452,7 @@ fn damaged(name: &Arc<str>) -> EngineError {
     }
 }
 
-/// A file's own record: which file it is, of how many.
+/// A file's own record: its number, and the total number of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileRecord {
     files: u32,
@@ -493,8 +492,8 @@ mod tests {
     use super::*;
     use crate::disk::SimDisk;
 
-    /// redb makes such steps durable when it closes a file: half a flush would stand there, at the
-    /// position before it.
+    /// redb makes non-durable steps durable when it closes a file, which would leave half a flush
+    /// on disk under the previous position.
     #[test]
     fn steps_without_the_last_one_never_reach_the_disk() {
         let name = meta_name(7, MetaKind::Caller, b"step");
@@ -521,7 +520,7 @@ mod tests {
         file.close().unwrap();
         let file = open();
         assert!(file.view().meta.get(name.as_slice()).unwrap().is_none());
-        // With the last one they do, at once.
+        // The final commit makes all steps durable at once.
         let writer = file.writer().unwrap();
         let last = step(&writer);
         writer.commit(last, &[]).unwrap();

@@ -1,10 +1,9 @@
-//! The way from memory into a file.
+//! Flushes frozen memtables to a file.
 //!
-//! One worker per file. A round takes all that the file's ranges have frozen,
-//! and writes it in one transaction with the positions and metadata that
-//! belong to it (a large one in steps of which none is durable without the last);
-//! then, when there is nothing to flush, it removes what is no
-//! longer wanted, in steps.
+//! Each file has one worker. A round takes all frozen data of the file's ranges and writes it in
+//! one transaction, together with the matching positions and metadata. A large flush is split into
+//! steps, none of which is durable without the last. When there is nothing to flush, the worker
+//! garbage-collects in small steps.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -60,18 +59,17 @@ impl Worker for Flusher {
     }
 }
 
-/// Flushes what is frozen, or does one step of tidying. Says whether there may
-/// be more to do.
+/// Flushes frozen data, or performs one step of maintenance. Returns whether there may be more
+/// work.
 fn round(file: &EngineFile, common: &Common, tidy: bool) -> Result<bool, EngineError> {
-    // In turns: an index is built also while flushes follow each other.
+    // Run both each round, so that continuous flushes do not starve index builds.
     if flush(file, common)? | (tidy && index::step(file, common)?) {
         return Ok(true);
     }
     Ok(tidy && gc::step(file, common)?)
 }
 
-/// Flushes all that the file's ranges have frozen. Says whether that was
-/// anything.
+/// Flushes all frozen data of the file's ranges. Returns whether there was any.
 fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
     let writer = file.writer()?;
     let frozen = file.take_frozen();
@@ -87,7 +85,7 @@ fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
     Ok(true)
 }
 
-/// What ranges had frozen, once it is in a transaction.
+/// A flush that has been written to a transaction, and awaits its commit.
 pub(super) struct Flush<'a> {
     jobs: &'a [FlushJob],
     collected: Vec<Collected>,
@@ -95,7 +93,7 @@ pub(super) struct Flush<'a> {
 }
 
 impl<'a> Flush<'a> {
-    /// Writes all of it. Returns the transaction whose commit makes it durable.
+    /// Writes all jobs. Returns the transaction whose commit makes them durable.
     pub(super) fn write(
         writer: &Writer<'_>,
         jobs: &'a [FlushJob],
@@ -128,7 +126,8 @@ impl<'a> Flush<'a> {
         Ok((transaction, flush))
     }
 
-    /// Tells those who wait, once the commit is shown. `freed`: the bytes of memory that this gave back.
+    /// Notifies waiters. Call this after the commit is published; `freed` is the bytes of memory
+    /// that it released.
     pub(super) fn finish(self, freed: usize) {
         self.collected.iter().for_each(Collected::settle);
         let tables = self.jobs.iter().flat_map(|job| &job.tables);
@@ -138,7 +137,7 @@ impl<'a> Flush<'a> {
     }
 }
 
-/// Writes a table in memory, in steps. Returns the transaction to go on with.
+/// Writes a memtable in steps. Returns the transaction to continue with.
 fn flush_table(
     writer: &Writer<'_>,
     mut transaction: WriteTransaction,
@@ -147,7 +146,7 @@ fn flush_table(
     common: &Common,
 ) -> Result<WriteTransaction, EngineError> {
     let step = common.options.flush_step_rows.max(1);
-    // Above the runs of those that had the range's keys before.
+    // The new run must sort after the runs of all ancestor ranges.
     let elders = job.meta.elders.iter().map(|elder| elder.last_run + 1);
     let through = elders.max().unwrap_or(0).max(table.last_revision());
     let mut rows = table.iter().peekable();
@@ -178,7 +177,7 @@ pub(super) struct Tables<'a> {
     pub(super) current: Table<'a, &'static [u8], &'static [u8]>,
     pub(super) history: Table<'a, HistoryKey, &'static [u8]>,
     pub(super) meta: Table<'a, &'static [u8], &'static [u8]>,
-    /// Whoever changes rows or history tells it.
+    /// Must be notified of every change to rows or history.
     pub(super) index: Entries<'a>,
 }
 
@@ -193,7 +192,7 @@ impl<'a> Tables<'a> {
         })
     }
 
-    /// Writes what belongs to the position of a flush: its last part.
+    /// Writes a job's position and metadata, as the last part of its flush.
     fn flush_meta(&mut self, job: &FlushJob) -> Result<(), EngineError> {
         let range = job.range.id;
         for (key, value) in &job.staged {
@@ -213,7 +212,7 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Where the keys of one table in memory go.
+/// The destination tables for one memtable's keys.
 struct Rows<'f, 't> {
     current: &'f mut Table<'t, &'static [u8], &'static [u8]>,
     run: RunWriter<'f, 't>,
@@ -224,8 +223,8 @@ struct Rows<'f, 't> {
 }
 
 impl Rows<'_, '_> {
-    /// Makes the newest version current, and the ones before it history, as
-    /// far as they ended above the floor.
+    /// Stores the newest version as current, and moves older versions to history if they were
+    /// superseded above the floor.
     fn flush_key(&mut self, key: &[u8], slots: &Slots) -> Result<(), EngineError> {
         let old = match &slots.newest().version() {
             Some(version) => {
@@ -250,7 +249,7 @@ impl Rows<'_, '_> {
                 },
             }
         };
-        // Newest first, as a run has them.
+        // Newest first, which is the order within a run.
         for (at, slot) in (1..slots.len()).zip(slots).rev() {
             if ending(at).revision <= self.floor {
                 return Ok(());

@@ -1,7 +1,7 @@
-//! Notices that unflushed data has become old, or memory scarce.
+//! Requests flushes when unflushed data gets old or memory gets scarce.
 //!
-//! Ages are counted in ticks of half a flush interval; nothing here reads a
-//! clock. While nothing is unflushed nothing ticks.
+//! Age is measured in ticks of half a flush interval, so this module reads no clock. The timer
+//! stops while there is no unflushed data.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,8 +11,7 @@ use super::range::Range;
 use super::store::{Common, Stop};
 use crate::disk::{Next, Worker};
 
-/// Data touched during one tick is old at the third one after it: after one
-/// flush interval at least, one and a half at most.
+/// Data written during one tick is due three ticks later, which is after 1 to 1.5 flush intervals.
 const TICKS_UNTIL_DUE: u64 = 3;
 
 /// Asks ranges to freeze.
@@ -41,8 +40,8 @@ impl Worker for Ticker {
         if waits(&ranges) {
             return Next::WaitAtMost(self.common.options.flush_interval / 2);
         }
-        // From here on the next write rings again; one that came just before
-        // is seen by the second look.
+        // From here on, the next write rings the bell again. The second check catches a write that
+        // came just before.
         self.common.ticking.store(false, Ordering::SeqCst);
         if waits(&ranges) && !self.common.ticking.swap(true, Ordering::SeqCst) {
             return Next::WaitAtMost(self.common.options.flush_interval / 2);
@@ -51,7 +50,7 @@ impl Worker for Ticker {
     }
 }
 
-/// Asks the ranges that hold most.
+/// Requests a freeze from the ranges with at least the average amount of unfrozen data.
 fn relieve(ranges: &[Arc<Range>]) {
     let bytes = |range: &Arc<Range>| range.unfrozen_bytes.load(Ordering::Relaxed);
     let mean = ranges.iter().map(bytes).sum::<usize>() / ranges.len().max(1);

@@ -1,9 +1,8 @@
-//! The way out of a file: old history, and ranges that were dropped.
+//! Garbage collection of old history and dropped ranges.
 //!
-//! Everything here is removed in bounded steps, so that a flush never waits
-//! long for its turn. What a floor has made unreadable leaves only after a
-//! commit of that floor: a crash cannot bring the old floor back without the
-//! data that it promises.
+//! Data is removed in bounded steps, so that a flush never waits long. History below a floor is
+//! removed only once that floor is committed, so a crash cannot restore an older floor without the
+//! history that it promises.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,10 +21,10 @@ use super::record::RangeMeta;
 use super::store::Common;
 use super::view::{FileView, MetaKind, meta_name};
 
-/// Rows or blocks that are removed together where each has to be looked at, for its entries in indexes.
+/// Batch size for removing rows or blocks that must each be read to update indexes.
 const PIECE_RECORDS: usize = 4096;
 
-/// How far a range's history has been removed; holds once committed.
+/// The progress of a range's history collection. Valid once the transaction commits.
 pub(super) struct Collected {
     range: Arc<Range>,
     through: u64,
@@ -33,7 +32,7 @@ pub(super) struct Collected {
 }
 
 impl Collected {
-    /// Takes note, after the commit.
+    /// Records the progress. Call this after the commit.
     pub(super) fn settle(&self) {
         self.range
             .collected
@@ -62,8 +61,7 @@ pub(super) fn history_step(
     })
 }
 
-/// Removes up to `limit` blocks of the range's runs up to `through`. Says how
-/// many.
+/// Removes up to `limit` blocks from the range's runs up to `through`. Returns the number removed.
 fn remove_history(
     tables: &mut Tables<'_>,
     range: u64,
@@ -89,15 +87,15 @@ fn remove_history(
     Ok(doomed.len())
 }
 
-/// One step of removing: a piece of a dropped range, or old history. Says
-/// whether there may be more.
+/// Performs one collection step: part of a dropped range, or old history. Returns whether there may
+/// be more.
 pub(super) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
     if file.has_dropping() && drop_step(file, &common.options, |_, _| true)? {
         return Ok(true);
     }
     let view = file.view();
     for range in file.ranges() {
-        // Only the committed floor counts, see above.
+        // Use only the committed floor; see the module documentation.
         let Some(meta) = view.range_meta(range.id, MetaKind::Range)? else {
             continue;
         };
@@ -117,7 +115,7 @@ fn collect_range(
     range: &Arc<Range>,
 ) -> Result<(), EngineError> {
     let writer = file.writer()?;
-    // Anew, now that nobody else writes: an import may have come between.
+    // Reread under the writer lock, because an import may have happened in between.
     let meta = file.view().range_meta(range.id, MetaKind::Range)?;
     let Some(meta) = meta else {
         return Ok(());
@@ -134,8 +132,8 @@ fn collect_range(
     Ok(())
 }
 
-/// Puts a range aside: its metadata is replaced by the mark that its data is
-/// to be removed. Returns whether there was anything.
+/// Marks a range as dropped by replacing its metadata with a `Dropping` record. Returns the range
+/// if it was open.
 pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Range>>, EngineError> {
     let writer = file.writer()?;
     let view = file.view();
@@ -165,8 +163,8 @@ pub(super) fn remove_meta(tables: &mut Tables<'_>, id: u64) -> Result<(), Engine
     Ok(())
 }
 
-/// Removes a piece of a dropped range, chosen by its interval. Says whether
-/// there was one.
+/// Removes part of a dropped range that `wanted` selects by ID and interval. Returns whether there
+/// was one.
 pub(super) fn drop_step(
     file: &EngineFile,
     options: &EngineOptions,
@@ -184,7 +182,7 @@ pub(super) fn drop_step(
     Ok(true)
 }
 
-/// The dropped range of which [`drop_step`] would remove a piece. Waits for no writer.
+/// The dropped range that [`drop_step`] would work on next. Does not take the writer lock.
 pub(super) fn next_dropped(
     view: &FileView,
     wanted: impl Fn(u64, &(Bytes, Bytes)) -> bool,
@@ -199,7 +197,7 @@ pub(super) fn next_dropped(
     Ok(dropping.into_iter().find(|(id, _)| !read.contains(id)))
 }
 
-/// Ranges that have ended, and whose history others still need.
+/// The ended ranges whose history their successors still need.
 fn read_elders(view: &FileView) -> Result<BTreeSet<u64>, EngineError> {
     let ranges = view.ranges(MetaKind::Range)?.into_iter();
     let served = ranges.filter(|(_, meta)| !meta.has_ended);
@@ -221,7 +219,7 @@ fn drop_piece(
     {
         let mut tables = Tables::open(&transaction)?;
         let limit = options.collect_records_max;
-        // The keys of a range that has ended are others'.
+        // The rows of an ended range belong to its successors.
         let mut done =
             meta.has_ended || remove_current(&mut tables, &meta.interval, limit)? < limit;
         if done {

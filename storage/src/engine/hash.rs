@@ -1,10 +1,9 @@
 //! A hash of a range's logical state, for comparing replicas.
 //!
-//! FNV-1a with a 128-bit state, over words of eight bytes, folded after each
-//! word so that high bits reach low ones (G. Fowler, L. C. Noll, K.-P. Vo,
-//! "The FNV Non-Cryptographic Hash Algorithm"). It finds mistakes, not
-//! attackers. Equal input gives equal output on every machine and in every
-//! version of this program.
+//! This is FNV-1a with a 128-bit state over 8-byte words, folded after each word so that high bits
+//! affect low ones (G. Fowler, L. C. Noll, K.-P. Vo, "The FNV Non-Cryptographic Hash Algorithm").
+//! It detects accidental divergence, not tampering. The output is stable across machines and
+//! versions.
 
 use super::Version;
 
@@ -24,14 +23,14 @@ impl Default for StateHash {
 }
 
 impl StateHash {
-    /// Of no rows.
+    /// Creates the hash of an empty range.
     pub fn new() -> Self {
         Self {
             state: OFFSET_BASIS,
         }
     }
 
-    /// Takes a row; rows come in the order of their keys.
+    /// Adds a row. Rows must be added in key order.
     pub fn row(&mut self, key: &[u8], version: &Version) {
         self.bytes(key);
         self.word(version.revision);
@@ -44,13 +43,13 @@ impl StateHash {
         }
     }
 
-    /// The hash, once all `rows` were taken.
+    /// Returns the hash. `rows` is the number of rows added.
     pub fn finish(mut self, rows: u64) -> [u8; 16] {
         self.word(rows);
         self.state.to_be_bytes()
     }
 
-    /// Bytes with their length, so that no two inputs run together.
+    /// Hashes bytes with a length prefix, so that field boundaries are unambiguous.
     fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
         let mut words = bytes.chunks_exact(8);

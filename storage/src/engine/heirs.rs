@@ -1,8 +1,8 @@
-//! A range that ends, and the ranges that take over its keys.
+//! Range splits: ends a range and creates the successor ranges ("heirs") that take over its keys.
 //!
-//! Rows name no range, so they stay where they are, and the heirs stand in their parent's file. Its
-//! history stays too, under its id, and the heirs know where: it goes once the floors of all of them
-//! have passed it.
+//! Row keys do not include a range ID, so rows stay in place and the successors share their
+//! parent's file. The parent's history also stays, under the parent's ID, and the successors refer
+//! to it. It is removed once all their floors have passed it.
 
 use std::sync::Arc;
 
@@ -21,29 +21,31 @@ use super::store::Inner;
 use super::table::RangeTable;
 use super::view::{MetaKind, meta_name};
 
-/// A range that takes over keys of another one.
+/// A successor range, which takes over keys from a range that ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heir {
-    /// Its id, which no range had before.
+    /// A new ID that no range has used before.
     pub range: u64,
-    /// First key, and the key behind the last (empty: no end).
+    /// The inclusive start key and exclusive end key (empty: unbounded).
     pub interval: (Bytes, Bytes),
-    /// A caller's metadata.
+    /// The initial caller metadata.
     pub meta: Vec<(Bytes, Bytes)>,
 }
 
 impl RangeTable {
-    /// Ends the range: its keys are its heirs', each with the part that lies in its interval, from
-    /// position (0, 0) on. Before a crash or error all is old, afterwards all is new. Does nothing
-    /// where the range has ended before. Nobody may write to it meanwhile.
+    /// Ends the range and hands each successor the keys in its interval. The successors start at
+    /// position (0, 0). This is atomic: a crash or error leaves either the old state or the new
+    /// one. Does nothing if the range has already ended. The range must not be written to
+    /// concurrently.
     ///
-    /// What is frozen is flushed by the same commit: the range's keys serve nobody until that is done.
+    /// The same commit flushes any frozen data, because the keys are unavailable until it
+    /// completes.
     ///
-    /// Reads get [`EngineError::Ended`] from then on, and changes that are applied go nowhere;
-    /// position and metadata go on.
+    /// Afterwards, reads fail with [`EngineError::Ended`] and applied changes are ignored. The
+    /// position and metadata can still advance.
     ///
     /// # Errors
-    /// [`EngineError::Unflushed`]: not all that was applied is frozen. Or as [`RangeTable::get`].
+    /// [`EngineError::Unflushed`] if some applied data is not frozen; or as [`RangeTable::get`].
     pub async fn end(&self, heirs: Vec<Heir>) -> Result<(), EngineError> {
         self.engine.common.check()?;
         let (engine, range) = (self.engine.clone(), self.range.clone());
@@ -57,9 +59,9 @@ impl RangeTable {
 fn end(engine: &Inner, range: &Arc<Range>, heirs: &[Heir]) -> Result<(), EngineError> {
     let file: Arc<EngineFile> = engine.file_of(range.id);
     let writer = file.writer()?;
-    // A range that has been dropped a moment ago still has what it froze.
+    // A range that was just dropped may still hold frozen data, which must not be flushed.
     let job = range.flush_job().filter(|_| file.holds(range.id));
-    // Nobody else writes now: what is in the file stays so.
+    // The writer lock is held, so the file cannot change.
     let meta = match &job {
         Some(job) => Some(job.meta.clone()),
         None => file.view().range_meta(range.id, MetaKind::Range)?,
@@ -68,7 +70,7 @@ fn end(engine: &Inner, range: &Arc<Range>, heirs: &[Heir]) -> Result<(), EngineE
         return Err(EngineError::Dropped { range: range.id });
     };
     if meta.has_ended {
-        // It has ended before. What it has frozen since is left to the flusher.
+        // Already ended. Leave anything frozen since then to the flusher.
         file.wake(range.id);
         return Ok(());
     }
@@ -90,7 +92,7 @@ fn end(engine: &Inner, range: &Arc<Range>, heirs: &[Heir]) -> Result<(), EngineE
     Ok(())
 }
 
-/// Writes that a range has ended, and that its heirs begin with its history.
+/// Marks a range as ended, and creates its successors with references to its history.
 fn hand_down(
     tables: &mut Tables<'_>,
     range: u64,
@@ -115,7 +117,7 @@ fn hand_down(
     put_record(tables, range, &ended)
 }
 
-/// Under whose ids a range's history stands in its file.
+/// The range IDs under which a range's history is stored in its file.
 pub(super) fn elders_of(
     history: &impl ReadableTable<HistoryKey, &'static [u8]>,
     range: u64,
@@ -135,7 +137,7 @@ fn last_run(
     Ok(last.map(|(name, _)| name.value().1))
 }
 
-/// Writes what is known of an heir beside its keys.
+/// Writes a successor's metadata.
 pub(super) fn begin(
     tables: &mut Tables<'_>,
     heir: &Heir,
@@ -177,7 +179,7 @@ mod tests {
 
     const RANGE: u64 = 4;
 
-    /// A range that is on the disk, and has frozen once more.
+    /// Creates a range that is on disk and has one more freeze pending.
     async fn frozen_to_end() -> (Engine, RangeTable) {
         let disk = Arc::new(SimDisk::new());
         let engine = Engine::open(disk, Path::new("/e"), EngineOptions::default()).unwrap();

@@ -1,12 +1,13 @@
-//! History in the file: superseded versions, in runs of blocks.
+//! MVCC history on disk: superseded versions, stored as sorted runs of blocks.
 //!
-//! A flush adds what it supersedes as one run per table in memory: records
-//! sorted by key, newest first, many to a block. A row for each record would
-//! cost more processor time and more bytes on disk than all the rest of a
-//! flush. A run is named by a revision at or above all endings in it and above
-//! the range's earlier runs: what was alive at t stands in a run above t, and
-//! a run at or below the floor leaves as a whole. Byte by byte:
-//! docs/FORMAT-ENGINE.md.
+//! A flush writes the versions it supersedes as one run per memtable. Records are sorted by key,
+//! newest first, and packed many to a block. One redb row per record would cost more CPU time and
+//! disk space than the rest of the flush combined.
+//!
+//! A run is named by a revision that is at or above the revisions at which its versions were
+//! superseded (their "endings"), and above the names of the range's earlier runs. A version that
+//! was live at revision t is therefore in a run above t, and a run at or below the floor can be
+//! removed as a whole. `docs/FORMAT-ENGINE.md` describes the format.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -17,21 +18,20 @@ use redb::{ReadableTable, Table, TableDefinition};
 use super::error::EngineError;
 use super::record::{self, Elder, Ending, RECORD_VERSION, Record};
 
-/// Name of a block: range, run, and the key and the complement of the revision
-/// of its last record. So the first block at or behind a name holds the first
-/// record at or behind it.
+/// The key of a block: range, run, and the key and complemented revision of its last record.
+/// Seeking to a key therefore finds the block with the first record at or after it.
 pub(super) type HistoryKey = (u64, u64, &'static [u8], u64);
 
 /// Versions that were superseded.
 pub(super) const HISTORY: TableDefinition<'_, HistoryKey, &[u8]> = TableDefinition::new("history");
 
-/// A block ends before it has more bytes than this, unless one record alone
-/// does. With its name it fits a 32 KiB page of redb's.
+/// Maximum size of a block, unless it holds a single larger record. A block and its key fit in one
+/// 32 KiB redb page.
 const BLOCK_BYTES_MAX: usize = (32 << 10) - 512;
-/// Length of the key, length of the record.
+/// Size of a record's frame header: key length and record length.
 const FRAME_BYTES: usize = 8;
 
-/// A bound in the table of history.
+/// A bound in the history table.
 type NameBound = Bound<(u64, u64, &'static [u8], u64)>;
 
 /// Bounds of the blocks of `range` in all runs above `run`.
@@ -63,25 +63,25 @@ fn behind_range(range: u64) -> NameBound {
     }
 }
 
-/// Under which ids the history of one range stands: its own, and before that those of the ranges that
-/// had its keys. Runs of ranges that were joined lie between each other.
+/// The range IDs under which one range's history is stored: those of its ancestors, then its own.
+/// The runs of merged ranges are interleaved.
 #[derive(Clone, Debug)]
 pub(super) struct Past {
     range: u64,
     elders: Arc<[Elder]>,
 }
 
-/// A run: whose, and its name.
+/// Identifies a run by its owning range and its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) range: u64,
     pub(super) name: u64,
-    /// The owner's place among those of the range's history.
+    /// The owner's index among the ranges in [`Past`].
     owner: usize,
 }
 
 impl Run {
-    /// Stands for the last of those with a name: behind it come higher names alone.
+    /// A sentinel that sorts after all runs with this name, and before all higher names.
     pub(super) fn last_of(name: u64) -> Run {
         Run {
             range: 0,
@@ -96,7 +96,7 @@ impl Past {
         Self { range, elders }
     }
 
-    /// The run behind another one, by name; of several with one name, each range's in turn.
+    /// The next run after `run`, ordered by name and then by owner.
     pub(super) fn run_behind(
         &self,
         history: &impl ReadableTable<HistoryKey, &'static [u8]>,
@@ -136,13 +136,13 @@ pub(super) fn next_run(
     Ok(found.map(|(name, _)| name.value().1))
 }
 
-/// Writes one run. Records come sorted by key, each key's newest first.
+/// Writes one run. Records must be added in key order, and newest first within a key.
 pub(super) struct RunWriter<'h, 't> {
     history: &'h mut Table<'t, HistoryKey, &'static [u8]>,
     range: u64,
-    /// No ending is above it.
+    /// Upper bound on the endings in the run.
     through: u64,
-    /// The run's name, once there is a record.
+    /// The run's name, chosen when its first block is written.
     run: Option<u64>,
     block: Vec<u8>,
     last: (Vec<u8>, u64),
@@ -150,7 +150,7 @@ pub(super) struct RunWriter<'h, 't> {
 }
 
 impl<'h, 't> RunWriter<'h, 't> {
-    /// A run of endings up to `through`.
+    /// Starts a run for versions superseded at or below `through`.
     pub(super) fn new(
         history: &'h mut Table<'t, HistoryKey, &'static [u8]>,
         range: u64,
@@ -167,7 +167,7 @@ impl<'h, 't> RunWriter<'h, 't> {
         }
     }
 
-    /// Adds a version that ended.
+    /// Adds a superseded version.
     pub(super) fn add(
         &mut self,
         key: &[u8],
@@ -221,7 +221,7 @@ impl<'h, 't> RunWriter<'h, 't> {
         Ok(run)
     }
 
-    /// Writes what is left.
+    /// Writes the last partial block.
     pub(super) fn finish(mut self) -> Result<(), EngineError> {
         if self.block.is_empty() {
             return Ok(());
@@ -230,16 +230,16 @@ impl<'h, 't> RunWriter<'h, 't> {
     }
 }
 
-/// A block, taken apart.
+/// A parsed block.
 #[derive(Debug)]
 pub(super) struct Block {
     bytes: Bytes,
-    /// Where its records' frames begin.
+    /// The offsets of the record frames.
     frames: Vec<u32>,
 }
 
 impl Block {
-    /// Reads the frames of a block. Records are checked when they are used.
+    /// Parses a block's frames. Records are verified when they are decoded.
     pub(super) fn open(stored: &[u8]) -> Result<Self, EngineError> {
         let broken = || EngineError::corrupt(&[], "a block of history that is not whole");
         match stored.first() {
@@ -269,7 +269,7 @@ impl Block {
         })
     }
 
-    /// Key and stored record number `at`.
+    /// The key and encoded record at index `at`.
     fn entry(&self, at: usize) -> (Bytes, Bytes) {
         let (key, record) = self.places(at);
         (self.bytes.slice(key), self.bytes.slice(record))
@@ -284,14 +284,14 @@ impl Block {
         (key, record)
     }
 
-    /// Key, and complement of the revision that the record says.
+    /// The sort key of record `at`: its key and its unverified revision, complemented.
     fn name(&self, at: usize) -> (&[u8], u64) {
         let (key, stored) = self.places(at);
         let revision = record::claimed_revision(&self.bytes[stored]);
         (&self.bytes[key], !revision)
     }
 
-    /// Number of the first record at or behind a name.
+    /// The index of the first record at or after `name`.
     fn first_from(&self, name: (&[u8], u64)) -> usize {
         let (mut low, mut high) = (0, self.frames.len());
         while low < high {
@@ -305,13 +305,14 @@ impl Block {
         low
     }
 
-    /// Whether the first record at or behind a name is certainly in here.
+    /// Whether the run's first record at or after `name` is guaranteed to be in this block.
     fn covers(&self, name: (&[u8], u64)) -> bool {
         self.name(0) <= name && name <= self.name(self.frames.len() - 1)
     }
 
-    /// The records of keys from `start` up to, not including, `end` (empty: no end), as a block of their
-    /// own, with the key and the revision's complement that name it. `None`: there are none.
+    /// Extracts the records with keys in `[start, end)` as a new block; an empty `end` is
+    /// unbounded. Returns it with the key and complemented revision to store it under, or `None` if
+    /// no record matches.
     pub(super) fn part(&self, start: &[u8], end: &[u8]) -> Option<(Vec<u8>, Bytes, u64)> {
         let first = self.first_from((start, 0));
         let behind = if end.is_empty() {
@@ -336,8 +337,8 @@ impl Block {
     }
 }
 
-/// What a stored block of a run has of an interval, as [`Block::part`] gives it, with each record checked:
-/// damage must not travel.
+/// Like [`Block::part`] for a stored block, but also verifies each record, so that corruption does
+/// not propagate.
 pub(super) fn checked_part(
     run: u64,
     stored: &[u8],
@@ -361,7 +362,7 @@ fn frame_lens(block: &[u8], at: usize) -> Option<(usize, usize)> {
     (block.len() - at - FRAME_BYTES >= key.checked_add(record)?).then_some((key, record))
 }
 
-/// Reads one run. Keeps the block that it read last.
+/// Reads one run, and caches the last block read.
 pub(super) struct RunReader<'h, History> {
     history: &'h History,
     range: u64,
@@ -379,7 +380,7 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
         }
     }
 
-    /// The run's first record at or behind a key and a revision's complement.
+    /// The run's first record at or after a key and complemented revision.
     pub(super) fn first_from(
         &mut self,
         key: &[u8],
@@ -393,7 +394,7 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
         Ok(block.map(|block| block.entry(block.first_from(name))))
     }
 
-    /// The run's last record before all of `end` (None: the run's last).
+    /// The run's last record with a key below `end`, or its very last record if `end` is `None`.
     pub(super) fn last_before(
         &mut self,
         end: Option<&[u8]>,
@@ -439,7 +440,7 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
     }
 }
 
-/// Reads a record of history and checks that it is in a run of its time.
+/// Decodes a history record, and checks that its ending is not above its run's name.
 pub(super) fn decode<'a>(
     run: u64,
     key: &[u8],
@@ -480,8 +481,8 @@ mod tests {
         format!("key{number:04}").into_bytes()
     }
 
-    /// Versions of key number `number`: every third key has enough for several
-    /// blocks, and there are gaps between keys and between revisions.
+    /// The revisions of key `number`. Every third key has enough to span several blocks, and there
+    /// are gaps between keys and between revisions.
     fn revisions(number: u64) -> impl Iterator<Item = u64> {
         let count = if number.is_multiple_of(3) { 300 } else { 2 };
         (0..count).rev().map(|at| 10 + at * 10)
@@ -501,7 +502,7 @@ mod tests {
         let transaction = database.begin_write().unwrap();
         {
             let mut table = transaction.open_table(HISTORY).unwrap();
-            // Neighbours that must not show.
+            // Adjacent runs, which the reader must not return.
             for (range, run) in [(RANGE - 1, RUN), (RANGE, RUN - 9), (RANGE + 1, 99)] {
                 write(&mut table, range, run, &[(key(9), !3)]);
             }
@@ -584,7 +585,7 @@ mod tests {
         let runs = |above| next_run(&table, RANGE, above).unwrap();
         assert_eq!(runs(0), Some(RUN - 9));
         assert_eq!(runs(RUN - 9), Some(RUN));
-        // Written through the same revision, so it is named behind the other.
+        // Written through the same revision, so it gets the next higher name.
         assert_eq!((runs(RUN), runs(RUN + 1)), (Some(RUN + 1), None));
         let through = |run| table.range(runs_through(RANGE, run)).unwrap().count();
         assert_eq!((through(RUN - 10), through(RUN - 9)), (0, 1));

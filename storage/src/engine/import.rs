@@ -1,7 +1,6 @@
-//! A range on its way in: an export's chunks replace what the range was.
+//! Imports a range: replaces its contents with the chunks of an export.
 //!
-//! All happens in one transaction, which ends with the export's trailer or
-//! not at all.
+//! The import is one transaction, which commits only after the export's trailer is verified.
 
 use bytes::Bytes;
 
@@ -23,7 +22,7 @@ use super::view::{MetaKind, meta_name};
 /// Memory is taken as the bytes arrive.
 const ITEM_BYTES_MAX: usize = 2 << 30;
 
-/// Replaces the range by what the chunks hold.
+/// Replaces the range with the contents of `chunks`.
 pub(super) fn run(
     file: &EngineFile,
     common: &Common,
@@ -31,7 +30,7 @@ pub(super) fn run(
     chunks: impl Iterator<Item = Result<Bytes, EngineError>>,
 ) -> Result<RangeMeta, EngineError> {
     let mut items = Items::new(chunks);
-    // Before anything is locked: chunks of another range end here.
+    // Reject chunks for a different range before taking any lock.
     let meta = header(&mut items)?;
     if meta.interval != range.interval {
         return Err(refused("they are of another interval"));
@@ -78,7 +77,7 @@ struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Takes one item. True: it was the trailer, and all is there.
+    /// Imports one item. Returns true if it was the trailer and the import is complete.
     fn take(
         &mut self,
         tables: &mut Tables<'_>,
@@ -116,7 +115,7 @@ impl Intake<'_> {
         Ok(false)
     }
 
-    /// Takes a block of history; `key` is its run.
+    /// Imports a history block. `key` holds the name of its run.
     fn take_block(
         &self,
         tables: &mut Tables<'_>,
@@ -164,7 +163,7 @@ struct Items<I> {
     next_chunk: u64,
     saw_last: bool,
     buffer: Vec<u8>,
-    /// What of the buffer was taken already.
+    /// Bytes of `buffer` already consumed.
     taken: usize,
     sum: crc32fast::Hasher,
 }
@@ -216,7 +215,7 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
         Ok(taken)
     }
 
-    /// Takes the next chunk's body.
+    /// Appends the next chunk's body to the buffer.
     fn pull(&mut self) -> Result<(), EngineError> {
         if self.saw_last {
             return Err(refused("they end within an item"));
@@ -233,7 +232,7 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
     }
 }
 
-/// The body of a chunk that is intact and in its place.
+/// Validates a chunk and its sequence number, and returns its body.
 fn chunk_body(chunk: &[u8], number: u64) -> Result<&[u8], EngineError> {
     if chunk.len() > CHUNK_BYTES_MAX || chunk.len() < CHUNK_HEAD_BYTES + 4 {
         return Err(refused("one has an impossible size"));

@@ -1,8 +1,9 @@
-//! Two neighbouring ranges that end, and the range that takes over the keys of both.
+//! Range merges: ends two adjacent ranges and creates the successor that takes over their keys.
 //!
-//! The rows stay where they are, and the heir stands in the left one's file. Where the right one has
-//! another file, as a replica that came from elsewhere may, its rows are copied, and the history of both.
-//! Where one came from elsewhere into the same file, the history alone may have to be.
+//! The successor lives in the left range's file, and rows normally stay in place. If the right
+//! range is in a different file, which can happen to a replica imported from another node, its rows
+//! are copied, along with the history of both ranges. If a range was imported into the same file,
+//! the history alone may need to be copied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,23 +23,23 @@ use super::table::RangeTable;
 use super::view::{FileView, MetaKind};
 
 impl RangeTable {
-    /// The range has ended, and waits for its neighbour: reads get [`EngineError::Ended`] from now on, and
-    /// changes that are applied go nowhere; position and metadata go on. Holds until the engine is
-    /// closed. All must be flushed.
+    /// Marks the range as waiting to merge with its neighbour. From now on, reads fail with
+    /// [`EngineError::Ended`] and applied changes are ignored; the position and metadata can still
+    /// advance. The mark lasts until the engine is closed. All data must be flushed.
     pub fn wait_for_neighbour(&self) {
         self.range.state.write().waits = true;
     }
 
-    /// Whether the range waits so.
+    /// Whether [`RangeTable::wait_for_neighbour`] has been called.
     pub fn waits_for_neighbour(&self) -> bool {
         self.range.state.read().waits
     }
 }
 
 impl Engine {
-    /// Begins a range that has the keys of two neighbours, from position (0, 0) on. Both wait for it: see
-    /// [`RangeTable::wait_for_neighbour`]. Before a crash or error all is old, afterwards all is new. Does
-    /// nothing where the heir has begun before.
+    /// Merges two adjacent ranges into `heir`, which starts at position (0, 0). Both must be
+    /// waiting; see [`RangeTable::wait_for_neighbour`]. This is atomic: a crash or error leaves
+    /// either the old state or the new one. Does nothing if the merge has already happened.
     ///
     /// # Errors
     /// [`EngineError::Unflushed`]; or as [`RangeTable::get`].
@@ -63,7 +64,8 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
     if left.has_ended() {
         return Ok(());
     }
-    // What is still to be removed from among the heir's keys would take its rows along.
+    // Finish removing overlapping dropped ranges first, or their cleanup would delete the
+    // successor's rows.
     let options = &engine.common.options;
     let in_the_way = |_, dropped: &(Bytes, Bytes)| overlap(&heir.interval, dropped);
     while file.has_dropping() && gc::drop_step(&file, options, in_the_way)? {}
@@ -101,8 +103,8 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
             copy_rows(&elsewhere, right, &mut tables)?;
         }
         if copies_history {
-            // An elder of the left one may have had the right one's keys as well: so none is named, and
-            // each side brings what is its own.
+            // An ancestor of the left range may also have held the right range's keys. So the
+            // successor refers to no ancestors, and each side copies the history of its own keys.
             for (from, range, meta) in [(&view, left, &one), (&elsewhere, right, &two)] {
                 copy_history(from, (range, meta), heir.range, floor, &mut tables)?;
             }
@@ -127,7 +129,7 @@ fn join(engine: &Inner, [left, right]: &[Arc<Range>; 2], heir: &Heir) -> Result<
     Ok(())
 }
 
-/// What the file says of a range that has ended; `None`: its heir has begun, or it was dropped.
+/// The stored metadata of a waiting range; `None` if it has already been merged or was dropped.
 fn settled(view: &FileView, range: &Range) -> Result<Option<RangeMeta>, EngineError> {
     let state = range.state.read();
     if !state.waits || state.memory_bytes() > 0 {
@@ -138,8 +140,9 @@ fn settled(view: &FileView, range: &Range) -> Result<Option<RangeMeta>, EngineEr
     Ok(meta.filter(|meta| !meta.has_ended))
 }
 
-/// Whether an elder of `one` had keys of `other` too, and `other` has that past in a copy of its own: it came from
-/// another node. An heir that named both would have those versions twice, and could not be exported whole.
+/// Whether an ancestor of `one` also held keys of `other`, while `other` has its own copy of that
+/// history because it was imported from another node. A successor that referred to both would have
+/// those versions twice, and could not be exported correctly.
 fn reaches_into(
     view: &FileView,
     one: &RangeMeta,
@@ -160,7 +163,7 @@ fn reaches_into(
     Ok(false)
 }
 
-/// Each once, as far as its history can be read above a floor.
+/// Merges two ancestor lists without duplicates, keeping those with history above `floor`.
 fn of_both(left: Vec<Elder>, right: Vec<Elder>, floor: u64) -> Vec<Elder> {
     let mut last_runs: BTreeMap<u64, u64> = BTreeMap::new();
     for elder in left.into_iter().chain(right) {
@@ -177,7 +180,7 @@ fn of_both(left: Vec<Elder>, right: Vec<Elder>, floor: u64) -> Vec<Elder> {
 fn copy_rows(from: &FileView, range: &Range, tables: &mut Tables<'_>) -> Result<(), EngineError> {
     for row in from.rows_of(&range.interval)? {
         let (key, stored) = row?;
-        // Damage must not travel.
+        // Verify the record, so that corruption does not propagate.
         record::decode(key.value(), stored.value())?;
         tables.current.insert(key.value(), stored.value())?;
         tables.index.add_row(key.value(), stored.value())?;
@@ -185,7 +188,7 @@ fn copy_rows(from: &FileView, range: &Range, tables: &mut Tables<'_>) -> Result<
     Ok(())
 }
 
-/// Copies a range's history, under the heir's id.
+/// Copies a range's history to the successor's ID.
 fn copy_history(
     from: &FileView,
     (range, meta): (&Range, &RangeMeta),
@@ -198,7 +201,7 @@ fn copy_history(
         for row in from.history.range(runs_above(owner, floor))? {
             let (name, stored) = row?;
             let (_, run, _, _) = name.value();
-            // Those that had the range's keys before had others too.
+            // An ancestor's blocks may also hold keys outside this range.
             let part = checked_part(run, stored.value(), &range.interval)?;
             let Some((block, key, complement)) = part else {
                 continue;

@@ -1,7 +1,7 @@
-//! Versions in memory: what was applied and is not in a file yet.
+//! Memtables: versions that have been applied but not yet flushed.
 //!
-//! One table is the active one of its range and takes writes; all others are
-//! immutable and wait for their flush. Plain code over values: no locks here.
+//! Each range has one active memtable that accepts writes. The others are immutable and await a
+//! flush. This module is a plain data structure, without locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,18 +13,17 @@ use quorate_types::{Author, KeyInterval};
 use super::index::Kept;
 use super::{Change, Version};
 
-/// What a key costs beside its bytes: tree node, handles, allocations. An
-/// estimate, on the high side.
+/// A generous estimate of the overhead per key: tree node, handles and allocations.
 const ROW_OVERHEAD_BYTES: usize = 160;
-/// What one more version of a key costs beside its bytes.
+/// Estimated overhead per version.
 const SLOT_OVERHEAD_BYTES: usize = 96;
-/// What an entry of an index costs beside its term.
+/// Estimated overhead per index entry, excluding its term and key.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// Keys and values up to this size are copied, so that they do not keep the
-/// (much larger) message alive that they arrived in.
+/// Keys and values up to this size are copied, so that they do not pin the much larger message they
+/// arrived in.
 const COPY_BYTES_MAX: usize = 1024;
 
-/// One version of a key, or the mark of its deletion.
+/// One version of a key, or a tombstone.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) revision: u64,
@@ -32,7 +31,7 @@ pub(super) struct Slot {
     expiry: Option<u64>,
     /// Boxed, since few versions have one.
     causal: Option<Box<Bytes>>,
-    /// None: deleted.
+    /// `None` for a tombstone.
     value: Option<Bytes>,
 }
 
@@ -46,7 +45,7 @@ impl Slot {
         })
     }
 
-    /// Under which stored terms an index has it.
+    /// The encoded terms under which `index` lists this version.
     pub(super) fn terms(&self, index: &Index, key: &[u8]) -> Vec<Bytes> {
         let causal = self.causal.as_ref().map(|causal| &causal[..]);
         let terms = |value: &Bytes| index.terms_of_row(key, value, causal);
@@ -93,8 +92,8 @@ impl Slots {
         }
     }
 
-    /// Adds a version, drops those that ended at or below `floor`, and says by
-    /// how many bytes the key grew or shrank.
+    /// Adds a version, drops those superseded at or below `floor`, and returns the change in size
+    /// in bytes.
     fn push(&mut self, slot: Slot, floor: u64) -> isize {
         let added = slot.bytes() as isize;
         match self {
@@ -123,7 +122,8 @@ impl Slots {
 #[derive(Debug, Default)]
 pub(super) struct MemTable {
     rows: BTreeMap<Bytes, Slots>,
-    /// For each index that there was at its first write, the entries of all versions that it has had.
+    /// For each index that existed at the table's first write, the entries of every version the
+    /// table has held.
     indexed: Vec<(Index, BTreeSet<IndexPlace>)>,
     bytes: usize,
     last_revision: u64,
@@ -134,12 +134,12 @@ impl MemTable {
         self.rows.is_empty()
     }
 
-    /// Memory that the table takes, estimated.
+    /// Estimated memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Highest revision of its versions; 0: there is none.
+    /// The highest revision in the table, or 0 if it is empty.
     pub(super) fn last_revision(&self) -> u64 {
         self.last_revision
     }
@@ -148,7 +148,7 @@ impl MemTable {
         self.rows.get(key)
     }
 
-    /// Has an empty table keep entries in those indexes that may be of its keys.
+    /// Sets up an empty table to maintain entries for the indexes that may cover its keys.
     pub(super) fn keep_entries(&mut self, indexes: &[Kept], (start, end): &(Bytes, Bytes)) {
         let own = KeyInterval::new(start.clone(), end.clone());
         let is_near = |index: &&Index| index.row_intervals().iter().any(|it| it.overlaps(&own));
@@ -157,13 +157,13 @@ impl MemTable {
         self.indexed = indexes.map(|it| (it.clone(), BTreeSet::new())).collect();
     }
 
-    /// Its entries in an index; none: it keeps none.
+    /// The table's entries for an index, or `None` if it does not maintain that index.
     pub(super) fn entries(&self, id: u64) -> Option<&BTreeSet<IndexPlace>> {
         let found = self.indexed.iter().find(|(index, _)| index.id == id);
         found.map(|(_, entries)| entries)
     }
 
-    /// The same, from all of its versions.
+    /// Computes the entries for an index from all versions in the table.
     pub(super) fn make_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
         let mut entries = BTreeSet::new();
         for (key, slots) in &self.rows {
@@ -175,7 +175,7 @@ impl MemTable {
         entries
     }
 
-    /// Takes a change. What ended at or below `floor` is dropped at once.
+    /// Applies a change, and immediately drops the key's versions superseded at or below `floor`.
     pub(super) fn push(&mut self, change: Change, floor: u64) {
         let (key, slot) = match change {
             Change::Put {
@@ -217,7 +217,7 @@ impl MemTable {
                 }
             }
         }
-        // Most writes are of keys that are here: those need no copy of the key.
+        // Most writes update a key that is already present, which needs no copy of the key.
         if let Some(row) = self.rows.get_mut(key.as_ref()) {
             let grown = row.push(slot, floor);
             self.bytes = self.bytes.saturating_add_signed(grown);
@@ -251,7 +251,7 @@ impl MemTable {
     }
 }
 
-/// The same bytes, alone in their allocation where they are small.
+/// Copies small values into their own allocation, and returns large ones unchanged.
 fn own(bytes: Bytes) -> Bytes {
     if bytes.len() > COPY_BYTES_MAX {
         return bytes;

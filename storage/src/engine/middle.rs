@@ -1,4 +1,4 @@
-//! How large a range's keys are, and where half of them lies.
+//! Measures a range's size and finds its midpoint, for splitting.
 
 use std::sync::atomic::Ordering;
 
@@ -8,21 +8,21 @@ use super::error::EngineError;
 use super::table::RangeTable;
 use super::view::FileView;
 
-/// Places that are remembered of one walk, from which the middle is chosen.
+/// Maximum number of sampled keys from which the midpoint is chosen.
 const PLACES_MAX: usize = 256;
-/// Bytes between the first of them.
+/// Initial distance between samples, in bytes.
 const STEP_BYTES: u64 = 1 << 10;
 
-/// What a walk over a range has found.
+/// A range's size and midpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Halves {
-    /// Bytes of live keys and values on disk, with what the engine keeps beside each.
+    /// Bytes of live keys and values on disk, including per-record metadata.
     pub bytes: u64,
-    /// The key that has nearest to half of them before it; none: no key has 1 KiB before it.
+    /// The key closest to the midpoint by size; `None` if no key has at least 1 KiB before it.
     pub middle: Option<Bytes>,
 }
 
-/// Places at even distances, which grow with what was walked.
+/// Evenly spaced key samples. The spacing doubles as the scan grows.
 struct Places {
     kept: Vec<(u64, Bytes)>,
     step: u64,
@@ -48,13 +48,13 @@ impl Places {
 }
 
 impl RangeTable {
-    /// What was flushed since the range was opened, with superseded versions, in bytes of memory: its
-    /// keys and values have grown by no more.
+    /// Memtable bytes flushed since the range was opened, including superseded versions. This is an
+    /// upper bound on the growth of its keys and values.
     pub fn flushed_bytes(&self) -> u64 {
         self.range.flushed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Walks over all that is on disk of the range, away from the caller's thread.
+    /// Scans the range's rows on disk, on a background worker, to find its size and midpoint.
     ///
     /// # Errors
     /// As [`RangeTable::get`].

@@ -1,17 +1,18 @@
-//! The engine: the committed state of many ranges, in many versions.
+//! The storage engine: a multi-version (MVCC) store for the committed state of many ranges.
 //!
-//! Applied writes go to memory and are acknowledged from there, since the log
-//! makes them durable; background flushes move them into redb files together
-//! with the log position they cover. Reads see memory, then the file. What the
-//! keys and values mean, who applies what and when, is decided elsewhere.
+//! Applied writes go to a memtable and can be acknowledged immediately, because the log makes them
+//! durable. Background flushes move them into redb files, together with the log position they
+//! cover. Reads check the memtables first, then the file. The engine does not interpret keys or
+//! values, and does not decide what to apply or when.
 //!
-//! The rooms: `table` is what is done with a range, `range` its state, `memtable` the tables
-//! in memory, `view` one committed state of a file, `history` the
-//! superseded versions in it, `scan` the merge of all of them, `changes` what was written after a
-//! revision, `flush` the way from memory to file, `gc` the way out, `heirs` ranges that take over
-//! another one's keys, `middle` how large a range is, `index` secondary indexes,
-//! `export` and `import` the way to another node, `pages` the checksummed
-//! blocks under redb.
+//! - `table` is the API of one range, `range` its state, and `memtable` its in-memory tables.
+//! - `view` is a read snapshot of a file, and `history` stores superseded versions in it.
+//! - `scan` merges all of these, and `changes` lists the writes after a revision.
+//! - `flush` writes memtables to a file, and `gc` removes obsolete data.
+//! - `heirs` and `join` split and merge ranges, and `middle` finds a range's size and midpoint.
+//! - `index` implements secondary indexes.
+//! - `export` and `import` transfer a range to another node.
+//! - `pages` is the checksummed block layer under redb.
 
 mod changes;
 mod error;
@@ -53,28 +54,27 @@ pub use scan::{ScanPage, ScanRequest};
 pub use store::{Engine, EngineStats, StoredHistory};
 pub use table::RangeTable;
 
-/// A place in a range's log: the entry's term and index. Positions of one log
-/// sort as the log does.
+/// A position in a range's log: an entry's term and index. Positions of one log sort in log order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// Term of the leader that proposed the entry.
     pub term: u64,
-    /// Number of the entry.
+    /// Index of the entry in the log.
     pub index: u64,
 }
 
-/// A value as one write left it.
+/// One version of a key's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     /// Revision of the write.
     pub revision: u64,
-    /// When the value is to be hidden, in microseconds since the Unix epoch.
-    /// The engine stores it and does nothing about it.
+    /// When the value expires, in microseconds since the Unix epoch. The engine stores it but does
+    /// not enforce it.
     pub expiry: Option<u64>,
-    /// The bytes.
+    /// The opaque value.
     pub value: Bytes,
-    /// Names of the writes that it shows, where they are not this one alone. The engine stores
-    /// them and does nothing about them.
+    /// The encoded dots of the writes that this version represents, unless it represents only its
+    /// own write. Opaque to the engine.
     pub causal: Option<Bytes>,
 }
 
@@ -85,68 +85,65 @@ impl Version {
     }
 }
 
-/// What a log entry does to one key.
+/// A log entry's change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The key has a new value.
+    /// Writes a new version of the key.
     Put {
         /// The encoded key.
         key: Bytes,
-        /// Its new newest version.
+        /// The new version.
         version: Version,
-        /// Who wrote it.
+        /// The user who wrote it.
         author: Author,
     },
-    /// The key is gone. Without effect where it is not there.
+    /// Deletes the key. Has no effect if the key does not exist.
     Delete {
         /// The encoded key.
         key: Bytes,
         /// Revision of the delete.
         revision: u64,
-        /// Who deleted it.
+        /// The user who deleted it.
         author: Author,
     },
 }
 
-/// One line of a key's history.
+/// One put or delete in a key's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
     /// Revision of the write.
     pub revision: u64,
-    /// What it wrote; None: it deleted the key.
+    /// The version written, or `None` for a delete.
     pub value: Option<Version>,
-    /// Who did it.
+    /// The user who made the write.
     pub author: Author,
 }
 
 /// Settings of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineOptions {
-    /// Number of redb files. Fixed when a folder is first used; later another
-    /// number is ignored.
+    /// Number of redb files. Used only when the directory is first initialized.
     pub files: u32,
-    /// redb's page cache over all files, in bytes.
+    /// Total size of redb's page cache across all files, in bytes.
     pub cache_bytes: usize,
-    /// What all tables in memory may take, in bytes. Flushes are asked for from
-    /// a half of it on; who writes is to be held back before it is reached.
+    /// Memory budget for all memtables, in bytes. Flushes are requested from half of it onward.
+    /// Callers must apply backpressure to writers before it is reached.
     pub memory_bytes_max: usize,
-    /// A range asks for a flush when it has unflushed data older than this
-    /// (and at most a half more).
+    /// A range requests a flush when its oldest unflushed data is between 1 and 1.5 times this old.
     pub flush_interval: Duration,
-    /// Rows that a flush writes in one step. redb writes each page that a step
-    /// has changed at its end; those that its cache did not hold until then it
-    /// writes twice.
+    /// Rows that a flush writes per step. redb writes each dirty page at the end of a step, and
+    /// writes it twice if it was evicted from the cache during the step.
     pub flush_step_rows: usize,
-    /// Most records that are removed in one write transaction. Of history,
-    /// which leaves by blocks of many records, a sixteenth as many blocks.
+    /// Maximum records that garbage collection removes in one write transaction. History is removed
+    /// in blocks of many records, so its limit is a sixteenth as many blocks.
     pub collect_records_max: usize,
 }
 
-/// So many records count as one block of history where a step is bounded.
+/// The number of records that one history block counts as in step limits.
 const RECORDS_PER_BLOCK: usize = 16;
 
 impl EngineOptions {
-    /// Most blocks of history that are removed in one write transaction.
+    /// Maximum history blocks removed in one write transaction.
     fn history_blocks_max(&self) -> usize {
         (self.collect_records_max / RECORDS_PER_BLOCK).max(1)
     }

@@ -1,16 +1,14 @@
-//! Checksummed blocks under redb: its storage, over the disk seam.
+//! A storage backend for redb that adds block checksums, on top of the disk abstraction.
 //!
-//! redb trusts what it reads: a flipped bit in an inner page makes a key look
-//! absent, or makes redb panic. So every 4096-byte block is stored with a
-//! CRC-32 behind it, seeded with the block's number, and checked whenever it
-//! comes from the disk. What redb means by the bytes is not known here.
+//! redb trusts what it reads: a flipped bit in a branch page can make a key look absent, or cause a
+//! panic. So every 4096-byte block is followed by a CRC-32, seeded with the block number and
+//! verified on every read from disk. This module does not interpret redb's data.
 //!
-//! Block 0 holds redb's header, which is overwritten in place. It is kept in
-//! one 512-byte sector with its own checksum, so that a power cut leaves the
-//! old or the new one. All other blocks are copy-on-write in redb: a torn one
-//! was never part of a committed tree. Neither was one that was added to the
-//! file and not written yet: redb never reads it, so a block that reads as
-//! zeros has been lost by the disk.
+//! Block 0 holds redb's header, which is overwritten in place. It is stored in one 512-byte sector
+//! with its own checksum, so a power failure leaves either the old header or the new one. redb
+//! treats all other blocks as copy-on-write, so a torn block was never part of a committed tree.
+//! Nor was a block that was allocated but not yet written. redb never reads such blocks, so a block
+//! that reads as zeros means that the disk lost data.
 
 use std::fmt;
 use std::io;
@@ -21,15 +19,15 @@ use redb::StorageBackend;
 
 use crate::disk::DiskFile;
 
-/// Bytes of a block as redb sees it; redb reads and writes whole blocks.
+/// Size of a block as redb sees it. redb reads and writes whole blocks.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// Bytes of a block on the disk: the block, then its CRC-32.
+/// Size of a block on disk: the data, then its CRC-32.
 pub(super) const STORED_BLOCK_BYTES: usize = BLOCK_BYTES + 4;
-/// The part of the first block that is stored, with magic and checksum.
+/// Size of the stored part of block 0, including magic and checksum.
 const SECTOR_BYTES: usize = 512;
-/// Where redb's header starts in the sector.
+/// Offset of redb's header in that sector.
 const HEADER_AT: usize = 16;
-/// Most bytes that redb's header may have.
+/// Maximum size of redb's header.
 const HEADER_BYTES_MAX: usize = SECTOR_BYTES - HEADER_AT - 4;
 /// See [`PageCounts::syncs_early`].
 const UNSYNCED_BYTES_MAX: usize = 2 << 20;
@@ -46,24 +44,24 @@ pub(super) struct PageDamage {
 }
 
 impl PageDamage {
-    /// Finds the damage in an error that came through redb.
+    /// Extracts the checksum failure from an I/O error that redb passed through.
     pub(super) fn within(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref::<Self>().cloned()
     }
 }
 
-/// What a file has written so far.
+/// Write statistics of a file.
 #[derive(Debug, Default)]
 pub(super) struct PageCounts {
     pub(super) bytes_written: AtomicU64,
     pub(super) syncs: AtomicU64,
     unsynced_bytes: AtomicUsize,
-    /// Whether the file is synced after each [`UNSYNCED_BYTES_MAX`], before redb asks for it: redb allows
-    /// any write to last at any time.
+    /// Whether to sync after every [`UNSYNCED_BYTES_MAX`] bytes without waiting for redb to ask.
+    /// This is safe because redb tolerates any write becoming durable at any time.
     pub(super) syncs_early: AtomicBool,
 }
 
-/// redb's view of one file.
+/// The redb storage backend for one file.
 pub(super) struct Pages {
     file: Arc<dyn DiskFile>,
     name: Arc<str>,
@@ -91,7 +89,7 @@ impl Pages {
         let mut sector = [0; SECTOR_BYTES];
         self.file.read_at(&mut sector, 0)?;
         let intact = check_sector(&sector);
-        // Zeros are what a file starts with, before redb wrote its header.
+        // A new file is all zeros until redb writes its header.
         if !intact && sector.iter().any(|byte| *byte != 0) {
             return Err(self.damage(0));
         }
@@ -121,7 +119,8 @@ impl Pages {
         for (number, (stored, out)) in (first..).zip(blocks.zip(out.chunks_exact_mut(BLOCK_BYTES)))
         {
             let (data, sum) = stored.split_at(BLOCK_BYTES);
-            // Zeros too: redb reads no block that it has not written.
+            // An all-zero block is also corrupt, because redb never reads a block that it has not
+            // written.
             if sum != block_sum(number, data) {
                 return Err(self.damage(number));
             }
@@ -195,7 +194,7 @@ impl StorageBackend for Pages {
     }
 }
 
-/// Whether the first sector is one that was written whole.
+/// Whether the first sector has a valid magic, version and checksum.
 pub(super) fn check_sector(sector: &[u8; SECTOR_BYTES]) -> bool {
     let (body, sum) = sector.split_at(SECTOR_BYTES - 4);
     sector[..8] == MAGIC
@@ -203,7 +202,7 @@ pub(super) fn check_sector(sector: &[u8; SECTOR_BYTES]) -> bool {
         && sum == crc32fast::hash(body).to_le_bytes()
 }
 
-/// The layout version of a file, if it is one of the engine's.
+/// The layout version of a file, or `None` if it is not an engine file.
 pub(super) fn layout_version(file: &dyn DiskFile) -> io::Result<Option<u32>> {
     let mut start = [0; 12];
     file.read_at(&mut start, 0)?;
@@ -221,7 +220,7 @@ fn header_range(offset: u64, len: usize) -> io::Result<std::ops::Range<usize>> {
     Ok(HEADER_AT + start..HEADER_AT + end)
 }
 
-/// Number of the block at `offset`, if offset and length are of whole blocks.
+/// The number of the block at `offset`. Fails unless `offset` and `len` are block-aligned.
 fn whole_blocks(offset: u64, len: usize) -> io::Result<u64> {
     if !offset.is_multiple_of(BLOCK_BYTES as u64) || !len.is_multiple_of(BLOCK_BYTES) {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
@@ -229,13 +228,13 @@ fn whole_blocks(offset: u64, len: usize) -> io::Result<u64> {
     Ok(offset / BLOCK_BYTES as u64)
 }
 
-/// Where block `number` (not the first) stands in the file.
+/// The file offset of block `number`, which must not be 0.
 fn stored_offset(number: u64) -> u64 {
     BLOCK_BYTES as u64 + (number - 1) * STORED_BLOCK_BYTES as u64
 }
 
-/// The number is the CRC's seed, so a block in the wrong place does not pass.
-/// Its low half is enough: it wraps after 16 TiB.
+/// Seeds the CRC with the block number, so that a misplaced block fails verification. The low 32
+/// bits are enough: they wrap only after 16 TiB.
 fn block_sum(number: u64, data: &[u8]) -> [u8; 4] {
     let mut sum = crc32fast::Hasher::new_with_initial(number as u32);
     sum.update(data);
@@ -315,7 +314,7 @@ mod tests {
             assert_eq!((header, first, fresh), hit, "flip at {offset}");
             disk.flip_bit(Path::new("/pages"), offset, 3).unwrap();
         }
-        // A copy in another place is no good either.
+        // A valid block at the wrong offset also fails verification.
         let stored = disk.open(Path::new("/pages"), OpenMode::Existing).unwrap();
         let mut block = vec![0; 4100];
         stored.read_at(&mut block, 4096).unwrap();

@@ -1,8 +1,8 @@
-//! One range's state: tables in memory, frozen ones, the view of its file.
+//! One range's state: its active and frozen memtables, and the view of its file.
 //!
-//! A frozen table stays readable until the view that contains it is installed,
-//! in one step under the range's lock: no reader finds a write in neither, or a
-//! state that never was. What is done with the state is in `table`.
+//! A frozen memtable stays readable until a view that contains its data is installed. Both change
+//! atomically under the range's lock, so a reader never misses a write or sees an inconsistent
+//! state. The operations on this state are in `table`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use super::memtable::MemTable;
 use super::record::{Elder, RangeMeta};
 use super::view::FileView;
 
-/// Metadata staged by a freeze: None removes the key.
+/// Metadata staged by a freeze. `None` removes the key.
 pub(super) type StagedMeta = BTreeMap<Bytes, Option<Bytes>>;
 
-/// A range, as the engine's parts share it.
+/// The shared state of an open range.
 #[derive(Debug)]
 pub(super) struct Range {
     pub(super) id: u64,
     pub(super) interval: (Bytes, Bytes),
     pub(super) state: RwLock<State>,
     pub(super) durable: watch::Sender<Option<Position>>,
-    /// Whether its writer should freeze.
+    /// Whether the writer should freeze the range.
     pub(super) due: watch::Sender<bool>,
-    /// Tick at which the oldest unfrozen write came; 0: there is none.
+    /// The tick of the oldest unfrozen write, or 0 if there is none.
     pub(super) touched: AtomicU64,
     /// Bytes in memory that are not frozen yet.
     pub(super) unfrozen_bytes: AtomicUsize,
-    /// Runs of history up to this one have been removed.
+    /// History runs up to and including this one have been removed.
     pub(super) collected: AtomicU64,
     /// Bytes of memory that flushes have freed since the range was opened.
     pub(super) flushed_bytes: AtomicU64,
@@ -52,11 +52,12 @@ pub(super) struct State {
     pub(super) last_revision: u64,
     pub(super) floor: u64,
     pub(super) keeps_history: bool,
-    /// The range is no longer the engine's; writes go nowhere.
+    /// Set once the range is dropped. Writes are then ignored.
     pub(super) dropped: bool,
-    /// Others have its keys: only its position and metadata change any more.
+    /// Set once successor ranges own the keys. Only the position and metadata still change.
     pub(super) has_ended: bool,
-    /// It is to be joined with another one, which may not have ended yet: nobody reads or writes it.
+    /// Set while the range waits to merge with a neighbour that may not have ended yet. It serves
+    /// no reads or writes.
     pub(super) waits: bool,
     /// See [`RangeMeta::elders`].
     elders: Arc<[Elder]>,
@@ -68,7 +69,7 @@ pub(super) struct Layer {
     pub(super) table: Arc<MemTable>,
 }
 
-/// A freeze: all layers below `before` may be flushed, with this metadata.
+/// One freeze: all layers numbered below `before` may be flushed, together with this metadata.
 #[derive(Clone, Debug)]
 pub(super) struct Seal {
     pub(super) before: u64,
@@ -76,7 +77,7 @@ pub(super) struct Seal {
     pub(super) staged: StagedMeta,
 }
 
-/// What the flusher takes: layers and the metadata of the newest freeze.
+/// The input to a flush: the frozen layers, and the metadata as of the newest freeze.
 #[derive(Debug)]
 pub(super) struct FlushJob {
     pub(super) range: Arc<Range>,
@@ -89,14 +90,14 @@ pub(super) struct FlushJob {
 }
 
 impl FlushJob {
-    /// Tells those who wait that the flush is done.
+    /// Notifies waiters that the flush is done.
     pub(super) fn announce(&self) {
         self.range.durable.send_replace(self.meta.position);
     }
 }
 
 impl State {
-    /// Versions that ended at or below this cannot be read.
+    /// Versions superseded at or below this revision cannot be read.
     pub(super) fn effective_floor(&self) -> u64 {
         if self.keeps_history {
             self.floor
@@ -105,8 +106,8 @@ impl State {
         }
     }
 
-    /// Others have the range's keys from now on. What is frozen and not flushed yet says so too: it is
-    /// metadata alone.
+    /// Marks the range as ended. Pending freezes, which at this point hold only metadata, are
+    /// marked too.
     pub(super) fn end(&mut self) {
         self.has_ended = true;
         for seal in &mut self.seals {
@@ -152,19 +153,19 @@ impl State {
         }
     }
 
-    /// Those whose history can still be read down to a floor.
+    /// The ancestor ranges that still have history above `floor`.
     fn elders_above(&self, floor: u64) -> Vec<Elder> {
         let elders = self.elders.iter().copied();
         elders.filter(|elder| elder.last_run > floor).collect()
     }
 
-    /// Under which ids the history of the range stands.
+    /// The range IDs under which this range's history is stored.
     pub(super) fn past(&self, range: u64) -> Past {
         Past::new(range, self.elders.clone())
     }
 
-    /// Forgets what is in memory and takes over what the file says. Returns
-    /// the bytes of memory that are free now.
+    /// Discards the in-memory state and adopts the state in the file. Returns the bytes of memory
+    /// freed.
     fn restart_from(&mut self, meta: Option<&RangeMeta>, view: Arc<FileView>) -> usize {
         let freed = self.memory_bytes();
         self.active = MemTable::default();
@@ -223,7 +224,7 @@ impl Range {
         key >= start.as_ref() && (end.is_empty() || key < end.as_ref())
     }
 
-    /// Whether others have its keys.
+    /// Whether successor ranges own this range's keys.
     pub(super) fn has_ended(&self) -> bool {
         self.state.read().has_ended
     }
@@ -238,7 +239,7 @@ impl Range {
         *self.due.borrow()
     }
 
-    /// What is frozen, if anything is.
+    /// Returns a job for all frozen data, or `None` if nothing is frozen.
     pub(super) fn flush_job(self: &Arc<Self>) -> Option<FlushJob> {
         let state = self.state.read();
         let newest = state.seals.back()?;
@@ -260,8 +261,8 @@ impl Range {
         })
     }
 
-    /// Switches to the view of a new commit, and drops from memory what `job`
-    /// brought into it. Returns the bytes of memory that are free now.
+    /// Switches to the view of a new commit, and drops the memtables that `job` flushed in it.
+    /// Returns the bytes of memory freed.
     pub(super) fn install(&self, view: Arc<FileView>, job: Option<&FlushJob>) -> usize {
         let mut state = self.state.write();
         let old_view = std::mem::replace(&mut state.view, view);
@@ -274,13 +275,13 @@ impl Range {
         drop(state);
         self.flushed_bytes
             .fetch_add(freed as u64, Ordering::Relaxed);
-        // Behind the lock: its last holder frees pages in redb.
+        // Drop this outside the lock, because the last reference frees pages in redb.
         drop(old_view);
         freed
     }
 
-    /// Takes over a state that replaced the file's (None: nothing is left).
-    /// Returns the bytes of memory that are free now.
+    /// Adopts a state that has replaced the range's data in the file; `None` means that the range
+    /// was dropped. Returns the bytes of memory freed.
     pub(super) fn replace(&self, meta: Option<&RangeMeta>, view: Arc<FileView>) -> usize {
         let freed = {
             let mut state = self.state.write();

@@ -1,7 +1,7 @@
-//! Bytes of the records in the engine's tables, and their checksums.
+//! Encoding and checksums of the records in the engine's tables.
 //!
-//! Nothing is returned from here whose checksum does not cover both it and the
-//! key it was stored under. Byte by byte: docs/FORMAT-ENGINE.md.
+//! Each checksum covers both the record and the key it is stored under, and is verified on
+//! decoding. `docs/FORMAT-ENGINE.md` describes the format.
 
 use bytes::Bytes;
 use quorate_types::Author;
@@ -9,7 +9,7 @@ use quorate_types::Author;
 use super::error::EngineError;
 use super::{Position, Version};
 
-/// Version of the records below.
+/// Format version of the records.
 pub(super) const RECORD_VERSION: u8 = 1;
 
 const HAS_EXPIRY: u8 = 1;
@@ -21,14 +21,14 @@ const HAS_DELETER: u8 = 32;
 const KNOWN_FLAGS: u8 =
     HAS_EXPIRY | HAS_CAUSAL | HAS_ENDING | ENDED_BY_DELETE | HAS_AUTHOR | HAS_DELETER;
 
-/// When and how a version stopped being the newest.
+/// When and how a version was superseded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ending {
     /// Revision of the write that replaced it.
     pub(super) revision: u64,
     /// Whether that write was a delete.
     pub(super) by_delete: bool,
-    /// Who did that delete: it has no record of its own.
+    /// The author of that delete. Stored here because deletes have no record of their own.
     pub(super) deleter: Author,
 }
 
@@ -38,9 +38,10 @@ pub(super) struct Record<'a> {
     pub(super) revision: u64,
     pub(super) expiry: Option<u64>,
     pub(super) author: Author,
-    /// Names of the writes that it shows, where they are not this one alone.
+    /// The encoded dots of the writes that this version represents, unless it represents only its
+    /// own write.
     pub(super) causal: Option<&'a [u8]>,
-    /// Only in history.
+    /// Set only for records in history.
     pub(super) ending: Option<Ending>,
     pub(super) value: &'a [u8],
 }
@@ -55,7 +56,7 @@ impl Record<'_> {
         }
     }
 
-    /// The version without its value, for those who want keys alone.
+    /// The version with an empty value, for keys-only reads.
     pub(super) fn bare_version(&self) -> Version {
         Version {
             value: Bytes::new(),
@@ -67,7 +68,7 @@ impl Record<'_> {
         }
     }
 
-    /// Puts the record's bytes, stored under `key`, in the place of `out`.
+    /// Encodes the record for storage under `key`, replacing the contents of `out`.
     pub(super) fn encode(&self, key: &[u8], out: &mut Vec<u8>) {
         out.clear();
         out.extend([RECORD_VERSION, self.flags()]);
@@ -157,14 +158,14 @@ pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, Eng
     })
 }
 
-/// The revision that a record says it has, unchecked; 0 where there is none.
-/// For finding a record among others, which is then decoded.
+/// Reads a record's revision without verifying the checksum; 0 if the record is too short. Use it
+/// only to locate a record that is then decoded.
 pub(super) fn claimed_revision(stored: &[u8]) -> u64 {
     let revision = stored.get(2..10).and_then(|bytes| bytes.try_into().ok());
     revision.map_or(0, u64::from_le_bytes)
 }
 
-/// Reads a record of history, which must say how it ended.
+/// Decodes a history record, which must have an ending.
 pub(super) fn decode_ended<'a>(
     key: &[u8],
     stored: &'a [u8],
@@ -176,12 +177,12 @@ pub(super) fn decode_ended<'a>(
     Ok((record, ending))
 }
 
-/// What the engine keeps about a range beside its data.
+/// The engine's metadata for a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeMeta {
     /// The last log entry whose effects are in the file.
     pub position: Option<Position>,
-    /// First key, and the key behind the last (empty: no end).
+    /// The inclusive start key and exclusive end key (empty: unbounded).
     pub interval: (Bytes, Bytes),
     /// Highest revision up to that position.
     pub last_revision: u64,
@@ -189,18 +190,19 @@ pub struct RangeMeta {
     pub floor: u64,
     /// Whether superseded versions are kept.
     pub keeps_history: bool,
-    /// Others have taken over the range's keys: what is left of it is where its log has come to.
+    /// Whether successor ranges have taken over the keys, leaving only the log position and
+    /// metadata.
     pub has_ended: bool,
-    /// Ranges that had its keys before, the last one last, under whose ids older history stands.
+    /// The ancestor ranges, most recent last. Older history is stored under their IDs.
     pub elders: Vec<Elder>,
 }
 
-/// A range that has ended, as far as another one still needs its history.
+/// An ancestor range: an ended range whose history a successor still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Elder {
-    /// Its id.
+    /// The ancestor's range ID.
     pub range: u64,
-    /// Its last run of history: of no more use once the floor has reached it.
+    /// The ancestor's last history run. The ancestor is no longer needed once the floor reaches it.
     pub last_run: u64,
 }
 
@@ -210,7 +212,7 @@ const HAS_ENDED: u8 = 4;
 const HAS_ELDERS: u8 = 8;
 
 impl RangeMeta {
-    /// The range's own record, as stored under `key` in the table of metadata.
+    /// Encodes the record for storage under `key` in the metadata table.
     pub(super) fn encode(&self, key: &[u8]) -> Vec<u8> {
         let position = self.position.unwrap_or_default();
         let mut out = vec![RECORD_VERSION, 0];
@@ -280,7 +282,7 @@ impl RangeMeta {
     }
 }
 
-/// Wraps a caller's metadata for storing.
+/// Adds a version byte and a checksum to a metadata value.
 pub(super) fn seal_bytes(key: &[u8], bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 5);
     out.push(RECORD_VERSION);
@@ -290,7 +292,7 @@ pub(super) fn seal_bytes(key: &[u8], bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The bytes that [`seal_bytes`] was given.
+/// Verifies and unwraps a value encoded by [`seal_bytes`].
 pub(super) fn open_bytes<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
     let mut fields = Fields {
         key,
@@ -312,7 +314,7 @@ fn expect_version(what: &'static str, found: u8) -> Result<(), EngineError> {
     })
 }
 
-/// What stands before the checksum, if that is right.
+/// Verifies the trailing checksum and returns the bytes before it.
 fn checked<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
     let split = stored.len().checked_sub(4);
     let (body, sum) = split
@@ -324,7 +326,7 @@ fn checked<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
     Ok(body)
 }
 
-/// The key's length is the CRC's seed, so no byte can change sides.
+/// Seeds the CRC with the key's length, so that the boundary between key and body is covered too.
 fn checksum(key: &[u8], body: &[u8]) -> [u8; 4] {
     let mut sum = crc32fast::Hasher::new_with_initial(key.len() as u32);
     sum.update(key);
@@ -332,7 +334,7 @@ fn checksum(key: &[u8], body: &[u8]) -> [u8; 4] {
     sum.finalize().to_le_bytes()
 }
 
-/// Takes fields off the front of a record.
+/// A cursor that reads fields from the front of a record.
 struct Fields<'k, 'a> {
     key: &'k [u8],
     rest: &'a [u8],
@@ -357,7 +359,7 @@ impl<'a> Fields<'_, 'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A length, and as many bytes.
+    /// Reads a length-prefixed byte string.
     fn run(&mut self) -> Result<&'a [u8], EngineError> {
         let len = u32::from_le_bytes(self.array()?);
         self.take(len as usize)

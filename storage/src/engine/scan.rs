@@ -1,8 +1,7 @@
-//! Merging memory and file into sorted rows: pages of a scan, whole ranges.
+//! Scans: merges memtables and the file into sorted rows, by page or for a whole range.
 //!
-//! A [`Snapshot`] is taken under the range's lock and holds all that its state
-//! is made of; the merge then runs without any lock, so a page that waits for
-//! the disk keeps nobody from writing.
+//! A [`Snapshot`] is taken under the range's lock and references all parts of its state. The merge
+//! then runs without locks, so a scan that waits for the disk does not block writers.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -17,30 +16,30 @@ use super::memtable::{MemTable, Slots};
 use super::record;
 use super::view::FileView;
 
-/// How many keys more than it returns rows a page looks at: keys that were
-/// deleted, or are not visible at the page's revision.
+/// Maximum keys that a page examines beyond its row limit. These are keys that are deleted or not
+/// visible at the scan's revision.
 const EXAMINED_KEYS_EXTRA_MAX: usize = 4096;
-/// How many keys more than it returns rows a page copies out of the active
-/// table, which happens under the range's lock.
+/// Keys that a page copies from the active memtable in addition to twice its row limit. The copy is
+/// bounded because it happens under the range's lock.
 const COPIED_KEYS_EXTRA_MAX: usize = 64;
 
-/// What a scan asks for.
+/// The parameters of a scan.
 #[derive(Clone, Debug)]
 pub struct ScanRequest {
-    /// First key of interest.
+    /// The inclusive start key.
     pub start: Bytes,
-    /// The key behind the last of interest; empty: no end. The range's own
-    /// interval bounds every scan.
+    /// The exclusive end key; empty means unbounded. Every scan is also clipped to the range's
+    /// interval.
     pub end: Bytes,
-    /// From the end towards the start.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// The revision to read at; None: the newest applied state.
+    /// The revision to read at; `None` reads the newest applied state.
     pub at: Option<u64>,
-    /// Most rows in a page (at least 1).
+    /// Maximum rows per page (at least 1).
     pub rows_max: usize,
-    /// A page ends with the row that makes its keys, values and siblings reach this.
+    /// Soft limit on the bytes of keys, values and siblings in a page. The row that reaches it ends the page.
     pub bytes_max: usize,
-    /// Leave values empty.
+    /// Whether to return empty values.
     pub keys_only: bool,
 }
 
@@ -58,29 +57,29 @@ impl Default for ScanRequest {
     }
 }
 
-/// A part of a scan, as of one applied position.
+/// One page of a scan, read at a single applied position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
     /// Keys and their versions, in the scan's order.
     pub rows: Vec<(Bytes, Version)>,
-    /// Where to go on: the next request's `start` (its `end` when reverse).
-    /// None: there is no more. A page may be short, even empty, and have one.
+    /// The `start` of the next request (its `end` for a reverse scan), or `None` at the end. It can
+    /// be set even if the page is short or empty.
     pub resume: Option<Bytes>,
 }
 
-/// What one source knows about a key.
+/// The state of a key in one source.
 #[derive(Clone, Debug)]
 enum Seen {
     Value(Version),
     Deleted,
-    /// Nothing that is visible at the scan's revision: ask the next source.
+    /// No version is visible at the scan's revision, so the next source decides.
     Nothing,
 }
 
 type Row = (Bytes, Seen);
 type CurrentRows = Range<'static, &'static [u8], &'static [u8]>;
 
-/// Bounds and manner of a scan, clipped to its range.
+/// A scan's bounds and options, clipped to its range.
 #[derive(Clone, Debug)]
 pub(super) struct Course {
     past: Past,
@@ -121,7 +120,7 @@ impl Course {
         slot.version().map_or(Seen::Deleted, Seen::Value)
     }
 
-    /// Whether the scan comes to `key` before it comes to `other`.
+    /// Whether `key` precedes `other` in scan order.
     fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
         if self.reverse {
             key > other
@@ -130,7 +129,7 @@ impl Course {
         }
     }
 
-    /// Where a scan that has dealt with `key` goes on.
+    /// The resume key for a scan that has processed `key`.
     fn behind(&self, key: &[u8]) -> Bytes {
         if self.reverse {
             return Bytes::copy_from_slice(key);
@@ -151,12 +150,12 @@ impl Course {
     }
 }
 
-/// All that a scan reads, as of one applied position.
+/// All data that a scan reads, as of one applied position.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     /// Copied from the active table, in the scan's order.
     copied: Vec<Row>,
-    /// The last copied key, if the active table has more behind it.
+    /// The last copied key, if the active memtable has more keys after it.
     copied_through: Option<Bytes>,
     /// Newest first.
     layers: Vec<Arc<MemTable>>,
@@ -164,7 +163,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Called under the range's lock: no disk, bounded work.
+    /// Called under the range's lock, so it does bounded work and no I/O.
     pub(super) fn take(
         course: &Course,
         rows_max: usize,
@@ -227,7 +226,7 @@ impl Snapshot {
         Ok(page)
     }
 
-    /// Every live row, without bound.
+    /// Visits every live row, without a page limit.
     pub(super) fn for_each(
         self,
         course: &Course,
@@ -247,7 +246,7 @@ impl Snapshot {
     }
 }
 
-/// Sorted rows of several sources, the newer source winning.
+/// A k-way merge of sorted sources, in which newer sources take precedence.
 struct Merge<'a> {
     course: &'a Course,
     heads: Vec<(Source<'a>, Option<Row>)>,
@@ -302,7 +301,7 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// The version of `key`, which [`Merge::peek`] named; steps behind it.
+    /// Returns the version of `key`, which must come from [`Merge::peek`], and advances past it.
     fn take(&mut self, key: &Bytes) -> Result<Option<Version>, EngineError> {
         let mut result = Seen::Nothing;
         for (source, row) in &mut self.heads {
@@ -365,9 +364,8 @@ fn next_current(rows: &mut CurrentRows, course: &Course) -> Result<Option<Row>, 
     Ok(Some((key, seen)))
 }
 
-/// The keys of one run of history, each with its version alive at the scan's
-/// revision. It seeks from key to key, so that a key with many versions costs
-/// little more than one with few.
+/// Yields the keys of one history run, each with the version that was live at the scan's revision.
+/// It seeks from key to key, so a key with many versions costs little more than a key with few.
 struct RunRows<'a> {
     reader: RunReader<'a, ReadOnlyTable<HistoryKey, &'static [u8]>>,
     run: Run,
@@ -405,7 +403,7 @@ impl<'a> RunRows<'a> {
         {
             seen = Seen::Value(record.version());
         }
-        // Alone, so that it does not keep its block in memory.
+        // Copy the key, so that it does not pin its block in memory.
         Ok(Some((Bytes::copy_from_slice(&key), seen)))
     }
 

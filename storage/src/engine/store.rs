@@ -1,4 +1,4 @@
-//! The engine as a whole: its files, its workers, its end.
+//! The top level of the engine: its files, background workers and shutdown.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -23,16 +23,16 @@ use super::view::MetaKind;
 use super::{EngineOptions, gc};
 use crate::disk::{Disk, Doorbell, WorkerHandle, apart};
 
-/// How the workers are to go on.
+/// The shutdown mode of the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Not = 0,
-    /// Stop when all that is frozen is flushed.
+    /// Stop once all frozen data is flushed.
     WhenFlushed = 1,
     Now = 2,
 }
 
-/// What all parts of one engine share.
+/// State shared by all parts of an engine.
 #[derive(Debug)]
 pub(super) struct Common {
     pub(super) options: EngineOptions,
@@ -40,9 +40,9 @@ pub(super) struct Common {
     pub(super) tick: AtomicU64,
     /// Whether the ticker is ticking (or about to).
     pub(super) ticking: AtomicBool,
-    /// Whether the ticker was asked for relief since memory became scarce.
+    /// Whether the ticker has been woken since memory became scarce.
     pub(super) relieving: AtomicBool,
-    /// The indexes that there are to be; none: nobody has said yet.
+    /// The desired indexes; `None` until the caller has set them.
     pub(super) indexes: Mutex<Option<Vec<Index>>>,
     memory_bytes: AtomicUsize,
     flushes: AtomicU64,
@@ -75,8 +75,8 @@ impl Common {
         self.memory_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether memory is used so far that flushes should begin; the other half
-    /// is for what is written until they end.
+    /// Whether half of the memory budget is used, so that flushes should start. The other half
+    /// absorbs writes until they finish.
     pub(super) fn is_scarce(&self) -> bool {
         self.memory_bytes() >= self.options.memory_bytes_max / 2
     }
@@ -91,7 +91,7 @@ impl Common {
         }
     }
 
-    /// Takes note that memory was given back.
+    /// Records that memory was freed.
     pub(super) fn free(&self, bytes: usize) {
         self.grow(bytes, 0);
         if !self.is_scarce() {
@@ -100,7 +100,7 @@ impl Common {
         self.show_memory();
     }
 
-    /// Brings the gauge of memory up to date: writes alone are too many for it.
+    /// Updates the memory gauge. Writes are too frequent to update it each time.
     pub(super) fn show_memory(&self) {
         metrics::gauge!("quorate_engine_memory_bytes").set(self.memory_bytes() as f64);
     }
@@ -136,13 +136,14 @@ impl Common {
         self.failed.subscribe()
     }
 
-    /// Refuses if the engine has failed.
+    /// Returns the engine's fatal error, if there is one.
     pub(super) fn check(&self) -> Result<(), EngineError> {
         self.failed()
             .map_or(Ok(()), |error| Err(EngineError::clone(&error)))
     }
 
-    /// The engine writes nothing from here on. The first reason stays.
+    /// Marks the engine as failed, which stops all writes to its files. Only the first error is
+    /// kept.
     pub(super) fn fail(&self, error: EngineError) {
         self.failed.send_if_modified(|failed| {
             let first = failed.is_none();
@@ -152,12 +153,12 @@ impl Common {
     }
 }
 
-/// Everything behind the handles.
+/// The state behind [`Engine`] and [`RangeTable`] handles.
 pub(super) struct Inner {
     pub(super) common: Arc<Common>,
     pub(super) files: Vec<Arc<EngineFile>>,
-    /// Files of ranges that are not in the one that their id says: they have taken over another
-    /// range's keys, and so its file.
+    /// Ranges that are not in the file their ID maps to, because they inherited another range's
+    /// keys and therefore its file.
     inherited: RwLock<HashMap<u64, Arc<EngineFile>>>,
     ticker: Doorbell,
     workers: Mutex<Vec<WorkerHandle>>,
@@ -182,25 +183,25 @@ impl Inner {
         inherited.unwrap_or_else(|| self.first_file_of(range).clone())
     }
 
-    /// The file of a range that begins with no keys.
+    /// The default file of a range, used unless it inherits keys.
     fn first_file_of(&self, range: u64) -> &Arc<EngineFile> {
         let number = range % self.files.len() as u64;
         &self.files[number as usize]
     }
 
-    /// Takes note that a range stands in a file.
+    /// Records that `range` is stored in `file`.
     pub(super) fn stands_in(&self, range: u64, file: &Arc<EngineFile>) {
         if !Arc::ptr_eq(self.first_file_of(range), file) {
             self.inherited.write().insert(range, file.clone());
         }
     }
 
-    /// Ranges that are open.
+    /// The number of open ranges.
     pub(super) fn range_count(&self) -> usize {
         self.files.iter().map(|file| file.ranges().len()).sum()
     }
 
-    /// Passes a result on; what makes the engine unusable is taken note of.
+    /// Returns `result` unchanged, and marks the engine as failed if it is a fatal error.
     pub(super) fn watched<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         if let Err(error) = &result
             && error.is_final()
@@ -210,11 +211,11 @@ impl Inner {
         result
     }
 
-    /// Takes note of what an apply put into memory.
+    /// Accounts for the memory used by an apply, and requests flushes if necessary.
     pub(super) fn account(&self, range: &Range, before: usize, after: usize) {
         let common = &self.common;
         common.grow(before, after);
-        // One writer per range: nobody adds to this at the same time.
+        // Each range has a single writer, so there is no concurrent increment.
         let unfrozen = range.unfrozen_bytes.load(Ordering::Relaxed);
         let unfrozen = (unfrozen + after).saturating_sub(before);
         range.unfrozen_bytes.store(unfrozen, Ordering::Relaxed);
@@ -225,12 +226,12 @@ impl Inner {
                 self.ticker.ring();
             }
         }
-        // A quarter for one range, so that one flush is not all of memory.
+        // Flush a range at a quarter of the budget, so that no single flush covers all of memory.
         if unfrozen >= common.options.memory_bytes_max / 4 {
             range.set_due();
         }
-        // Once for each time that memory becomes scarce; the ticks see to it
-        // as long as it stays so.
+        // Wake the ticker once each time memory becomes scarce. Its regular ticks take over while
+        // memory stays scarce.
         if common.is_scarce() && !common.relieving.swap(true, Ordering::Relaxed) {
             self.ticker.ring();
         }
@@ -249,8 +250,8 @@ impl Drop for Inner {
     }
 }
 
-/// The node's engine. Cloning gives another handle; the workers stop when
-/// [`Engine::close`] is called, or the last handle and range table is gone.
+/// A handle to the node's engine. Clones share the same engine. The workers stop when
+/// [`Engine::close`] is called, or when the last handle and range table are dropped.
 #[derive(Clone)]
 pub struct Engine {
     inner: Arc<Inner>,
@@ -264,29 +265,29 @@ impl fmt::Debug for Engine {
     }
 }
 
-/// Counts since the engine was opened.
+/// Engine statistics. Counters start when the engine is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Memory that unflushed data takes, in bytes.
+    /// Memory used by unflushed data, in bytes.
     pub memory_bytes: usize,
-    /// Transactions that flushed something.
+    /// Number of flushes.
     pub flushes: u64,
-    /// Keys that they wrote.
+    /// Keys written by flushes.
     pub flushed_rows: u64,
     /// Bytes written to the files.
     pub written_bytes: u64,
-    /// Syncs of the files.
+    /// Number of file syncs.
     pub syncs: u64,
-    /// Ranges that are open.
+    /// Number of open ranges.
     pub ranges: usize,
 }
 
 /// Superseded versions in the engine's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoredHistory {
-    /// Blocks of versions.
+    /// Number of history blocks.
     pub blocks: u64,
-    /// What they take, with their names, in bytes.
+    /// Total size of the blocks and their keys, in bytes.
     pub bytes: u64,
 }
 
@@ -295,11 +296,12 @@ impl Engine {
         self.inner.clone()
     }
 
-    /// Opens the engine in `dir`, creating it where there is none. Cheap also
-    /// after a crash: nothing is rescanned.
+    /// Opens the engine in `dir`, creating it if necessary. This is cheap even after a crash,
+    /// because no recovery scan is needed.
     ///
     /// # Errors
-    /// A folder in use, not whole, damaged, of another version; a failing disk.
+    /// The directory is locked, incomplete, corrupt or of an unsupported version, or the disk
+    /// fails.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -359,10 +361,10 @@ impl Engine {
         Ok(())
     }
 
-    /// The ranges on disk, by id, with what is durable of them.
+    /// The ranges on disk with their durable metadata, sorted by ID.
     ///
     /// # Errors
-    /// Corrupt or damaged data, a failing disk.
+    /// The data is corrupt, or the disk fails.
     pub fn ranges(&self) -> Result<Vec<(u64, RangeMeta)>, EngineError> {
         let mut ranges = Vec::new();
         for file in &self.inner.files {
@@ -372,10 +374,10 @@ impl Engine {
         Ok(ranges)
     }
 
-    /// Whether something of a range is on disk.
+    /// Whether the range exists on disk.
     ///
     /// # Errors
-    /// Corrupt or damaged data, a failing disk.
+    /// The data is corrupt, or the disk fails.
     pub fn has_range(&self, range: u64) -> Result<bool, EngineError> {
         let view = self.inner.file_of(range).view();
         let found = self
@@ -384,15 +386,15 @@ impl Engine {
         Ok(found.is_some())
     }
 
-    /// Opens a range, or gives another handle of it. A new one is on disk from
-    /// its first [`RangeTable::freeze`] on.
+    /// Opens a range, or returns another handle if it is already open. A new range is written to
+    /// disk by its first [`RangeTable::freeze`].
     ///
-    /// `interval` is the first key, and the key behind the last (empty: no
-    /// end). A dropped range in the way is removed first, which takes time.
+    /// `interval` is the inclusive start key and the exclusive end key (empty: unbounded). The data
+    /// of a conflicting dropped range is removed first, which can be slow.
     ///
     /// # Errors
-    /// [`EngineError::IntervalDiffers`], [`EngineError::Overlap`]; corrupt or
-    /// damaged data, a failing disk.
+    /// [`EngineError::IntervalDiffers`] or [`EngineError::Overlap`]; or the data is corrupt, or the
+    /// disk fails.
     pub fn open_range(
         &self,
         range: u64,
@@ -402,7 +404,8 @@ impl Engine {
         let file = &self.inner.file_of(range);
         let options = &self.inner.common.options;
         let in_the_way = |id: u64, other: &(Bytes, Bytes)| id == range || overlap(&interval, other);
-        // Whoever opens a range that nothing is in the way of does not wait for a flush.
+        // Check without the writer lock first, so that opening a range with no conflict does not
+        // wait for a flush.
         let clear = || {
             Ok(gc::next_dropped(&file.view(), in_the_way)?.is_some()
                 && gc::drop_step(file, options, in_the_way)?)
@@ -420,10 +423,10 @@ impl Engine {
                 .filter(|other| has_keys && !other.has_ended());
             let open = open.find(|other| is_in_the_way(other.id, &other.interval));
             let mut found = open.map(|other| other.id);
-            // Ranges on disk were held against each other when they were new.
+            // Ranges on disk were checked for overlap when they were created.
             if meta.is_none() {
-                // Not as a list: a Raft group reserves a megabyte that it hardly uses, which is resident if a
-                // list has just lain there.
+                // Iterate instead of collecting a list. A Raft group reserves a megabyte that it
+                // hardly touches, and that memory becomes resident if a list has just occupied it.
                 view.each_range(MetaKind::Range, |other, stored| {
                     if !stored.has_ended && is_in_the_way(other, &stored.interval) {
                         found.get_or_insert(other);
@@ -445,12 +448,12 @@ impl Engine {
         })
     }
 
-    /// Forgets a range. It is gone when this returns, also after a crash; its
-    /// space comes back in the background. Reads of old handles get
-    /// [`EngineError::Dropped`], what is applied to them goes nowhere.
+    /// Drops a range. The drop is durable when this returns, and the space is reclaimed in the
+    /// background. Reads through existing handles fail with [`EngineError::Dropped`], and applies
+    /// are ignored.
     ///
     /// # Errors
-    /// Corrupt or damaged data, a failing disk.
+    /// The data is corrupt, or the disk fails.
     pub fn drop_range(&self, range: u64) -> Result<(), EngineError> {
         self.inner.common.check()?;
         let file = self.inner.file_of(range);
@@ -461,22 +464,23 @@ impl Engine {
         Ok(())
     }
 
-    /// As [`Engine::drop_range`], which waits for other writers and for a sync, away from the caller's thread.
+    /// Runs [`Engine::drop_range`] on a background worker, because it blocks on other writers and
+    /// on a sync.
     ///
     /// # Errors
-    /// The same.
+    /// As [`Engine::drop_range`].
     pub async fn drop_range_apart(&self, range: u64) -> Result<(), EngineError> {
         let engine = self.clone();
         let dropped = move || engine.drop_range(range);
         self.inner.apart("engine-drop", dropped).await
     }
 
-    /// Flushes all that is frozen, stops the workers and closes the files.
-    /// What was applied and not frozen is left to the log. The folder is free
-    /// then; reads get [`EngineError::Closed`].
+    /// Flushes all frozen data, stops the workers, closes the files and unlocks the directory. Data
+    /// that was applied but not frozen must be recovered from the log. Later reads fail with
+    /// [`EngineError::Closed`].
     ///
     /// # Errors
-    /// What stopped the engine before, or a failing disk.
+    /// The engine had already failed, or the disk fails.
     pub async fn close(&self) -> Result<(), EngineError> {
         self.inner.stop(Stop::WhenFlushed);
         let workers = self.inner.workers.lock().clone();
@@ -488,7 +492,7 @@ impl Engine {
         self.inner.files.iter().try_for_each(|file| file.close())
     }
 
-    /// Counts since the engine was opened.
+    /// Returns the engine's statistics.
     pub fn stats(&self) -> EngineStats {
         let Inner { common, files, .. } = self.inner.as_ref();
         let counts = || files.iter().map(|file| &file.counts);
@@ -506,11 +510,11 @@ impl Engine {
         }
     }
 
-    /// Superseded versions that the files hold as of their last flushes. Walks the tables: for
-    /// tests and inspection, not for metrics.
+    /// Measures the superseded versions in the files as of their last flushes. This scans the
+    /// tables, so use it for tests and inspection, not for metrics.
     ///
     /// # Errors
-    /// A failing or damaged disk.
+    /// The data is corrupt, or the disk fails.
     pub fn stored_history(&self) -> Result<StoredHistory, EngineError> {
         let mut stored = StoredHistory::default();
         for file in &self.inner.files {
@@ -521,9 +525,8 @@ impl Engine {
         Ok(stored)
     }
 
-    /// Memory that applied and not yet flushed data takes, in bytes. Above
-    /// [`EngineOptions::memory_bytes_max`] nobody should write: applying itself
-    /// never blocks.
+    /// Memory used by applied but unflushed data, in bytes. Applying never blocks, so callers must
+    /// stop writing above [`EngineOptions::memory_bytes_max`].
     pub fn backlog_bytes(&self) -> usize {
         self.inner.common.memory_bytes()
     }
@@ -533,19 +536,18 @@ impl Engine {
         self.inner.common.options.memory_bytes_max
     }
 
-    /// Memory that flushes have given back since the engine was opened, in
-    /// bytes.
+    /// Memory freed by flushes since the engine was opened, in bytes.
     pub fn flushed_bytes(&self) -> u64 {
         self.inner.common.flushed_bytes.load(Ordering::Relaxed)
     }
 
-    /// What stopped the engine from writing, if anything did. The node should
-    /// stop; until then, what is in memory can be read.
+    /// The fatal error that stopped the engine from writing, if any. The node should shut down;
+    /// until it does, data in memory remains readable.
     pub fn failed(&self) -> Option<Arc<EngineError>> {
         self.inner.common.failed()
     }
 
-    /// Tells when [`Engine::failed`] changes.
+    /// Returns a receiver that is notified when [`Engine::failed`] changes.
     pub fn on_failure(&self) -> watch::Receiver<Option<Arc<EngineError>>> {
         self.inner.common.on_failure()
     }

@@ -1,7 +1,7 @@
-//! The handle of one range: writing, flushing, reading, moving.
+//! The API of one range: writing, flushing, reading and transferring it.
 //!
-//! Writes come from one writer, in log order, and stay in memory until the
-//! writer freezes them. Reads come from anywhere.
+//! A single writer applies changes in log order. They stay in memory until the writer freezes them
+//! for flushing. Reads may come from any thread.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ use super::scan::{Course, ScanPage, ScanRequest, Snapshot};
 use super::store::Inner;
 use super::{Change, HistoryEntry, Position, Version, import};
 
-/// Handle of one range's table. Cloning gives another handle.
+/// A handle to one range's table. Clones share the same table.
 #[derive(Clone)]
 pub struct RangeTable {
     pub(super) range: Arc<Range>,
@@ -38,7 +38,7 @@ impl RangeTable {
         self.range.id
     }
 
-    /// First key, and the key behind the last (empty: no end).
+    /// The inclusive start key and exclusive end key (empty: unbounded).
     pub fn interval(&self) -> (Bytes, Bytes) {
         self.range.interval.clone()
     }
@@ -53,17 +53,17 @@ impl RangeTable {
         self.range.state.read().applied
     }
 
-    /// Highest revision that was applied; 0: none.
+    /// The highest applied revision, or 0 if there is none.
     pub fn last_revision(&self) -> u64 {
         self.range.state.read().last_revision
     }
 
-    /// Oldest revision that can be read. Without history that is the newest.
+    /// The oldest readable revision. If history is disabled, this is the latest revision.
     pub fn floor(&self) -> u64 {
         self.range.state.read().effective_floor()
     }
 
-    /// A caller's metadata: what the last freeze staged, or else the file's.
+    /// Reads a caller metadata value: the most recently staged one, or else the one in the file.
     pub fn meta(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.range.state.read();
         let staged = state
@@ -79,7 +79,7 @@ impl RangeTable {
         self.engine.watched(view.caller_meta(self.range.id, key))
     }
 
-    /// All of a caller's metadata whose keys start with `prefix`, sorted.
+    /// Returns all caller metadata whose keys start with `prefix`, sorted by key.
     pub fn meta_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let state = self.range.state.read();
         let view = state.view.clone();
@@ -106,8 +106,8 @@ impl RangeTable {
 impl RangeTable {
     /// Applies a log entry's changes, in memory. Never blocks on the disk.
     ///
-    /// For one writer, in log order; revisions never fall. An entry at or
-    /// below [`RangeTable::applied`] changes nothing, so replay may start early.
+    /// Must be called by a single writer, in log order, with non-decreasing revisions. An entry at
+    /// or below [`RangeTable::applied`] is ignored, so replay may start early.
     pub fn apply(&self, position: Position, changes: Vec<Change>) {
         let range = &self.range;
         let mut state = range.state.write();
@@ -145,9 +145,8 @@ impl RangeTable {
         self.engine.account(range, before, after);
     }
 
-    /// Whether superseded versions are kept from now on. Part of the state
-    /// that the log decides: call it at a log position. Turning it off, or on
-    /// again, raises the floor to the last revision.
+    /// Sets whether superseded versions are kept from now on. This is replicated state, so call it
+    /// at a specific log position. Changing the setting raises the floor to the last revision.
     pub fn set_history(&self, keep: bool) {
         let mut state = self.range.state.write();
         if state.keeps_history != keep {
@@ -156,31 +155,30 @@ impl RangeTable {
         }
     }
 
-    /// Gives up versions that were superseded at or below `revision`. Part of
-    /// the state that the log decides. They cannot be read from now on; their
-    /// space comes back in the background, in bounded steps, after flushes.
+    /// Discards versions that were superseded at or below `revision`. This is replicated state. The
+    /// versions become unreadable immediately, and their space is reclaimed in the background, in
+    /// bounded steps after flushes.
     pub fn set_floor(&self, revision: u64) {
         let mut state = self.range.state.write();
         state.floor = state.floor.max(revision);
     }
 
-    /// Whether the writer should [`RangeTable::freeze`] now: memory has become
-    /// scarce, or unflushed data old. Cheap.
+    /// Whether the writer should call [`RangeTable::freeze`] now, because memory is scarce or
+    /// unflushed data is old. Cheap to call.
     pub fn wants_flush(&self) -> bool {
         self.range.is_due()
     }
 
-    /// Waits until [`RangeTable::wants_flush`]. For ranges that nobody writes
-    /// to any more.
+    /// Waits until [`RangeTable::wants_flush`] is true. Intended for ranges that have become idle.
     pub async fn flush_due(&self) {
         let mut due = self.range.due.subscribe();
-        // The sender lives in the range, which this handle holds.
+        // Cannot fail: this handle keeps the range, and therefore the sender, alive.
         drop(due.wait_for(|due| *due).await);
     }
 
-    /// Hands all that is applied to the flusher, with metadata as of the same
-    /// moment: a value replaces what the key had, None removes it. Does not
-    /// wait.
+    /// Hands all applied data to the flusher, together with caller metadata as of the same
+    /// position. In `meta`, a value sets the key and `None` removes it. Does not wait for the
+    /// flush.
     pub fn freeze(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
         self.freeze_to_end(meta);
         self.engine.file_of(self.range.id).wake(self.range.id);
@@ -206,7 +204,7 @@ impl RangeTable {
     /// Waits until [`RangeTable::durable`] has reached `position`.
     ///
     /// # Errors
-    /// What stopped the engine.
+    /// The engine has failed, or the range was dropped.
     pub async fn flushed(&self, position: Position) -> Result<(), EngineError> {
         let mut durable = self.range.durable.subscribe();
         let mut failed = self.engine.common.on_failure();
@@ -229,7 +227,7 @@ impl RangeTable {
     /// Freezes and waits for the flush. Returns the position that is durable.
     ///
     /// # Errors
-    /// What stopped the engine.
+    /// As [`RangeTable::flushed`].
     pub async fn flush_all(
         &self,
         meta: Vec<(Bytes, Option<Bytes>)>,
@@ -242,23 +240,21 @@ impl RangeTable {
         Ok(self.durable())
     }
 
-    /// Memory that applied and not yet flushed data of this range takes, in
-    /// bytes.
+    /// Memory used by this range's applied but unflushed data, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.range.state.read().memory_bytes()
     }
 
-    /// Memory that applied and not yet flushed data of all ranges takes, in
-    /// bytes.
+    /// Memory used by the applied but unflushed data of all ranges, in bytes.
     pub fn backlog_bytes(&self) -> usize {
         self.engine.common.memory_bytes()
     }
 
-    /// Whether the range's writer should [`RangeTable::freeze`], and wait for
-    /// the flush before it applies more: memory is full, and this range has no
-    /// less of it than others have on average. Applying itself never blocks.
+    /// Backpressure: whether the writer should call [`RangeTable::freeze`] and wait for the flush
+    /// before it applies more. True if the memory budget is exhausted and this range uses at least
+    /// the average share. Applying itself never blocks.
     ///
-    /// Flushes need nothing of the writers who wait, so each wait ends.
+    /// Flushes do not depend on the waiting writers, so this cannot deadlock.
     pub fn must_wait(&self) -> bool {
         let common = &self.engine.common;
         let used = common.memory_bytes();
@@ -269,8 +265,8 @@ impl RangeTable {
 
 /// Reading.
 impl RangeTable {
-    /// The state, unless the engine is closed, or the range dropped: then the
-    /// file's data is no longer the range's.
+    /// Locks the state for reading. Fails if the engine is closed, or if the range was dropped or
+    /// has ended, because the file's data then no longer belongs to it.
     fn state(&self) -> Result<RwLockReadGuard<'_, State>, EngineError> {
         let state = self.range.state.read();
         self.check_served(&state)?;
@@ -294,7 +290,7 @@ impl RangeTable {
     /// The newest version of `key`.
     ///
     /// # Errors
-    /// Corrupt or damaged data, a failing disk; never wrong data.
+    /// The data is corrupt, or the disk fails. Corrupt data is never returned.
     pub fn get(&self, key: &[u8]) -> Result<Option<Version>, EngineError> {
         self.look_up(key, None)
     }
@@ -307,8 +303,9 @@ impl RangeTable {
         self.look_up(key, Some(revision))
     }
 
-    /// The newest version of each key, in their order, all as of one applied position. Calls of
-    /// [`RangeTable::get`] in a row are not: an entry may be applied between two of them.
+    /// Reads the newest version of each key, in the order given, all at the same applied position.
+    /// Separate calls to [`RangeTable::get`] do not guarantee that, because an entry may be applied
+    /// between them.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
@@ -334,7 +331,7 @@ impl RangeTable {
             .map(move |(key, known)| known.map_or_else(|| self.engine.watched(view.get(key)), Ok)))
     }
 
-    /// What a read of `key` finds, where memory decides that. None: the file does.
+    /// Looks up `key` in the memtables. The outer `None` means that the file must be consulted.
     fn in_memory(&self, state: &State, key: &[u8], at: Option<u64>) -> Option<Option<Version>> {
         if !self.range.contains(key) {
             return Some(None);
@@ -413,7 +410,7 @@ impl RangeTable {
         }
         let (view, past) = (state.view.clone(), state.past(self.range.id));
         drop(state);
-        // Deletes of what was not there fall out below; they do not count.
+        // Read extra entries, because deletes of missing keys are filtered out below.
         let wanted = limit.saturating_add(entries.len());
         self.engine.watched(view.history_of(
             (&past, key),
@@ -427,9 +424,9 @@ impl RangeTable {
         Ok(readable)
     }
 
-    /// Hash of all live rows (key, revision, expiry, value) at one applied
-    /// position: equal on replicas of equal logical state, whatever each has
-    /// flushed. Reads the whole range, and pins the file's pages meanwhile.
+    /// Hashes all live rows (key, revision, expiry, value) at one applied position. Replicas with
+    /// the same logical state get the same hash, regardless of how much each has flushed. Reads the
+    /// whole range, and pins the file's pages while it does.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
@@ -455,9 +452,9 @@ impl RangeTable {
 
 /// Moving a range to another node.
 impl RangeTable {
-    /// The range's durable state as a sequence of chunks. It is of one moment,
-    /// whatever is written and flushed meanwhile; until the export is dropped,
-    /// the file keeps the pages of that moment.
+    /// Exports the range's durable state as a sequence of chunks. The export is a consistent
+    /// snapshot, unaffected by concurrent writes and flushes. It pins the snapshot's pages until it
+    /// is dropped.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
@@ -470,12 +467,12 @@ impl RangeTable {
         ))
     }
 
-    /// Replaces the range's data, metadata and position by an export's, in one
-    /// step: before a crash or error all is old, afterwards all is new. What
-    /// was in memory is dropped. Nobody may write to the range meanwhile.
+    /// Atomically replaces the range's data, metadata and position with those of an export: a crash
+    /// or error leaves either the old state or the new one. Discards the range's memtables. The
+    /// range must not be written to concurrently.
     ///
-    /// Flushes of all ranges in the same file wait for it, so the chunks
-    /// should be at hand, not still on their way.
+    /// The import blocks flushes of all ranges in the same file, so the chunks should already be
+    /// available locally.
     ///
     /// # Errors
     /// [`EngineError::Import`] leaves the range unchanged.
@@ -490,8 +487,9 @@ impl RangeTable {
         Ok(self.engine.watched(meta)?.position)
     }
 
-    /// The same away from the caller's thread: of a large range it takes long, and requests go first.
-    /// `import` is given the table, and calls [`RangeTable::import`].
+    /// Runs an import on a low-priority background worker, because importing a large range is slow
+    /// and client requests take precedence. `import` receives the table and must call
+    /// [`RangeTable::import`].
     ///
     /// # Errors
     /// As [`RangeTable::import`].
@@ -516,11 +514,11 @@ pub(super) fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineEr
     }
 }
 
-/// Keeps of raw history, newest first, what can be read: versions that ended
-/// above the floor, and deletes of such versions.
+/// Filters raw history, newest first, to its readable part: versions that were superseded above the
+/// floor or are current, and the deletes of such versions.
 fn readable_history(entries: Vec<HistoryEntry>, floor: u64) -> Vec<HistoryEntry> {
     let mut readable: Vec<HistoryEntry> = Vec::with_capacity(entries.len());
-    // The write that ended the next entry, if there is one.
+    // The write that superseded the next entry, if any.
     let mut ended_by: Option<HistoryEntry> = None;
     for entry in entries {
         if entry.value.is_some() {

@@ -1,10 +1,10 @@
-//! One committed state of a file: the tables, and reads within them.
+//! A read snapshot of a file as of one commit, and lookups within it.
 //!
-//! A view is an open redb read transaction, shared by all readers of a file
-//! and replaced after every commit, so that a read does not begin one. It pins
-//! pages only until the next commit: what that commit freed becomes reusable
-//! when the old view is let go, right behind it. Whoever holds a view longer
-//! (an export, a hash) keeps the pages freed meanwhile.
+//! A view is an open redb read transaction. All readers of a file share it, and it is replaced
+//! after every commit, so reads do not need to start their own transactions. It normally pins pages
+//! only until the next commit: the pages that the commit freed become reusable when the old view is
+//! dropped, immediately afterwards. A long-lived holder, such as an export or a hash, prevents
+//! reuse of the pages freed in the meantime.
 
 use std::ops::Bound;
 
@@ -23,10 +23,10 @@ use super::{HistoryEntry, Version};
 pub(super) const CURRENT: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("current");
 /// Rows of [`CURRENT`].
 pub(super) type Rows = Range<'static, &'static [u8], &'static [u8]>;
-/// What is known about ranges, beside their data.
+/// Metadata of the ranges and of the file.
 pub(super) const META: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("meta");
 
-/// Name of a record in the table of metadata: range, kind, the rest.
+/// Builds a key in the metadata table: range ID, kind, suffix.
 pub(super) fn meta_name(range: u64, kind: MetaKind, rest: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(9 + rest.len());
     name.extend(range.to_be_bytes());
@@ -35,19 +35,19 @@ pub(super) fn meta_name(range: u64, kind: MetaKind, rest: &[u8]) -> Vec<u8> {
     name
 }
 
-/// Kinds of records in the table of metadata.
+/// The kinds of record in the metadata table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum MetaKind {
     /// The engine's own record of the range, a [`RangeMeta`].
     Range = 0,
-    /// A caller's.
+    /// Metadata stored by the caller.
     Caller = 1,
-    /// Instead of the others: the range is being removed; a [`RangeMeta`].
+    /// Replaces a range's other records while its data is being removed. Holds a [`RangeMeta`].
     Dropping = 2,
-    /// The file's own record; stands under range 2^64-1, which no range has.
+    /// The file's own record. Stored under the reserved range ID 2^64-1.
     File = 3,
-    /// An index of the file; stands there too.
+    /// The definition of an index. Also stored under the reserved range ID.
     Index = 4,
 }
 
@@ -57,9 +57,9 @@ pub(super) struct FileView {
     pub(super) history: ReadOnlyTable<HistoryKey, &'static [u8]>,
     pub(super) meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(super) indexes: Indexes,
-    /// None: there never was an index.
+    /// `None` if the file has never had an index.
     pub(super) entries: Option<ReadOnlyTable<EntryName, u64>>,
-    /// Whether there is any history, which saves looking for it.
+    /// Whether the file has any history. If not, history lookups are skipped.
     has_history: bool,
 }
 
@@ -123,9 +123,9 @@ impl FileView {
         self.get_superseded(past, key, at)
     }
 
-    /// Looks in history alone. What was alive at `at` was superseded later, so
-    /// it stands in a run above `at`; in each, the newest version at or below
-    /// `at` is the only candidate.
+    /// Searches only the history. A version that was live at `at` was superseded later, so it is in
+    /// a run above `at`. In each such run, the only candidate is the newest version at or below
+    /// `at`.
     fn get_superseded(
         &self,
         past: &Past,
@@ -146,7 +146,7 @@ impl FileView {
         Ok(None)
     }
 
-    /// The range's next run of history.
+    /// The range's next history run after `run`.
     fn run_behind(&self, past: &Past, run: Run) -> Result<Option<Run>, EngineError> {
         if !self.has_history {
             return Ok(None);
@@ -165,8 +165,8 @@ impl FileView {
         Ok(runs)
     }
 
-    /// Appends what is stored of `key`, newest first: its current version,
-    /// then those superseded above `floor`, and the deletes between them.
+    /// Appends the stored history of `key`, newest first: its current version, then the versions
+    /// superseded above `floor` and the deletes between them.
     pub(super) fn history_of(
         &self,
         (past, key): (&Past, &[u8]),
@@ -206,7 +206,7 @@ impl FileView {
                     });
                 }
                 let version = record.version();
-                // Complements rise as revisions fall.
+                // Revisions are stored complemented, so the next older one sorts higher.
                 next = (!version.revision).checked_add(1);
                 bytes += version.bytes();
                 out.push(HistoryEntry {
@@ -222,7 +222,7 @@ impl FileView {
         Ok(())
     }
 
-    /// A caller's metadata.
+    /// Reads one caller metadata value.
     pub(super) fn caller_meta(&self, range: u64, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let name = meta_name(range, MetaKind::Caller, key);
         let Some(stored) = self.meta.get(name.as_slice())? else {
@@ -232,7 +232,7 @@ impl FileView {
         Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
-    /// All of a caller's metadata whose key starts with `prefix`.
+    /// Returns all caller metadata whose keys start with `prefix`.
     pub(super) fn caller_meta_scan(
         &self,
         range: u64,
@@ -273,7 +273,7 @@ impl FileView {
         Ok(ranges)
     }
 
-    /// The same one by one, without memory for all.
+    /// Like `ranges`, but visits the ranges one at a time without collecting them.
     pub(super) fn each_range(
         &self,
         kind: MetaKind,

@@ -1,8 +1,8 @@
-//! Makes a file's indexes those that are wanted, in steps between flushes. Each step is durable with the
-//! place that it has come to, so a start goes on from there.
+//! Builds and drops a file's indexes in steps between flushes. Each step commits its progress, so
+//! the work resumes after a restart.
 //!
-//! History is read first, then the rows. From an index's first step on flushes keep it up, so neither
-//! walk has to look back.
+//! A build scans the history first, then the current rows. Flushes maintain the index from its
+//! first step onward, so neither scan has to revisit anything.
 
 use bytes::Bytes;
 use quorate_types::query::Index;
@@ -16,24 +16,24 @@ use crate::engine::file::EngineFile;
 use crate::engine::flush::Tables;
 use crate::engine::store::{Common, Engine};
 
-/// A step reads so many times the rows that one removes: it writes every page of the index that one of
-/// its entries falls into.
+/// A build step reads this many times the rows of a garbage collection step. Steps are large
+/// because each one rewrites every index page that it adds an entry to.
 const STEP_ROWS_TIMES: usize = 16;
-/// It ends early after so many bytes of rows.
+/// A step ends early after reading this many bytes of rows.
 const STEP_MAX_BYTES: usize = 32 << 20;
 
-/// How far a node is with an index.
+/// The progress of an index build on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexProgress {
-    /// Rows that building it has read.
+    /// Number of rows that the build has read.
     pub rows: u64,
-    /// All rows have their entries.
+    /// Whether all rows are indexed.
     pub is_built: bool,
 }
 
 impl Engine {
-    /// Says which indexes there are to be. Others are removed and new ones built, in the background. Until
-    /// it is first called, those on disk are kept up.
+    /// Sets the desired indexes. New ones are built and all others dropped, in the background.
+    /// Until the first call, the indexes on disk are maintained.
     pub fn keep_indexes(&self, wanted: Vec<Index>) {
         let engine = self.shared();
         let mut known = engine.common.indexes.lock();
@@ -45,7 +45,7 @@ impl Engine {
         }
     }
 
-    /// How far an index is.
+    /// Returns the build progress of an index.
     pub fn index_progress(&self, id: u64) -> IndexProgress {
         let (mut rows, mut is_built) = (0, true);
         for file in &self.shared().files {
@@ -57,10 +57,10 @@ impl Engine {
         IndexProgress { rows, is_built }
     }
 
-    /// Entries of all indexes on disk, as of the last flushes.
+    /// The number of entries in all indexes on disk, as of the last flushes.
     ///
     /// # Errors
-    /// A failing or damaged disk.
+    /// The data is corrupt, or the disk fails.
     pub fn index_entries(&self) -> Result<u64, EngineError> {
         let mut entries = 0;
         for file in &self.shared().files {
@@ -72,7 +72,7 @@ impl Engine {
     }
 }
 
-/// Takes one step with one index. Says whether there was one to take.
+/// Performs one build or drop step on one index. Returns whether there was any work.
 pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
     // Only this thread changes which indexes the file has.
     let view = file.view();
@@ -98,7 +98,7 @@ pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool
     Ok(true)
 }
 
-/// The index to take a step with, and whether the file has it so already.
+/// Chooses the next index to work on, and returns whether the file already stores it in that state.
 fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
     let is_wanted = |kept: &Kept| wanted.is_none_or(|wanted| wanted.contains(&kept.index));
     if let Some(kept) = stored.iter().find(|it| it.is_kept_up() && !is_wanted(it)) {
@@ -125,7 +125,7 @@ fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
     Some((first.clone(), true))
 }
 
-/// Says whether nothing is left of the index.
+/// Advances a build or drop by one step. Returns true if the index is now completely removed.
 fn advance(
     tables: &mut Tables<'_>,
     kept: &mut Kept,
@@ -164,7 +164,7 @@ fn advance(
     Ok(false)
 }
 
-/// Gathers terms and keys of some rows. Returns where to go on.
+/// Collects the terms and keys of a batch of rows. Returns the key to resume from, if any.
 fn read_rows(
     current: &Table<'_, &'static [u8], &'static [u8]>,
     kept: &mut Kept,
@@ -190,7 +190,7 @@ fn read_rows(
     Ok(None)
 }
 
-/// Says whether these were the last ones.
+/// Removes up to `entries_max` entries of an index. Returns true if it found fewer, so none remain.
 fn remove_entries(
     table: &mut Table<'_, EntryName, u64>,
     id: u64,

@@ -1,4 +1,4 @@
-//! Keeps a file's entries in step with its rows and its history, within their transaction.
+//! Updates a file's index entries in the same transaction as its rows and history.
 
 use bytes::Bytes;
 use redb::{ReadableTable, Table, WriteTransaction};
@@ -9,13 +9,13 @@ use crate::engine::history::{self, Block};
 use crate::engine::memtable::Slots;
 use crate::engine::record;
 
-/// The table of entries, open for writing. A file gets it with its first index.
+/// The table of index entries, open for writing. It is created with the file's first index.
 pub(in crate::engine) struct Entries<'a> {
     pub(super) table: Option<Table<'a, EntryName, u64>>,
     pub(super) indexes: Indexes,
 }
 
-/// The terms of a stored row. Of a corrupt one none are known: reading it says so.
+/// The terms of a stored row. A corrupt row has none; reading the row reports the corruption.
 pub(super) fn terms_of_stored(kept: &Kept, key: &[u8], stored: &[u8]) -> Vec<Bytes> {
     if !kept.index.is_of(key) {
         return Vec::new();
@@ -47,7 +47,7 @@ impl<'a> Entries<'a> {
         self.table.is_none()
     }
 
-    /// Does something for each index that is kept up.
+    /// Calls `change` for each index that is being maintained.
     fn each(
         &mut self,
         mut change: impl FnMut(&mut Table<'a, EntryName, u64>, &Kept) -> Result<(), EngineError>,
@@ -59,8 +59,8 @@ impl<'a> Entries<'a> {
         indexes.try_for_each(|kept| change(table, kept))
     }
 
-    /// A flush puts versions in the place of a stored row. What they supersede above the floor goes to the
-    /// range's history.
+    /// Updates the entries when a flush replaces the stored row `old` with `slots`. Terms
+    /// superseded above the floor get entries in the range's history.
     pub(in crate::engine) fn flushed(
         &mut self,
         (key, old): (&[u8], Option<&[u8]>),
@@ -92,7 +92,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// A row comes from elsewhere.
+    /// Indexes a row that is imported or copied from another file.
     pub(in crate::engine) fn add_row(
         &mut self,
         key: &[u8],
@@ -106,7 +106,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// A row goes with its range.
+    /// Removes the entries of a row that is deleted with its range.
     pub(in crate::engine) fn remove_row(
         &mut self,
         key: &[u8],
@@ -120,7 +120,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// A block of a range's history comes from elsewhere.
+    /// Indexes a history block that is imported or copied.
     pub(in crate::engine) fn add_block(
         &mut self,
         name: (u64, u64),
@@ -129,7 +129,8 @@ impl<'a> Entries<'a> {
         self.each(|table, kept| add_block(table, kept, name, block))
     }
 
-    /// A block goes. So do its entries, but for those that a later version needs too.
+    /// Removes the entries of a deleted history block, except those that a later version still
+    /// needs.
     pub(in crate::engine) fn remove_block(
         &mut self,
         (range, run): (u64, u64),
@@ -147,7 +148,7 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// Gives the versions of a block their entries in one index.
+/// Adds entries to one index for the versions in a block.
 pub(super) fn add_block(
     table: &mut Table<'_, EntryName, u64>,
     kept: &Kept,
@@ -163,7 +164,7 @@ pub(super) fn add_block(
     Ok(())
 }
 
-/// Term, key and ending of the versions in a block, as far as they can be read.
+/// The term, key and ending of each version in a block. Skips corrupt records.
 fn ended_in(kept: &Kept, run: u64, block: &[u8]) -> Vec<(Bytes, Bytes, u64)> {
     let mut ended = Vec::new();
     let block = Block::open(block);

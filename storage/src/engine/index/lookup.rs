@@ -1,4 +1,4 @@
-//! The entries of one range in an index, from memory and file together, page by page.
+//! Paged index lookups for one range, merging the memtables and the file.
 
 use bytes::Bytes;
 use quorate_types::KeyInterval;
@@ -12,39 +12,41 @@ use crate::engine::memtable::MemTable;
 use crate::engine::scan::successor;
 use crate::engine::table::{RangeTable, check_floor};
 
-/// How many entries more than it returns a page looks at: those of other keys, and of other times.
+/// Maximum entries that a page examines beyond its limit. These are entries for other keys or
+/// revisions.
 const EXAMINED_EXTRA_MAX: usize = 4096;
-/// After so many entries of other ranges' keys under one term, the rest of them is jumped over.
+/// After this many entries for out-of-range keys under one term, the lookup seeks past the rest.
 const FOREIGN_MAX: usize = 8;
 
-/// What is asked of an index.
+/// The parameters of an index lookup.
 #[derive(Clone, Debug)]
 pub struct IndexRequest {
-    /// Its id.
+    /// The index ID.
     pub index: u64,
-    /// The first place of interest.
+    /// The inclusive start position.
     pub from: IndexPlace,
-    /// The first stored term that is of none.
+    /// The exclusive end, as an encoded term.
     pub end_term: Bytes,
-    /// The keys of interest. The range's own interval bounds them.
+    /// The keys to return entries for. Also clipped to the range's interval.
     pub keys: KeyInterval,
-    /// The revision of interest; none: the newest.
+    /// The revision to read at; `None` reads the newest state.
     pub at: Option<u64>,
-    /// Most entries of a page (at least 1).
+    /// Maximum entries per page (at least 1).
     pub entries_max: usize,
 }
 
-/// Some entries. Every version that was asked for has one; not each of them has such a version.
+/// One page of index entries. Every matching version has an entry, but entries can be false
+/// positives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IndexPage {
-    /// In their order, each once.
+    /// The entries, sorted and without duplicates.
     pub entries: Vec<IndexPlace>,
-    /// Where to go on; none: there is no more. A page may be empty, and have one.
+    /// The position to resume from, or `None` at the end. It can be set even if the page is empty.
     pub resume: Option<IndexPlace>,
 }
 
 impl IndexPage {
-    /// The entries of several pages from one place, as far as all of them reach.
+    /// Merges pages that start at the same position, up to the earliest of their resume positions.
     pub fn joined(pages: impl IntoIterator<Item = IndexPage>) -> IndexPage {
         let mut all = IndexPage::default();
         for page in pages {
@@ -60,7 +62,7 @@ impl IndexPage {
     }
 }
 
-/// A page in the making.
+/// Builds one page.
 struct Taking<'a> {
     request: &'a IndexRequest,
     page: IndexPage,
@@ -76,7 +78,7 @@ impl<'a> Taking<'a> {
         }
     }
 
-    /// Is shown the next entry, and says whether the page goes on.
+    /// Processes the next entry, and returns whether the page can take more.
     fn see(&mut self, term: &[u8], key: &[u8], is_of_its_time: bool) -> bool {
         let request = self.request;
         if term >= &request.end_term[..] {
@@ -87,7 +89,8 @@ impl<'a> Taking<'a> {
             key: Bytes::copy_from_slice(key),
         };
         let last = self.page.entries.last();
-        // A key has one entry for each history that it is in: no page ends among them.
+        // A key has one entry for each range history that holds it. Never end a page among these
+        // duplicates.
         if last.is_some_and(|last| last.term == term && last.key == key) {
             return true;
         }
@@ -127,7 +130,8 @@ impl RangeTable {
             let index = request.index;
             return Err(EngineError::Unindexed { index });
         };
-        // It is older than the index, and has to be read in full: not while its writer waits.
+        // The active memtable predates the index and must be scanned in full. Make it immutable, so
+        // that the scan does not block the writer.
         if state.active.entries(request.index).is_none() {
             state.set_active_aside();
         }

@@ -1,11 +1,11 @@
-//! Secondary indexes: by which terms the rows of a file are found.
+//! Secondary indexes, which find the rows of a file by term.
 //!
-//! An index belongs to a file, not to a range, so splits and joins change nothing of it. Every
-//! transaction that changes rows or history changes their entries too, and tables in memory have entries
-//! of their own. So a built index has an entry for each term of each version that can be read. It may
-//! have more: whoever finds an entry looks at the value.
+//! An index belongs to a file, not a range, so splits and merges do not affect it. Every
+//! transaction that changes rows or history also updates their entries, and memtables keep entries
+//! of their own. A built index therefore has an entry for each term of each readable version. It
+//! may also have stale entries, so readers must check the value.
 //!
-//! The rooms: `entries` keeps the table in step, `build` makes and removes whole indexes, `lookup` reads.
+//! `entries` maintains the table, `build` builds and drops whole indexes, and `lookup` reads them.
 
 mod build;
 mod entries;
@@ -26,34 +26,36 @@ use super::file::FILE_RECORD_RANGE;
 use super::record;
 use super::view::{MetaKind, meta_name};
 
-/// Name of an entry: index, term, key, and [`LIVE`] or the range whose history has such a version.
+/// The key of an entry: index, term, row key, and either [`LIVE`] or the range whose history has a
+/// version with that term.
 pub(super) type EntryName = (u64, &'static [u8], &'static [u8], u64);
-/// Entries. One of history has the revision at which the last such version there ended.
+/// The table of entries. For a history entry, the value is the revision at which the last such
+/// version was superseded.
 pub(super) const ENTRIES: TableDefinition<'_, EntryName, u64> = TableDefinition::new("index");
-/// In the place of a range: the key's newest version has the term.
+/// Used instead of a range ID when the key's newest version has the term.
 const LIVE: u64 = 0;
 
 /// The indexes of a file.
 pub(super) type Indexes = Arc<[Kept]>;
 
-/// An index of a file, and how far it is.
+/// An index in a file, with its build state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Kept {
     pub(super) index: Index,
     phase: Phase,
-    /// Rows that building it has read.
+    /// Number of rows that the build has read.
     rows: u64,
 }
 
-/// Changes of rows bring their entries in all but the last.
+/// The build phase. Row changes update the entries in every phase except `Dropping`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Blocks of history are read, from this name on: range, run, key, complement.
+    /// Scanning history, resuming at this block key: range, run, key, complemented revision.
     History(u64, u64, Bytes, u64),
-    /// Rows are read, from this key on.
+    /// Scanning current rows, resuming at this key.
     Rows(Bytes),
     Built,
-    /// Its entries are removed.
+    /// Removing the entries.
     Dropping,
 }
 
@@ -63,7 +65,7 @@ impl Kept {
         self.phase != Phase::Dropping
     }
 
-    /// Whether all rows below a key have their entries; empty: all rows.
+    /// Whether all rows below `end` are indexed. An empty `end` means all rows.
     fn is_built_below(&self, end: &[u8]) -> bool {
         match &self.phase {
             Phase::Built => true,
