@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use quorate_types::RangeId;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -55,9 +55,8 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             let inner = &inner;
             stream::iter(replicas)
                 .for_each_concurrent(RANGES_AT_ONCE, |replica| async move {
-                    if let Err(error) = inner.absorb(&replica).await {
-                        tracing::debug!(range = %replica.range, %error, "failed to absorb");
-                    }
+                    let absorbed = inner.absorb(&replica).await;
+                    inner.record_task(Task::Absorption, replica.range, &absorbed);
                     inner.trim(&replica, may_begin).await;
                 })
                 .await;
