@@ -1,31 +1,30 @@
-//! How long and how large a check may grow before it says *unknown*.
+//! Time and memory limits for a check. A check that exceeds them reports *unknown*.
 
 use std::fmt;
 
-/// Steps between two looks at the deadline: a look costs a system call, a step a few hundred
-/// nanoseconds.
+/// Steps between deadline checks. A check costs a system call, a step a few hundred nanoseconds.
 const STEPS_BETWEEN_LOOKS: u32 = 4096;
 
-/// What a check may use. The clock is the caller's: a closure that says when it is over.
+/// The resource limits of a check. The caller supplies the clock, as a closure that reports expiry.
 pub struct Budget<'a> {
     expired: &'a dyn Fn() -> bool,
     memory_max_bytes: usize,
     steps: u32,
     spent: Option<Spent>,
-    /// Steps that the piece of work at hand may still take.
+    /// Steps remaining for the current unit of work.
     left: u64,
 }
 
-/// What ran out.
+/// The limit that was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spent {
     /// The deadline has passed.
     Time,
     /// The memory limit is reached.
     Memory,
-    /// More operations are open at one time than the search can tell apart.
+    /// There are more concurrent operations than the search supports.
     OpenOperations,
-    /// The steps of one piece of work are used up; the caller may grant more.
+    /// The step limit for one unit of work is reached; the caller may grant more.
     Steps,
 }
 
@@ -41,7 +40,7 @@ impl fmt::Display for Spent {
 }
 
 impl<'a> Budget<'a> {
-    /// A budget of the time until `expired` says so, and of memory in bytes.
+    /// Creates a budget that lasts until `expired` returns true, with a memory limit in bytes.
     pub fn new(expired: &'a dyn Fn() -> bool, memory_max_bytes: usize) -> Self {
         Self {
             expired,
@@ -52,21 +51,21 @@ impl<'a> Budget<'a> {
         }
     }
 
-    /// Grants so many steps to the next piece of work; `u64::MAX` for as many as it takes.
+    /// Sets the step limit for the next unit of work; `u64::MAX` means unlimited.
     pub fn grant(&mut self, steps: u64) {
         self.left = steps;
     }
 
-    /// No bounds: for histories whose size is known to be small.
+    /// A budget without limits, for histories that are known to be small.
     pub fn unbounded() -> Budget<'static> {
         Budget::new(&|| false, usize::MAX)
     }
 
-    /// Counts a step of a search that holds so much memory; an error if something ran out.
+    /// Counts one step of a search that currently uses `memory_bytes`.
     ///
     /// # Errors
     ///
-    /// What ran out, again and again once it did.
+    /// Returns the exceeded limit, on this and every later call.
     pub fn step(&mut self, memory_bytes: usize) -> Result<(), Spent> {
         self.steps += 1;
         match self.left.checked_sub(1) {
@@ -83,11 +82,11 @@ impl<'a> Budget<'a> {
         self.spent.map_or(Ok(()), Err)
     }
 
-    /// Looks at the deadline now: between larger pieces of work.
+    /// Checks the deadline immediately. Call this between larger units of work.
     ///
     /// # Errors
     ///
-    /// As [`Budget::step`].
+    /// See [`Budget::step`].
     pub fn look(&mut self) -> Result<(), Spent> {
         if self.spent.is_none() && (self.expired)() {
             self.spent = Some(Spent::Time);

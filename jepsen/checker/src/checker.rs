@@ -1,5 +1,4 @@
-//! What every checker is: something that takes a history's operations one by one, and then says
-//! what is wrong with them.
+//! The interface of all checkers: consume a history's operations one at a time, then report anomalies.
 
 use thiserror::Error;
 
@@ -8,21 +7,21 @@ use crate::history::{Operation, Outcome};
 use crate::report::Report;
 use crate::value::Value;
 
-/// Operations that one check takes. Their numbers fit 32 bits, with room.
+/// Maximum operations per check, so that their indexes fit comfortably in 32 bits.
 pub const OPERATIONS_MAX: u32 = 1 << 30;
 
-/// An operation that a model has no place for.
+/// An operation that does not fit the model.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("line {line}: the operation does not fit the model: {what}")]
 pub struct Misfit {
     /// The line of its invocation.
     pub line: u64,
-    /// What is wrong.
+    /// Why it does not fit.
     pub what: String,
 }
 
 impl Misfit {
-    /// An operation that does not fit.
+    /// Creates an error for `operation` with the reason `what`.
     pub fn new(operation: &Operation, what: impl Into<String>) -> Self {
         Self {
             line: operation.invoked.line,
@@ -30,7 +29,7 @@ impl Misfit {
         }
     }
 
-    /// A function that the model does not have.
+    /// Creates an error for an unsupported function. `known` lists the supported ones.
     pub fn function(operation: &Operation, known: &str) -> Self {
         let f = &operation.f;
         Self::new(
@@ -40,11 +39,11 @@ impl Misfit {
     }
 }
 
-/// What a write put, an add added: what was asked for, which an answer repeats or leaves out.
+/// The value of a write or add. The completion may repeat or omit the invocation's value.
 ///
 /// # Errors
 ///
-/// The answer says something else, so nobody knows which of them took effect.
+/// The completion has a different value, so it is unclear which one took effect.
 pub(crate) fn put(operation: &Operation) -> Result<&Value, Misfit> {
     let (asked, answered) = (&operation.asked, &operation.answered);
     if operation.outcome != Outcome::Ok || answered.is_nil() || asked == answered {
@@ -61,11 +60,11 @@ pub(crate) fn put(operation: &Operation) -> Result<&Value, Misfit> {
     Err(Misfit::new(operation, what))
 }
 
-/// What a read saw that took place.
+/// The result of a successful read.
 ///
 /// # Errors
 ///
-/// The read was asked for something: a key that the model does not know of, perhaps.
+/// The read was invoked with an argument, perhaps a key that the model does not expect.
 pub(crate) fn saw(operation: &Operation) -> Result<&Value, Misfit> {
     let (asked, answered) = (&operation.asked, &operation.answered);
     let is_pair = matches!(asked.as_pair(), Some((_, Value::Nil)));
@@ -86,15 +85,15 @@ pub(crate) fn saw(operation: &Operation) -> Result<&Value, Misfit> {
     Err(Misfit::new(operation, what))
 }
 
-/// The elements that a read of a set saw, in whatever order.
+/// The elements that a read of a set returned, in any order.
 ///
 /// # Errors
 ///
-/// As [`saw`]; or it saw no elements.
+/// See [`saw`]. Also fails if the result is not a list or set.
 pub(crate) fn saw_elements(operation: &Operation) -> Result<&[Value], Misfit> {
     let (asked, answered) = (&operation.asked, &operation.answered);
     let key = asked.as_pair().map(|(key, _)| key);
-    // Some clients leave the key out of what a set of its own answers.
+    // Some clients omit the key from the result of a per-key set read.
     let keyed = key.is_none() || answered.as_pair().map(|(key, _)| key) == key;
     let elements = if keyed { saw(operation)? } else { answered };
     elements.as_elements().ok_or_else(|| {
@@ -103,16 +102,16 @@ pub(crate) fn saw_elements(operation: &Operation) -> Result<&[Value], Misfit> {
     })
 }
 
-/// A checker of one model.
+/// Checks a history against one model.
 pub trait Checker {
-    /// Takes the next operation. Operations come in the order of their completions; those that
-    /// were never completed come last.
+    /// Consumes the next operation. Operations arrive in completion order, followed by those that never
+    /// completed.
     ///
     /// # Errors
     ///
     /// The operation does not fit the model.
     fn operation(&mut self, operation: &Operation) -> Result<(), Misfit>;
 
-    /// Says what is wrong with all that it took.
+    /// Checks all consumed operations and reports the anomalies.
     fn check(self: Box<Self>, budget: &mut Budget<'_>) -> Report;
 }

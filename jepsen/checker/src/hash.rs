@@ -1,20 +1,20 @@
-//! A quick hash for tables of the checkers' own numbers.
+//! A fast hash function for the checkers' integer-keyed tables.
 //!
-//! Not for keys that an adversary chooses over a network: whoever makes a history that collides
-//! slows down only their own check, and the deadline ends it.
+//! It does not resist collision attacks, so do not use it for keys from the network. A history crafted
+//! to collide slows down only its own check, which the deadline ends.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A map under the quick hash.
+/// A `HashMap` that uses the fast hasher.
 pub type QuickMap<K, V> = HashMap<K, V, BuildHasherDefault<QuickHasher>>;
-/// A set under the quick hash.
+/// A `HashSet` that uses the fast hasher.
 pub type QuickSet<K> = HashSet<K, BuildHasherDefault<QuickHasher>>;
 
 /// An odd number with well-spread bits: 2^64 divided by the golden ratio.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Multiply and fold, a word at a time.
+/// A multiply-and-fold hasher that processes one 64-bit word at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuickHasher(u64);
 

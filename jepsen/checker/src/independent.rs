@@ -1,7 +1,7 @@
-//! One checker for each key: histories of many objects that have nothing to do with each other.
+//! Runs one checker per key, for histories of many independent objects.
 //!
-//! Linearizability is local, so it may be checked key by key (Herlihy and Wing, 1990); the same
-//! holds for each other model when its operations name one key.
+//! Linearizability is a local property, so it can be checked per key (Herlihy and Wing, 1990). The same
+//! holds for the other models when each operation touches one key.
 
 use std::rc::Rc;
 
@@ -12,10 +12,10 @@ use crate::history::{Operation, Outcome};
 use crate::report::Report;
 use crate::value::Value;
 
-/// Makes a checker of one key.
+/// A factory for per-key checkers.
 pub type Make = Rc<dyn Fn() -> Box<dyn Checker>>;
 
-/// Checks each key by itself.
+/// Checks each key separately.
 pub struct Independent {
     make: Make,
     tells_key: bool,
@@ -24,8 +24,8 @@ pub struct Independent {
 }
 
 impl Independent {
-    /// Checks each key by a checker that `make` makes. It is told the key if `tells_key`: some
-    /// models have keys of their own beside that.
+    /// Checks each key with a checker created by `make`. If `tells_key`, operations keep their `key`
+    /// field, which some models require.
     pub fn new(make: Make, tells_key: bool) -> Self {
         Self {
             make,
@@ -36,7 +36,7 @@ impl Independent {
     }
 }
 
-/// The operation on one key that an operation on `[key value]` is.
+/// Splits an operation on `[key value]` into the key and an operation on the value alone.
 fn inner(operation: &Operation) -> Result<(Value, Operation), Misfit> {
     let mut inner = operation.clone();
     if let Some(key) = &inner.key {
@@ -85,16 +85,15 @@ impl Checker for Independent {
     }
 }
 
-/// A checker of one object that knows no keys: where operations name one, each key is an object of
-/// its own.
+/// Wraps a single-object checker. If operations have a `key`, each key is checked as a separate object.
 pub struct PerKey {
     make: Make,
-    /// Whether operations name keys, the line of the first one, and who checks them.
+    /// Set by the first operation: whether it has a key, its line, and the checker chosen for it.
     chosen: Option<(bool, u64, Box<dyn Checker>)>,
 }
 
 impl PerKey {
-    /// Checks the object, or each one, by a checker that `make` makes.
+    /// Checks the object, or each key, with a checker created by `make`.
     pub fn new(make: Make) -> Self {
         Self { make, chosen: None }
     }

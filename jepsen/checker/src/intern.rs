@@ -1,9 +1,9 @@
-//! Small numbers in the place of values: what checkers compare by the million.
+//! Interns values as small integers, which checkers can compare cheaply.
 
 use crate::hash::QuickMap;
 use crate::value::Value;
 
-/// Gives each distinct value a number, from 0 on.
+/// Assigns each distinct value an ID, starting at 0.
 #[derive(Debug, Default)]
 pub struct Interner {
     numbers: QuickMap<i64, u32>,
@@ -12,7 +12,7 @@ pub struct Interner {
 }
 
 impl Interner {
-    /// The number of a value, a new one if it was not seen before.
+    /// Returns the value's ID, assigning a new one on first use.
     pub fn id(&mut self, value: &Value) -> u32 {
         let next = u32::try_from(self.values.len()).expect("fewer values than operations' limit");
         let id = match value {
@@ -28,7 +28,7 @@ impl Interner {
         id
     }
 
-    /// The value of a number that [`Interner::id`] gave.
+    /// Returns the value for an ID from [`Interner::id`].
     pub fn value(&self, id: u32) -> &Value {
         &self.values[id as usize]
     }
@@ -38,7 +38,7 @@ impl Interner {
         self.values.len()
     }
 
-    /// Whether nothing was seen yet.
+    /// Whether no value has been interned.
     pub fn is_empty(&self) -> bool {
         self.values.is_empty()
     }

@@ -1,10 +1,10 @@
-//! Histories of concurrent operations, and checkers that say whether a store kept its promise.
+//! Histories of concurrent operations, and checkers that verify a store's consistency guarantees.
 //!
-//! [`history`] reads recordings; each [`Model`] has a [`Checker`] that takes their operations one
-//! by one and ends with a [`Report`]. All of it is plain code over values: no async, no clock, no
-//! randomness. Time comes in as a [`Budget`]'s closure, files as readers.
+//! [`history`] reads recorded histories. Each [`Model`] has a [`Checker`] that consumes their
+//! operations one at a time and produces a [`Report`]. The crate uses no async code, clock or
+//! randomness. The caller supplies the deadline as a [`Budget`] closure, and files as readers.
 //!
-//! What each checker proves, and what it does not, is in `docs/JEPSEN.md`.
+//! `docs/JEPSEN.md` describes what each checker does and does not prove.
 
 pub mod budget;
 pub mod causal;

@@ -1,4 +1,4 @@
-//! The models by name, and the way from a file's operations to a report.
+//! The available models, and the entry point that checks a file's operations and produces a report.
 
 use std::fmt;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use crate::report::Report;
 use crate::state::{Bank, Counter, LongFork, Set, SetFull, Watch};
 use crate::txn::{self, ListAppend, RwRegister};
 
-/// What a history is held against.
+/// A model that a history can be checked against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Model {
     /// One register, linearizable: read, write, compare-and-set.
@@ -25,34 +25,34 @@ pub enum Model {
     AppendKv,
     /// One lock, linearizable: acquire, release.
     Mutex,
-    /// Transactions of appends to lists, by Elle's inference.
+    /// Transactions that append to lists, checked with Elle's inference.
     ListAppend,
-    /// Transactions of writes to registers, by Elle's inference.
+    /// Transactions that read and write registers, checked with Elle's inference.
     RwRegister,
     /// A set, read at the end.
     Set,
-    /// A set, read all the time.
+    /// A set, read throughout the history.
     SetFull,
-    /// A counter within its bounds.
+    /// A counter whose reads must be within bounds.
     Counter,
-    /// Accounts whose sum stays.
+    /// Accounts whose total must stay constant.
     Bank,
     /// Reads that saw two writes in opposite orders.
     LongFork,
-    /// The four session guarantees, by versions.
+    /// The four session guarantees, checked with versions.
     Sessions,
-    /// Reads that may be old, but not older than they say.
+    /// Reads with bounded staleness.
     Bounded,
-    /// Siblings: nothing lost, nothing resurrected, all the same in the end.
+    /// Siblings: no lost writes, no resurrected values, and convergence.
     Causal,
-    /// Strong operations linearizable with eventual writes taken in.
+    /// Strong operations that are linearizable while eventual writes are absorbed.
     Mixed,
-    /// Watchers that are told each change once and in order.
+    /// Watchers that receive each change once and in order.
     Watch,
 }
 
 impl Model {
-    /// All of them.
+    /// All models.
     pub const ALL: [Self; 15] = [
         Self::CasRegister,
         Self::AppendKv,
@@ -112,14 +112,14 @@ impl Model {
     }
 }
 
-/// Where the operations of a model name their keys.
+/// Where a model's operations specify their keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Keys {
-    /// Beside the value.
+    /// In the `key` field.
     Beside,
-    /// Within the value: a transaction's steps do.
+    /// Inside the value, in a transaction's steps.
     Within,
-    /// Nowhere: it is a model of one object.
+    /// Nowhere: the model has a single object.
     None,
 }
 
@@ -141,18 +141,18 @@ impl FromStr for Model {
     }
 }
 
-/// How a history is held against a model.
+/// Options for checking a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Each key by itself: values are `[key value]`, or the key stands beside the value.
+    /// Check each key separately. Operations have `[key value]` values or a `key` field.
     pub independent: bool,
-    /// The consistency that is asked for, where a model knows several.
+    /// The requested consistency model, for checkers that support several.
     pub consistency: Option<String>,
-    /// Nobody else writes to the keys: reads of what nobody wrote are wrong, too.
+    /// Only the history's clients write to the keys, so reading an unwritten value is an anomaly.
     pub closed: bool,
     /// Accounts may go below zero.
     pub negative_balances: bool,
-    /// Keys that a read of the long-fork model takes.
+    /// The number of keys in each read of the long-fork model.
     pub group_size_keys: usize,
 }
 
@@ -168,28 +168,28 @@ impl Default for Options {
     }
 }
 
-/// Why there is no report.
+/// An error that prevents a check.
 #[derive(Debug, Error)]
 pub enum CheckError {
-    /// The file is no history.
+    /// The file is not a valid history.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The model has no place for an operation.
+    /// An operation does not fit the model.
     #[error(transparent)]
     Misfit(#[from] Misfit),
-    /// The model has no such option.
+    /// The model does not support an option.
     #[error("{0}")]
     Option(String),
-    /// The history is longer than a check takes.
+    /// The history has too many operations.
     #[error("more than {OPERATIONS_MAX} operations")]
     TooLong,
 }
 
-/// The checker of a model.
+/// Creates the checker for a model.
 ///
 /// # Errors
 ///
-/// The model has no such option.
+/// The model does not support one of the options.
 pub fn checker(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError> {
     let made = make(model, options)?;
     let keys = model.keys();
@@ -250,7 +250,7 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
     })
 }
 
-/// Holds a history against a model.
+/// Checks a history against a model.
 ///
 /// # Errors
 ///

@@ -1,15 +1,15 @@
-//! Numbers as histories write them, without loss: of any size, with or without a fraction.
+//! Lossless parsing of numbers of any size, with or without a fraction.
 //!
-//! A checker compares values, so two numbers must be equal exactly if they are worth the same.
-//! What fits is an `i64`; every other number is kept as text, in the one way of writing it.
+//! Checkers compare values, so two numbers must be equal exactly when they have the same numeric value.
+//! Integers that fit are stored as `i64`; all other numbers are stored as text in a canonical form.
 
 use crate::value::Value;
 
-/// Zeros that are written out at a number's end, or behind its point; more of them are an exponent.
+/// Maximum zeros written at the end of a number or after its decimal point. More use an exponent.
 const ZEROS_WRITTEN_MAX: i64 = 30;
 
-/// The number that a text is in JSON, and in EDN without its suffixes: `-12`, `1.50`, `6.02e23`.
-/// None if it is no number, or its exponent passes 32 bits.
+/// Parses a JSON number, or an EDN number without its suffix: `-12`, `1.50`, `6.02e23`. Returns `None`
+/// if the text is not a number or its exponent exceeds 32 bits.
 pub(crate) fn decimal(text: &str) -> Option<Value> {
     let (negative, unsigned) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -47,7 +47,7 @@ pub(crate) fn decimal(text: &str) -> Option<Value> {
     })
 }
 
-/// Digits times a power of ten, in the one way of writing them.
+/// Formats `digits` times ten to the `exponent` in canonical form.
 fn written(digits: &str, exponent: i64) -> String {
     if (0..=ZEROS_WRITTEN_MAX).contains(&exponent) {
         return format!("{digits}{}", "0".repeat(exponent as usize));
@@ -63,21 +63,21 @@ fn written(digits: &str, exponent: i64) -> String {
     format!("{digits}e{exponent}")
 }
 
-/// A whole number as Clojure reads it with sixteen digits: `0x1f`. Addresses of objects are such.
+/// Parses a hexadecimal integer such as `0x1f`, which Clojure uses for object addresses.
 pub(crate) fn hexadecimal(text: &str) -> Option<Value> {
     let digits = text.strip_prefix("0x")?;
     let number = u64::from_str_radix(digits, 16).ok()?;
     decimal(&number.to_string())
 }
 
-/// The ratio of two whole numbers, as Clojure writes it: `1/3`.
+/// Parses a Clojure ratio such as `1/3`.
 pub(crate) fn ratio(text: &str) -> Option<Value> {
     let (above, below) = text.split_once('/')?;
     let whole = is_whole(above.strip_prefix('-').unwrap_or(above));
     (whole && is_whole(below) && below != "0").then(|| Value::Number(text.into()))
 }
 
-/// Digits without a zero in front, which means octal to some and nothing to others.
+/// Whether `text` is digits without a leading zero, which some parsers read as octal and others ignore.
 fn is_whole(text: &str) -> bool {
     is_digits(text) && (text == "0" || !text.starts_with('0'))
 }

@@ -1,45 +1,45 @@
-//! Findings as pictures: a page of HTML that needs nothing else to be looked at.
+//! Renders findings as a self-contained HTML page.
 //!
-//! A timeline shows calls as bars, a row for each process; a circle shows transactions with why
-//! each must precede the next. Only what a finding names is drawn.
+//! A timeline shows calls as bars, with one row per process. A cycle shows transactions and why each
+//! must precede the next. Only the operations that a finding mentions are drawn.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::report::{Finding, Report};
 
-/// What there is to see of a finding.
+/// The illustration of a finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Picture {
-    /// Calls in time.
+    /// Calls on a timeline.
     Timeline(Vec<Bar>),
-    /// Transactions, each with why it precedes the next; the last one precedes the first.
+    /// A cycle of transactions, each with the reason why it precedes the next.
     Circle(Vec<(String, String)>),
 }
 
 /// One call in a timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bar {
-    /// Who called.
+    /// The row's label: the calling process.
     pub row: String,
     /// Position of the invocation.
     pub begin: u64,
-    /// Position of the return; none if it never returned.
+    /// Position of the return; `None` if the call never returned.
     pub end: Option<u64>,
-    /// What was called.
+    /// A description of the call.
     pub label: String,
-    /// This is the one that fits nowhere.
+    /// Whether this is the call that cannot be linearized.
     pub wrong: bool,
 }
 
 const BAR_HEIGHT: usize = 26;
 const ROW_HEIGHT: usize = 40;
-/// Where bars begin, right of the rows' names.
+/// The x coordinate at which bars start, to the right of the row labels.
 const LEFT: usize = 110;
-/// Width of the step from one event to the next.
+/// The horizontal distance between consecutive events.
 const EVENT_WIDTH: usize = 90;
 
-/// How pages with findings look.
+/// The style sheet for pages with findings.
 pub const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;margin:2em auto;max-width:70em;\
 padding:0 1em;color:#222;background:#fff}h1 b{padding:.1em .5em;border-radius:.3em;color:#fff}\
 .valid{background:#2a7d46}.invalid{background:#b3261e}.unknown{background:#8a6d00}\
@@ -48,7 +48,7 @@ svg{font:13px system-ui,sans-serif}li{margin:.2em 0}\
 .node{border:1px solid #888;border-radius:.5em;padding:.4em .8em;background:#f6f6f6}\
 .why{margin:.2em 0 .2em 2em;color:#555}.why:before{content:'\u{2193} '}";
 
-/// The page of a report.
+/// Renders a report as an HTML page.
 pub fn html(report: &Report, model: &str) -> String {
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{model}: {verdict}</title>\
@@ -67,7 +67,7 @@ pub fn html(report: &Report, model: &str) -> String {
     page + &findings(report) + "</html>\n"
 }
 
-/// What is wrong, as pieces of a page with [`STYLE`].
+/// Renders the findings as HTML fragments for a page that includes [`STYLE`].
 pub fn findings(report: &Report) -> String {
     let sections: String = report.findings.iter().map(section).collect();
     let remarks = report.remarks.iter();
@@ -96,13 +96,13 @@ fn section(finding: &Finding) -> String {
     section + "</section>"
 }
 
-/// Text as it stands between tags and in attributes.
+/// Escapes text for HTML content and attributes.
 pub fn escaped(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// Events are spread evenly: their order tells, not how long they took.
+/// Draws events evenly spaced, because only their order matters.
 fn timeline(bars: &[Bar]) -> String {
     let ends = bars.iter().flat_map(|bar| [Some(bar.begin), bar.end]);
     let mut columns: BTreeMap<u64, usize> = ends.flatten().map(|at| (at, 0)).collect();

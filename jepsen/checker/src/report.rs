@@ -1,4 +1,4 @@
-//! What a check found: a verdict, and what is wrong, in words and as JSON.
+//! The result of a check: a verdict and findings, as text or JSON.
 
 use std::fmt;
 
@@ -8,22 +8,22 @@ use crate::budget::Spent;
 use crate::history::{Operation, Process, Tally};
 use crate::picture::Picture;
 
-/// Findings of one name that are told in full; further ones are counted.
+/// Maximum findings reported in full per anomaly. Further ones are only counted.
 pub const FINDINGS_SHOWN_MAX: usize = 5;
 
-/// The answer to whether a history fits a model.
+/// Whether a history satisfies a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It does.
+    /// The history satisfies the model.
     Valid,
-    /// It does not, and the findings say why.
+    /// The history violates the model, as the findings show.
     Invalid,
-    /// Not known: something ran out before the answer was certain.
+    /// The check could not decide, for example because it exceeded a limit.
     Unknown,
 }
 
 impl Verdict {
-    /// The verdict of a whole with two parts.
+    /// Combines the verdicts of two parts: invalid takes precedence over unknown, and unknown over valid.
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::Invalid, _) | (_, Self::Invalid) => Self::Invalid,
@@ -43,7 +43,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Who did an operation, and where the file says so.
+/// The process that ran an operation, and the operation's lines in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     who: Who,
@@ -51,12 +51,12 @@ pub struct Place {
     completed: Option<u64>,
 }
 
-/// A client, in the little room that each operation of a long history has for it.
+/// A compact process identifier. Long histories store one per operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Who {
     Unnamed,
     Number(i64),
-    /// The bytes of a name, with zeros behind; of a long one its beginning and its end.
+    /// A zero-padded name. Long names keep only their start and end.
     Name([u8; NAME_MAX_BYTES]),
 }
 
@@ -97,7 +97,7 @@ impl fmt::Display for Who {
 }
 
 impl Place {
-    /// The place of an operation.
+    /// Returns the process and lines of `operation`.
     pub fn of(operation: &Operation) -> Self {
         Self {
             who: match &operation.process {
@@ -110,7 +110,7 @@ impl Place {
         }
     }
 
-    /// Who did it, as a row of a timeline.
+    /// The process, as a row label for a timeline.
     pub fn row(&self) -> String {
         self.who.to_string()
     }
@@ -128,23 +128,23 @@ impl fmt::Display for Place {
     }
 }
 
-/// One thing that is wrong.
+/// One anomaly found in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its name: `G-single`, `nonlinearizable`, `lost`.
+    /// The anomaly's name, such as `G-single`, `nonlinearizable` or `lost`.
     pub anomaly: String,
-    /// The key that it is about, where keys are checked apart.
+    /// The affected key, if keys are checked separately.
     pub key: Option<String>,
-    /// What is wrong, in one sentence.
+    /// A one-sentence description.
     pub summary: String,
     /// The smallest piece of the history that shows it, step by step.
     pub steps: Vec<String>,
-    /// The same as a picture, where there is one.
+    /// An illustration of the steps, if there is one.
     pub picture: Option<Picture>,
 }
 
 impl Finding {
-    /// A finding.
+    /// Creates a finding without a key, steps or picture.
     pub fn new(anomaly: impl Into<String>, summary: impl Into<String>) -> Self {
         Self {
             anomaly: anomaly.into(),
@@ -155,14 +155,14 @@ impl Finding {
         }
     }
 
-    /// With the steps that show it.
+    /// Sets the steps that demonstrate the anomaly.
     #[must_use]
     pub fn steps(mut self, steps: Vec<String>) -> Self {
         self.steps = steps;
         self
     }
 
-    /// With a picture of it.
+    /// Sets the illustration.
     #[must_use]
     pub fn picture(mut self, picture: Picture) -> Self {
         self.picture = Some(picture);
@@ -181,29 +181,29 @@ impl Finding {
     }
 }
 
-/// What a check found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The answer.
+    /// Whether the history satisfies the model.
     pub verdict: Verdict,
-    /// Operations looked at.
+    /// The number of operations checked.
     pub operations: u64,
-    /// What is wrong; of each name at most [`FINDINGS_SHOWN_MAX`].
+    /// The findings, at most [`FINDINGS_SHOWN_MAX`] per anomaly name.
     pub findings: Vec<Finding>,
-    /// How often each anomaly was found, by name, in the order of being found.
+    /// The number of findings per anomaly name, in order of discovery.
     pub counts: Vec<(String, u64)>,
-    /// The weakest consistency models that are ruled out, where the checker knows.
+    /// The weakest consistency models that the anomalies rule out, if the checker determines them.
     pub ruled_out: Vec<&'static str>,
-    /// Why the answer is not known.
+    /// Why the verdict is unknown.
     pub unknown: Option<String>,
-    /// What was read of the file, where the report is of a whole one.
+    /// Read statistics, if the report covers a whole file.
     pub read: Option<Tally>,
-    /// What else a reader should know; nothing that makes the history invalid.
+    /// Additional notes that do not affect the verdict.
     pub remarks: Vec<String>,
 }
 
 impl Report {
-    /// A report in which nothing is wrong so far.
+    /// Creates a valid report with no findings.
     pub fn valid(operations: u64) -> Self {
         Self {
             verdict: Verdict::Valid,
@@ -217,13 +217,13 @@ impl Report {
         }
     }
 
-    /// Adds what makes the history invalid.
+    /// Adds a finding and marks the history invalid.
     pub fn invalid(&mut self, finding: Finding) {
         self.verdict = Verdict::Invalid;
         self.mention(finding);
     }
 
-    /// Adds a finding that by itself decides nothing.
+    /// Adds a finding without changing the verdict.
     pub fn mention(&mut self, finding: Finding) {
         let at = self
             .counts
@@ -239,13 +239,13 @@ impl Report {
         }
     }
 
-    /// Says that the answer is not known, unless it is known to be invalid.
+    /// Sets the verdict to unknown because a limit was exceeded, unless it is already invalid.
     pub fn unknown(&mut self, spent: Spent) {
         self.verdict = self.verdict.and(Verdict::Unknown);
         self.unknown.get_or_insert_with(|| spent.to_string());
     }
 
-    /// Says that the answer is not known for a reason of the model's own.
+    /// Sets the verdict to unknown for a model-specific reason, unless it is already invalid.
     #[must_use]
     pub fn not_known(mut self, because: &str) -> Self {
         self.verdict = self.verdict.and(Verdict::Unknown);
@@ -253,7 +253,7 @@ impl Report {
         self
     }
 
-    /// Takes in the report of one key.
+    /// Merges the report of one key into this one.
     pub fn absorb(&mut self, key: &str, part: Self) {
         self.verdict = self.verdict.and(part.verdict);
         self.operations += part.operations;
@@ -285,7 +285,7 @@ impl Report {
         self.unknown = self.unknown.take().or(part.unknown);
     }
 
-    /// For programs.
+    /// Formats the report as JSON.
     pub fn to_json(&self, model: &str) -> Json {
         let counts = self.counts.iter();
         let counts: Map<String, Json> = counts
@@ -313,7 +313,7 @@ impl Report {
         })
     }
 
-    /// For people.
+    /// Formats the report as human-readable text.
     pub fn to_text(&self, model: &str) -> String {
         let mut text = format!(
             "{}: {model}, {} operations\n",

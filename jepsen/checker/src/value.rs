@@ -1,12 +1,12 @@
-//! Values as histories show them: what was written, read, compared.
+//! The values in a history, parsed from EDN or JSON.
 //!
-//! EDN and JSON both end here. Values are equal as those who wrote them mean it: numbers by what
-//! they are worth, maps and sets whatever the order of their entries; a keyword is no string, and
-//! a string of digits no number. What a value means is each checker's business.
+//! Equality is semantic: numbers are compared by numeric value, and maps and sets regardless of entry
+//! order. A keyword never equals a string, and a string of digits never equals a number. Each checker
+//! interprets the values itself.
 
 use std::fmt;
 
-/// Characters of a value that a message shows.
+/// Maximum characters of a value shown in a message.
 const SHOWN_MAX_CHARACTERS: usize = 60;
 
 /// One value of a history.
@@ -17,9 +17,9 @@ pub enum Value {
     Nil,
     /// True or false.
     Bool(bool),
-    /// A whole number that fits.
+    /// An integer that fits in an `i64`.
     Int(i64),
-    /// Any other number, without loss, in the one way of writing it.
+    /// Any other number, stored losslessly in canonical form.
     Number(Box<str>),
     /// A string or character.
     Text(Box<str>),
@@ -31,12 +31,12 @@ pub enum Value {
     Set(Box<[Value]>),
     /// A map, sorted by its keys.
     Map(Box<[(Value, Value)]>),
-    /// A value that EDN tags: the tag, and the value behind it.
+    /// An EDN tagged value: the tag and the value.
     Tagged(Box<(Box<str>, Value)>),
 }
 
 impl Value {
-    /// Text as a value.
+    /// Creates a string value.
     pub fn text(text: &str) -> Self {
         Self::Text(text.into())
     }
@@ -46,7 +46,7 @@ impl Value {
         Self::List(values.into())
     }
 
-    /// A set of values; if one is there twice, that one.
+    /// Creates a set. Fails with the duplicate element if there is one.
     pub(crate) fn set(mut values: Vec<Value>) -> Result<Self, Self> {
         values.sort_unstable();
         match values.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -55,7 +55,7 @@ impl Value {
         }
     }
 
-    /// A map of its entries; if a key is there twice, that key.
+    /// Creates a map. Fails with the duplicate key if there is one.
     pub(crate) fn map(mut entries: Vec<(Value, Value)>) -> Result<Self, Self> {
         entries.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         match entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
@@ -69,7 +69,7 @@ impl Value {
         matches!(self, Self::Nil)
     }
 
-    /// The whole number that this is.
+    /// Returns the integer, if this is one.
     pub fn as_int(&self) -> Option<i64> {
         match self {
             Self::Int(number) => Some(*number),
@@ -85,7 +85,7 @@ impl Value {
         }
     }
 
-    /// The text that this is, or the name without its colon.
+    /// Returns the text of a string, or a name without its leading colon.
     pub fn as_text(&self) -> Option<&str> {
         match self {
             Self::Text(text) => Some(text),
@@ -101,7 +101,7 @@ impl Value {
         }
     }
 
-    /// The elements of the list that this is.
+    /// Returns the elements, if this is a list.
     pub fn as_list(&self) -> Option<&[Value]> {
         match self {
             Self::List(values) => Some(values),
@@ -117,7 +117,7 @@ impl Value {
         }
     }
 
-    /// The elements of the list or set that this is, where their order says nothing.
+    /// Returns the elements of a list or set, for callers that ignore order.
     pub fn as_elements(&self) -> Option<&[Value]> {
         match self {
             Self::List(values) | Self::Set(values) => Some(values),
@@ -132,7 +132,7 @@ impl Value {
         }
     }
 
-    /// The entries of the map that this is.
+    /// Returns the entries, if this is a map.
     pub fn as_map(&self) -> Option<&[(Value, Value)]> {
         match self {
             Self::Map(entries) => Some(entries),
@@ -148,14 +148,14 @@ impl Value {
         }
     }
 
-    /// What a map holds under a name; nothing if this is no map.
+    /// Looks up a map's field by name. Returns `None` if it is missing or this is not a map.
     pub fn field(&self, name: &str) -> Option<&Value> {
         let entries = self.as_map()?;
         let found = entries.iter().find(|(key, _)| key.as_text() == Some(name));
         found.map(|(_, value)| value)
     }
 
-    /// Takes `[KEY VALUE]` apart.
+    /// Splits a `[KEY VALUE]` pair.
     pub fn as_pair(&self) -> Option<(&Value, &Value)> {
         match self.as_list()? {
             [key, value] => Some((key, value)),
@@ -163,7 +163,7 @@ impl Value {
         }
     }
 
-    /// Why nobody can tell whether this equals another value, if that is so.
+    /// Returns the reason why this value cannot be compared for equality, if there is one.
     pub(crate) fn incomparable(&self) -> Option<&'static str> {
         match self {
             Self::Nil | Self::Bool(_) | Self::Int(_) | Self::Number(_) | Self::Text(_) => None,
@@ -183,13 +183,13 @@ impl Value {
         }
     }
 
-    /// The value as the name of a key: text without quotes or colon.
+    /// Formats the value as a key name, without quotes or a leading colon.
     pub fn label(&self) -> String {
         self.as_text()
             .map_or_else(|| self.to_string(), str::to_owned)
     }
 
-    /// The value for a message: its beginning will do.
+    /// Formats the value for a message, truncated if it is long.
     pub fn shortened(&self) -> String {
         let text = self.to_string();
         match text.char_indices().nth(SHOWN_MAX_CHARACTERS) {
@@ -205,7 +205,7 @@ impl From<i64> for Value {
     }
 }
 
-/// Whether a text would be taken for something else without its quotes.
+/// Whether a string would be ambiguous if printed without quotes.
 fn is_mistakable(text: &str) -> bool {
     let first = text.bytes().next();
     first.is_none_or(|byte| byte.is_ascii_digit() || b"-:".contains(&byte))

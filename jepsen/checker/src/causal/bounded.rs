@@ -1,8 +1,8 @@
-//! Reads of a bounded age: each shows at least what had been acknowledged so long before it began.
+//! Bounded staleness: each read must reflect every write acknowledged at least `bound_ms` before it started.
 //!
-//! The versions of a key are whole numbers that rise as its writes are ordered; an absent key has
-//! none, which is 0. A read asks `{bound_ms}` and answers `{value, version}`. Times are the
-//! recording's, so a history without them has no verdict but "not known".
+//! A key's versions are integers that increase in write order; an absent key has version 0. A read is
+//! invoked with `{bound_ms}` and returns `{value, version}`. Times come from the history, so the
+//! verdict for a history without times is *unknown*.
 
 use super::key;
 use crate::budget::Budget;
@@ -14,11 +14,11 @@ use crate::report::{Finding, Place, Report};
 
 const NANOSECONDS_PER_MILLISECOND: i64 = 1_000_000;
 
-/// The checker of ages.
+/// Checks bounded staleness.
 #[derive(Default)]
 pub struct Bounded {
     keys: Interner,
-    /// By key, when which version was acknowledged.
+    /// For each key, the time and version of each acknowledged write.
     written: QuickMap<u32, Vec<(i64, i64)>>,
     reads: Vec<Read>,
     operations: u64,
@@ -28,7 +28,7 @@ pub struct Bounded {
 struct Read {
     key: u32,
     version: i64,
-    /// What had been acknowledged by then must be seen, nanoseconds.
+    /// The read must see all writes acknowledged before this time, in nanoseconds.
     since: i64,
     bound_ms: i64,
     place: Place,

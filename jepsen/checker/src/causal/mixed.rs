@@ -1,11 +1,11 @@
-//! Both stores of a key at once: strong operations see one copy, into which eventual writes are
-//! taken at some time after they began, each as an operation of its own, or never.
+//! Checks keys that use both stores. Strong operations see a single copy, which absorbs each eventual
+//! write as a separate operation at some time after its invocation, or never.
 //!
-//! The copy holds the live values. A strong `write` puts one value in the place of all; a strong
-//! `read` shows all; an `eventual-write` `{value, context}` takes away what its context names and
-//! adds its value. Who has seen a value has seen what that had replaced: contexts reach back through
-//! the contexts of what they name. `eventual-read`s show values that somebody wrote, none beside one that
-//! replaced it; they go through the checker of siblings.
+//! The copy holds the live values. A strong `write` replaces all of them with one value, and a strong
+//! `read` returns all of them. An `eventual-write` `{value, context}` removes the values in its context
+//! and adds its own. Contexts are transitive: seeing a value implies seeing the values that it
+//! replaced. The siblings checker verifies that an `eventual-read` returns only written values, and
+//! none together with a value that replaced it.
 
 use super::{Siblings, context, key, shown, written};
 use crate::budget::Budget;
@@ -17,22 +17,22 @@ use crate::linear::{Call, Linear, Model, NEVER_RETURNED, State, search};
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// What is done to the strong copy.
+/// An operation on the strong copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Action {
-    /// Shows exactly a set of values.
+    /// Returns exactly this set of values.
     Read(State),
-    /// Puts one value in the place of all.
+    /// Replaces all values with this one.
     Write(u32),
-    /// Takes in an eventual write, by its number.
+    /// Absorbs the eventual write with this index.
     Absorb(u32),
 }
 
-/// The strong copy: sets of values as numbers.
+/// The model of the strong copy. Each state is an interned set of values.
 struct Copy {
     sets: Vec<Vec<u32>>,
     numbers: QuickMap<Vec<u32>, State>,
-    /// Per eventual write, its value (none for a delete) and what it replaces.
+    /// For each eventual write, its value (`None` for a delete) and the values that it replaces.
     eventual: Vec<(Option<u32>, Vec<u32>)>,
     /// Values that some eventual write replaces.
     replaceable: QuickSet<u32>,
@@ -92,7 +92,7 @@ impl Model for Copy {
         matches!(action, Action::Write(_))
     }
 
-    /// What a read does not show must have been taken away by an eventual write that could.
+    /// Any value missing from a read must be one that some eventual write can replace.
     fn leads_to(&self, state: State, action: Action) -> bool {
         let Action::Read(seen) = action else {
             return true;
@@ -103,7 +103,7 @@ impl Model for Copy {
     }
 }
 
-/// What happened to a key.
+/// The history of one key.
 #[derive(Default)]
 struct Key {
     values: Interner,
@@ -114,7 +114,7 @@ struct Key {
     places: Vec<Place>,
 }
 
-/// The checker of both stores. Keys are checked apart.
+/// Checks strong and eventual operations together, one key at a time.
 #[derive(Default)]
 pub struct Mixed {
     keys: QuickMap<Value, Key>,
@@ -137,7 +137,7 @@ impl Checker for Mixed {
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Box::new(std::mem::take(&mut self.siblings)).check(budget);
         report.operations = self.operations;
-        // Final reads are not asked for: a strong write may have replaced anything.
+        // Final reads are not required here, because a strong write may have replaced anything.
         report.remarks.clear();
         for name in &self.names {
             if let Some(key) = self.keys.get_mut(name) {
@@ -149,7 +149,7 @@ impl Checker for Mixed {
 }
 
 impl Mixed {
-    /// Tells the checker of siblings what it understands: all writes, and eventual reads.
+    /// Forwards all writes and eventual reads to the siblings checker.
     fn eventual(&mut self, operation: &Operation) -> Result<(), Misfit> {
         let name = match &*operation.f {
             "eventual-read" => "read",
@@ -216,8 +216,8 @@ impl Key {
         Ok(())
     }
 
-    /// Has each eventual write replace all that its client had seen by what it names: a write
-    /// between may never be taken in, or be left out of the search.
+    /// Extends each eventual write's context to its transitive closure. This is needed because an
+    /// intermediate write may never be absorbed, or may be dropped from the search.
     fn reach_back(&mut self) {
         for (_, replaces) in &mut self.copy.eventual {
             let mut reached: QuickSet<u32> = replaces.iter().copied().collect();
@@ -231,9 +231,9 @@ impl Key {
         }
     }
 
-    /// Leaves out eventual writes that no strong read shows any trace of: neither their value,
-    /// nor that something which they replace is gone. And strong writes whose end nobody knows, if
-    /// nobody has seen their value: neither a strong read nor the writer of an eventual one.
+    /// Drops writes that no operation observed. An eventual write is dropped if no strong read shows
+    /// its value or any value that it replaces. A strong write with an unknown outcome is dropped if
+    /// its value appears in no strong read and in no eventual write's context.
     fn drop_unseen(&mut self) {
         let mut seen: QuickSet<u32> = QuickSet::default();
         for call in &self.calls {

@@ -1,5 +1,5 @@
-//! Checkers of what weaker reads and writes promise: ages, sessions, causality, and the log
-//! that takes eventual writes in.
+//! Checkers for weaker guarantees: bounded staleness, sessions, causality, and absorption of eventual
+//! writes into the log.
 
 mod bounded;
 mod mixed;
@@ -15,14 +15,13 @@ use crate::checker::Misfit;
 use crate::history::Operation;
 use crate::value::Value;
 
-/// The key of an operation, which must stand beside its value.
+/// The operation's `key` field, which is required.
 fn key(operation: &Operation) -> Result<Value, Misfit> {
     let key = operation.key.clone();
     key.ok_or_else(|| Misfit::new(operation, "it has no `key`"))
 }
 
-/// What a write puts, and the values that its writer had seen: `{value, context}`, or the bare
-/// value of a writer that had seen nothing.
+/// A write's value and causal context. Accepts `{value, context}`, or a bare value with an empty context.
 fn written(operation: &Operation) -> Result<(Value, Vec<Value>), Misfit> {
     let asked = &operation.asked;
     let Some(value) = asked.field("value") else {
@@ -34,7 +33,7 @@ fn written(operation: &Operation) -> Result<(Value, Vec<Value>), Misfit> {
     Ok((value.clone(), context(operation)?))
 }
 
-/// The values that a write's or delete's client had seen.
+/// The causal context of a write or delete: the values that its client had seen.
 fn context(operation: &Operation) -> Result<Vec<Value>, Misfit> {
     match operation.asked.field("context") {
         None | Some(Value::Nil) => Ok(Vec::new()),
@@ -48,7 +47,7 @@ fn context(operation: &Operation) -> Result<Vec<Value>, Misfit> {
     }
 }
 
-/// The values that a read shows: a list of siblings, nil for none.
+/// The siblings that a read returned; nil means none.
 fn shown(operation: &Operation) -> Result<&[Value], Misfit> {
     match &operation.answered {
         Value::Nil => Ok(&[]),

@@ -1,8 +1,8 @@
-//! The four session guarantees, per process and key, by the versions that the store tells.
+//! Checks the four session guarantees for each process and key, using the versions that the store returns.
 //!
-//! Reads and writes answer `{value, version}`; versions of a key are whole numbers that rise as
-//! its writes are ordered (a revision); an absent key has none, which is 0. (Terry et al.,
-//! "Session Guarantees for Weakly Consistent Replicated Data", 1994.)
+//! Reads and writes return `{value, version}`. A key's versions are integers that increase in write
+//! order, such as revisions; an absent key has version 0. (Terry et al., "Session Guarantees for Weakly
+//! Consistent Replicated Data", 1994.)
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,11 @@ use crate::history::{Operation, Outcome, Process};
 use crate::intern::Interner;
 use crate::report::{Finding, Place, Report};
 
-/// The checker of sessions. A process is a session.
+/// Checks session guarantees. Each process is one session.
 #[derive(Default)]
 pub struct Sessions {
     keys: Interner,
-    /// Per process, what it did, by position of the invocation.
+    /// Each process's operations, keyed by invocation position.
     sessions: BTreeMap<Process, BTreeMap<u64, Act>>,
     operations: u64,
 }
@@ -31,7 +31,7 @@ struct Act {
     place: Place,
 }
 
-/// The highest versions that a session knows of a key.
+/// The highest versions of a key that a session has read and written.
 #[derive(Clone, Copy, Default)]
 struct Known {
     read: Option<(i64, Place)>,
@@ -103,7 +103,7 @@ impl Sessions {
             let Some((version, place)) = before else {
                 continue;
             };
-            // A write makes a version of its own, so it must be past what was known.
+            // A write creates a new version, so it must be strictly greater than the known one.
             let broken = act.version < version || (!act.is_read && act.version == version);
             if broken {
                 let key = self.keys.value(act.key);

@@ -1,10 +1,9 @@
-//! Siblings: no write is lost, nothing that was replaced comes back, and at last all show the
-//! same.
+//! Checks siblings: no write is lost, no replaced value is resurrected, and replicas converge.
 //!
-//! A write names the values that its client had seen, and replaces them and whatever they had
-//! replaced. Values are unique per key. Reads may be as stale as they like, but no read shows a
-//! value beside one that replaced it. `final-read`s are made once everything is healed and has
-//! settled: they show exactly what was written and not replaced.
+//! A write lists the values that its client had seen. It replaces them and, transitively, the values
+//! that they replaced. Values are unique per key. Reads may be arbitrarily stale, but must not return a
+//! value together with one that replaced it. A `final-read` runs after the cluster has healed and
+//! converged, and must return exactly the values that were written and not replaced.
 
 use super::{context, key, shown, written};
 use crate::budget::Budget;
@@ -15,10 +14,10 @@ use crate::intern::Interner;
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// Nobody.
+/// Marks a value that has no writer.
 const NONE: u32 = u32::MAX;
 
-/// The checker of siblings. Keys are checked apart.
+/// Checks siblings, one key at a time.
 #[derive(Default)]
 pub struct Siblings {
     keys: QuickMap<Value, Key>,
@@ -26,18 +25,18 @@ pub struct Siblings {
     operations: u64,
 }
 
-/// What happened to a key.
+/// The history of one key.
 #[derive(Default)]
 struct Key {
     values: Interner,
     writes: Vec<Write>,
-    /// Per value, the number of its write.
+    /// For each value, the index of its write.
     writers: Vec<u32>,
     reads: Vec<(Vec<u32>, Place)>,
     last: Vec<(Vec<u32>, Place)>,
 }
 
-/// A write, or a delete, which writes nothing.
+/// A write, or a delete if `value` is `None`.
 struct Write {
     value: Option<u32>,
     replaces: Vec<u32>,
@@ -171,7 +170,7 @@ impl Key {
         }
     }
 
-    /// All that a value's write replaced, directly or by what it replaced.
+    /// All values that the write of `value` replaced, directly or transitively.
     fn replaced(&self, value: u32) -> QuickSet<u32> {
         let mut replaced = QuickSet::default();
         let mut open = vec![value];
@@ -185,7 +184,7 @@ impl Key {
         replaced
     }
 
-    /// No value stands beside one that replaced it.
+    /// Checks that a read returns no value together with one that replaced it.
     fn beside(&self, read: &[u32], place: Place, report: &mut Report) {
         if read.len() < 2 {
             return;
@@ -202,7 +201,7 @@ impl Key {
         }
     }
 
-    /// In the end there is what was acknowledged and not replaced, and nothing that was replaced.
+    /// Checks that a final read has every acknowledged, unreplaced value, and no replaced value.
     fn end(&self, end: &[u32], place: Place, report: &mut Report) {
         let mut maybe: QuickMap<u32, Place> = QuickMap::default();
         let mut surely: QuickMap<u32, Place> = QuickMap::default();

@@ -1,13 +1,13 @@
-//! Bytes of a file one by one, with the line they stand in. Knows no format.
+//! A format-independent byte reader that tracks line numbers.
 
 use std::io::{ErrorKind, Read};
 
 use super::error::{Problem, ReadError};
 
-/// How much is read at once.
+/// Size of the read buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A place in a file.
+/// A buffered read position in a file.
 pub(super) struct Cursor<R> {
     source: R,
     buffer: Vec<u8>,
@@ -27,12 +27,12 @@ impl<R: Read> Cursor<R> {
         }
     }
 
-    /// The line of the next byte, from 1 on.
+    /// The 1-based line number of the next byte.
     pub(super) fn line(&self) -> u64 {
         self.line
     }
 
-    /// The next byte, which stays; none at the end of the file.
+    /// Returns the next byte without consuming it, or `None` at the end of the file.
     pub(super) fn peek(&mut self) -> Result<Option<u8>, ReadError> {
         if self.at == self.end && !self.fill()? {
             return Ok(None);
@@ -40,7 +40,7 @@ impl<R: Read> Cursor<R> {
         Ok(Some(self.buffer[self.at]))
     }
 
-    /// Takes the byte that was peeked at.
+    /// Consumes the byte that `peek` returned.
     pub(super) fn skip(&mut self) {
         debug_assert!(self.at < self.end, "only what was peeked at is skipped");
         if self.buffer[self.at] == b'\n' {
@@ -49,7 +49,7 @@ impl<R: Read> Cursor<R> {
         self.at += 1;
     }
 
-    /// Takes the next byte.
+    /// Consumes and returns the next byte.
     pub(super) fn next(&mut self) -> Result<Option<u8>, ReadError> {
         let byte = self.peek()?;
         if byte.is_some() {
@@ -58,8 +58,8 @@ impl<R: Read> Cursor<R> {
         Ok(byte)
     }
 
-    /// The next line without its end; none at the end of the file. A carriage return ends a line,
-    /// too, so that those of Windows have an empty one behind them.
+    /// Reads the next line without its terminator, or `None` at the end of the file. A carriage return
+    /// also ends a line, so each CRLF line is followed by an empty one.
     pub(super) fn next_line(&mut self) -> Result<Option<String>, ReadError> {
         if self.peek()?.is_none() {
             return Ok(None);
@@ -75,7 +75,7 @@ impl<R: Read> Cursor<R> {
         text(bytes, line).map(Some)
     }
 
-    /// Reads more; false at the end of the file.
+    /// Refills the buffer. Returns false at the end of the file.
     fn fill(&mut self) -> Result<bool, ReadError> {
         loop {
             match self.source.read(&mut self.buffer) {
@@ -91,7 +91,7 @@ impl<R: Read> Cursor<R> {
     }
 }
 
-/// Bytes of a line as text.
+/// Decodes `bytes` as UTF-8; `line` is used for the error.
 pub(super) fn text(bytes: Vec<u8>, line: u64) -> Result<String, ReadError> {
     String::from_utf8(bytes).map_err(|_| ReadError::new(line, Problem::NotUtf8))
 }

@@ -1,7 +1,7 @@
-//! A reader of EDN, one value at a time: <https://github.com/edn-format/edn>.
+//! A streaming EDN parser that reads one value at a time: <https://github.com/edn-format/edn>.
 //!
-//! Ours, since it must name lines, must not hold a whole file, and needs no writing. What Clojure
-//! prints beyond EDN is read, too: metadata, namespaces of maps, ratios, objects.
+//! It is custom because it must report line numbers, must not load the whole file, and needs no
+//! serializer. It also accepts Clojure's extensions: metadata, namespaced maps, ratios and objects.
 
 use std::io::Read;
 
@@ -11,24 +11,24 @@ use super::json;
 use crate::number::{decimal, hexadecimal, ratio};
 use crate::value::Value;
 
-/// How deep collections may lie in each other.
+/// Maximum nesting depth of collections.
 pub(super) const NESTING_MAX_LEVELS: usize = 64;
-/// The tag of an object that has an address instead of a value.
+/// The tag of an object that is printed as an address instead of a value.
 const OBJECT: &str = "object";
-/// How tags begin that say nothing of a value: Jepsen's records of operations and pairs with keys.
+/// Prefixes of tags to ignore: Jepsen's operation records and key-value pairs.
 const OWN_TAGS: [&str; 4] = ["jepsen.", "knossos.", "elle.", "clojure.lang.MapEntry"];
 
-/// What comes next in a file or a collection.
+/// The next item in a file or collection.
 pub(super) enum Item {
     /// A value, and the line where it begins.
     Value(Value, u64),
-    /// The byte that closes the collection.
+    /// The collection's closing delimiter.
     Closed,
     /// The end of the file.
     End,
 }
 
-/// Skips blanks, commas and comments.
+/// Skips whitespace, commas and comments.
 pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     while let Some(byte) = cursor.peek()? {
         match byte {
@@ -40,7 +40,7 @@ pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     Ok(())
 }
 
-/// The next value outside of a collection; none at the end of the file.
+/// Parses the next top-level value, or returns `None` at the end of the file.
 pub(super) fn value<R: Read>(cursor: &mut Cursor<R>) -> Result<Option<Value>, ReadError> {
     match item(cursor, None, NESTING_MAX_LEVELS)? {
         Item::Value(value, _) => Ok(Some(value)),
@@ -48,8 +48,7 @@ pub(super) fn value<R: Read>(cursor: &mut Cursor<R>) -> Result<Option<Value>, Re
     }
 }
 
-/// The next value, or the end of the collection that `close` closes. Discarded values and metadata
-/// are passed over, as comments are.
+/// Parses the next value or the closing delimiter `close`. Skips discarded values, metadata and comments.
 pub(super) fn item<R: Read>(
     cursor: &mut Cursor<R>,
     close: Option<u8>,
@@ -99,7 +98,7 @@ pub(super) fn item<R: Read>(
     }
 }
 
-/// A value that must be there: behind a tag, or to be passed over.
+/// Parses a required value: one that follows a tag, or one to discard.
 fn inner<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
     match item(cursor, None, levels - 1)? {
         Item::Value(value, _) => Ok(value),
@@ -111,7 +110,7 @@ fn cut_off<R: Read>(cursor: &Cursor<R>) -> ReadError {
     ReadError::new(cursor.line(), Problem::Truncated("a collection"))
 }
 
-/// What stands behind `#`: a set, a discarded value (none), or a tag with its value.
+/// Parses the form after `#`: a set, a discarded value (`None`), or a tagged value.
 fn dispatched<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Option<Value>, ReadError> {
     let line = cursor.line();
     match cursor.peek()? {
@@ -151,7 +150,7 @@ fn unreadable<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
 fn tagged<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
     let line = cursor.line();
     let tag = token(cursor)?;
-    // `##Inf`, and `#'name` for a variable, are whole already.
+    // `##Inf` and variables (`#'name`) are complete tokens: no value follows.
     if tag.starts_with(['#', '\'']) {
         return Ok(Value::Name(format!("#{tag}").into()));
     }
@@ -240,7 +239,7 @@ fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
     }
 }
 
-/// `\a`, `\newline`, `\u0041`: a text of one character.
+/// Parses `\a`, `\newline` or `\u0041` as a one-character string.
 fn character<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     let line = cursor.line();
     cursor.skip();
@@ -282,7 +281,7 @@ fn rest_of_token<R: Read>(cursor: &mut Cursor<R>, bytes: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-/// A number, keyword, symbol, or one of the three names that are values.
+/// Parses a number, keyword, symbol, `nil`, `true` or `false`.
 fn atom<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     let line = cursor.line();
     let token = token(cursor)?;
@@ -304,7 +303,7 @@ fn atom<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     })
 }
 
-/// What a token that begins as a number has beside its sign and its suffix for exactness.
+/// If the token starts like a number, returns it without a leading `+` and an `N` or `M` suffix.
 fn numeric(token: &str) -> Option<&str> {
     let positive = token.strip_prefix('+').unwrap_or(token);
     let digits = positive.strip_prefix('-').unwrap_or(positive);

@@ -1,4 +1,4 @@
-//! Why a file is no history: the line, and what is wrong there.
+//! Errors from reading a history, with line numbers.
 
 use std::io;
 
@@ -6,67 +6,67 @@ use thiserror::Error;
 
 use crate::value::Value;
 
-/// A file that cannot be used, with the line that says so.
+/// An invalid history file, with the offending line.
 #[derive(Debug, Error)]
 #[error("line {line}")]
 pub struct ReadError {
-    /// The line, from 1 on.
+    /// The 1-based line number.
     pub line: u64,
-    /// What is wrong there.
+    /// The problem on that line.
     #[source]
     pub problem: Problem,
 }
 
 impl ReadError {
-    /// A problem of a line.
+    /// Creates an error for `problem` at `line`.
     pub fn new(line: u64, problem: Problem) -> Self {
         Self { line, problem }
     }
 
-    /// A line that is no EDN, JSON or log line.
+    /// A line that is not valid EDN, JSON or log output.
     pub fn syntax(line: u64, what: impl Into<String>) -> Self {
         Self::new(line, Problem::Syntax(what.into()))
     }
 
-    /// A map with one key twice.
+    /// A map with a duplicate key.
     pub(super) fn twice(line: u64, key: &Value) -> Self {
         Self::syntax(line, format!("`{}` is there twice in one map", key.label()))
     }
 
-    /// A line that is well-formed and no event of a history.
+    /// A line that is well-formed but is not a valid event.
     pub fn event(line: u64, what: impl Into<String>) -> Self {
         Self::new(line, Problem::Event(what.into()))
     }
 }
 
-/// What can be wrong with a history.
+/// The ways in which a history can be invalid.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum Problem {
-    /// The file could not be read on.
+    /// Reading the file failed.
     #[error("cannot be read")]
     Io(#[from] io::Error),
-    /// Nothing is in it.
+    /// The file contains no events.
     #[error("the history is empty: no event was found")]
     Empty,
-    /// Bytes that are no text.
+    /// The file is not valid UTF-8.
     #[error("not UTF-8: the file is in another encoding, or is no text; save it as UTF-8")]
     NotUtf8,
-    /// The file ends within something.
+    /// The file ends in the middle of a value.
     #[error("the file ends within {0}: it was cut off")]
     Truncated(&'static str),
-    /// Text that is not in the file's format.
+    /// A syntax error in the file's format.
     #[error("{0}")]
     Syntax(String),
-    /// An event without what an event has.
+    /// An event with a missing or invalid field.
     #[error("{0}")]
     Event(String),
-    /// A completion that nothing led to.
+    /// A completion without an invocation.
     #[error("process {process} completes `{f}` without having invoked anything{hint}")]
     NotInvoked {
         process: String,
         f: String,
-        /// What may be behind it.
+        /// A possible cause, appended to the message.
         hint: &'static str,
     },
     /// A second completion of one operation.
@@ -93,31 +93,31 @@ pub enum Problem {
         /// Line of the open invocation.
         invoked: u64,
     },
-    /// A completion of something else than was invoked.
+    /// A completion whose function differs from its invocation's.
     #[error("process {process} completes `{f}`, but line {invoked} invoked `{asked}`")]
     OtherOperation {
         process: String,
-        /// What was completed.
+        /// The function of the completion.
         f: String,
-        /// What was invoked.
+        /// The function of the invocation.
         asked: String,
         /// Line of the invocation.
         invoked: u64,
     },
-    /// An event before an earlier one.
+    /// An event whose time is before that of an earlier event.
     #[error(
         "out of time order: time {time} ns is before {before} ns of line {line}; sort the events by \
          `time`"
     )]
     TimeBackwards {
-        /// This event's time.
+        /// This event's time, in nanoseconds.
         time: i64,
         /// The time that it should not precede.
         before: i64,
-        /// Where that stands.
+        /// The line that has the time `before`.
         line: u64,
     },
-    /// Indexes that do not rise.
+    /// An index that does not increase.
     #[error(
         "out of order: index {index} follows index {before}; sort the events by `index`, or leave \
          it out if they happened in the order of the file"
@@ -125,7 +125,7 @@ pub enum Problem {
     IndexBackwards {
         /// This event's index.
         index: i64,
-        /// The one before.
+        /// The previous event's index.
         before: i64,
     },
 }

@@ -1,13 +1,13 @@
-//! From a map of EDN or JSON to an event.
+//! Converts EDN and JSON maps to events.
 
 use super::error::ReadError;
 use super::{Event, Kind, Name, Process};
 use crate::value::Value;
 
-/// Names that are remembered, so that each is allocated once. Past it, new ones are not shared.
+/// Maximum number of interned names. Further names are allocated on each use.
 const NAMES_MAX: usize = 64;
 
-/// A field that checkers go by.
+/// An event field that checkers use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Field {
     Type,
@@ -42,8 +42,8 @@ impl Field {
         }
     }
 
-    /// What other recorders call it. Nothing is taken from there: an event that has such a name
-    /// and not the right one is refused, where its meaning would else be lost in silence.
+    /// Names that other recorders use for this field. They are not accepted as aliases. An event that
+    /// has one of them but lacks the real field is rejected, so that its data is not silently ignored.
     const fn other_names(self) -> &'static [&'static str] {
         match self {
             Self::Type | Self::Index | Self::Time => &[],
@@ -67,7 +67,7 @@ impl Field {
         }
     }
 
-    /// The field of a name, whatever the case of its letters.
+    /// Looks up a field by name, ignoring case.
     fn named(name: &str) -> Option<Self> {
         let mut fields = Self::ALL.into_iter();
         fields.find(|field| field.name().eq_ignore_ascii_case(name))
@@ -81,14 +81,14 @@ impl Field {
     }
 }
 
-/// Makes events of maps.
+/// Builds events from maps.
 #[derive(Default)]
 pub(super) struct Builder {
     names: Vec<Name>,
 }
 
 impl Builder {
-    /// The event of a map that begins in a line.
+    /// Builds an event from a map that starts at `line`.
     pub(super) fn event(&mut self, value: Value, line: u64) -> Result<Event, ReadError> {
         let value = match value {
             Value::Tagged(record) => record.1,
@@ -139,7 +139,7 @@ impl Builder {
         comparable(event)
     }
 
-    /// The event of a log's line.
+    /// Builds an event from a parsed log line.
     pub(super) fn logged(
         &mut self,
         logged: super::log::Line,
@@ -205,7 +205,7 @@ impl Builder {
     }
 }
 
-/// Refuses what a client wrote or saw if nobody can tell what equals it.
+/// Rejects a client's `invoke` or `ok` event if its key or value cannot be compared for equality.
 fn comparable(event: Event) -> Result<Event, ReadError> {
     let counts = matches!(event.kind, Kind::Invoke | Kind::Ok) && !event.process.is_nemesis();
     for value in event.key.iter().chain([&event.value]).filter(|_| counts) {
@@ -217,7 +217,7 @@ fn comparable(event: Event) -> Result<Event, ReadError> {
     Ok(event)
 }
 
-/// The kind of a name, whatever the case of its letters.
+/// Parses an event's `type`, ignoring case.
 pub(super) fn kind_of(value: &Value, line: u64) -> Result<Kind, ReadError> {
     let kinds = [
         ("invoke", Kind::Invoke),
@@ -235,7 +235,7 @@ pub(super) fn kind_of(value: &Value, line: u64) -> Result<Kind, ReadError> {
     })
 }
 
-/// A whole number, or one in a string.
+/// Parses an integer, which may be given as a string.
 fn whole(value: &Value, field: Field, line: u64) -> Result<Option<i64>, ReadError> {
     let number = match value {
         Value::Nil => return Ok(None),

@@ -1,21 +1,21 @@
-//! In which format a history is written: its beginning says so, or else its name.
+//! Detects a history's format from the start of the file, or else from its name.
 
 use std::path::Path;
 
 use super::log;
 
-/// How a history is written down.
+/// The file format of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Maps of EDN, one after the other or in one vector or list.
+    /// EDN maps, in sequence or in one vector or list.
     Edn,
-    /// Objects of JSON, one after the other (JSON lines) or in one array.
+    /// JSON objects, in sequence (JSON Lines) or in one array.
     Json,
-    /// What Jepsen prints: its console, `jepsen.log`, `history.txt`.
+    /// Jepsen's log output: its console, `jepsen.log` or `history.txt`.
     Log,
 }
 
-/// How files begin that must be unpacked or taken from elsewhere, and what to do.
+/// Magic bytes of unsupported binary formats, each with advice for the user.
 const FOREIGN: [(&[u8], &str); 6] = [
     (
         b"\x1f\x8b",
@@ -37,7 +37,7 @@ const FOREIGN: [(&[u8], &str); 6] = [
     ),
 ];
 
-/// What to do with a file that is no text.
+/// Returns advice if the file is in a known binary format.
 pub(super) fn foreign(beginning: &[u8]) -> Option<&'static str> {
     let mut kinds = FOREIGN.iter();
     let found = kinds.find(|(magic, _)| beginning.starts_with(magic));
@@ -45,7 +45,7 @@ pub(super) fn foreign(beginning: &[u8]) -> Option<&'static str> {
 }
 
 impl Format {
-    /// The format of a file, by how it begins and, where that says nothing, by its name.
+    /// Detects the format from the file's first bytes, falling back to its extension.
     pub fn of(path: &Path, beginning: &[u8]) -> Self {
         let text = String::from_utf8_lossy(beginning);
         let text = text.trim_start();
@@ -62,7 +62,7 @@ impl Format {
     }
 }
 
-/// The format that a text's beginning shows.
+/// The format that the start of `text` indicates, if any.
 fn seen(text: &str) -> Option<Format> {
     let mut inside = text;
     loop {
@@ -75,7 +75,7 @@ fn seen(text: &str) -> Option<Format> {
     if inside.starts_with('#') {
         return Some(Format::Edn);
     }
-    // An object's names stand in quotes with a colon behind; EDN has the colon in front.
+    // JSON keys are quoted and followed by a colon; EDN keywords start with the colon.
     let Some(first) = inside.strip_prefix('{').map(str::trim_start) else {
         let line = text.lines().next().unwrap_or_default();
         let is_event = matches!(log::line(line, 1), Ok(Some(_)));

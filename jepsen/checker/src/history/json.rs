@@ -1,4 +1,5 @@
-//! A reader of JSON, one value at a time: RFC 8259. The sibling of `edn`, for the same reasons.
+//! A streaming JSON parser (RFC 8259) that reads one value at a time. It is custom for the same reasons
+//! as `edn`.
 
 use std::io::Read;
 
@@ -7,7 +8,7 @@ use super::error::{Problem, ReadError};
 use crate::number::decimal;
 use crate::value::Value;
 
-/// Skips blanks.
+/// Skips whitespace.
 pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     while let Some(b' ' | b'\t' | b'\r' | b'\n') = cursor.peek()? {
         cursor.skip();
@@ -15,7 +16,7 @@ pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     Ok(())
 }
 
-/// The next value; none at the end of the file.
+/// Parses the next value, or returns `None` at the end of the file.
 pub(super) fn value<R: Read>(
     cursor: &mut Cursor<R>,
     levels: usize,
@@ -43,7 +44,7 @@ fn inner<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadEr
     value.ok_or_else(|| ReadError::new(cursor.line(), Problem::Truncated("a value")))
 }
 
-/// The error of a byte that does not belong here, or of the end of the file.
+/// Builds the error for an unexpected byte or end of file.
 pub(super) fn unexpected<R: Read>(cursor: &mut Cursor<R>) -> Result<ReadError, ReadError> {
     let line = cursor.line();
     Ok(match cursor.peek()? {
@@ -55,7 +56,7 @@ pub(super) fn unexpected<R: Read>(cursor: &mut Cursor<R>) -> Result<ReadError, R
     })
 }
 
-/// Takes a byte that comes next, blanks aside.
+/// Skips whitespace, then consumes `wanted` if it is next. Returns whether it was.
 pub(super) fn take<R: Read>(cursor: &mut Cursor<R>, wanted: u8) -> Result<bool, ReadError> {
     blanks(cursor)?;
     let there = cursor.peek()? == Some(wanted);
@@ -123,7 +124,7 @@ fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
     }
 }
 
-/// Takes what follows a backslash in a string. EDN has the same escapes.
+/// Parses the escape sequence after a backslash in a string. EDN has the same escapes.
 pub(super) fn escape<R: Read>(
     cursor: &mut Cursor<R>,
     bytes: &mut Vec<u8>,
@@ -149,7 +150,7 @@ pub(super) fn escape<R: Read>(
     Ok(())
 }
 
-/// What `\uXXXX` means, a pair of surrogates included.
+/// Decodes `\uXXXX`, including surrogate pairs.
 fn unicode<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<char, ReadError> {
     let half = || ReadError::syntax(line, "half of a surrogate pair is no character");
     let high = hexadecimal(cursor, line)?;
@@ -178,7 +179,7 @@ fn hexadecimal<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<u32, ReadEr
     Ok(code)
 }
 
-/// A number, or one of the three names.
+/// Parses a number, `null`, `true` or `false`.
 fn word<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     let line = cursor.line();
     let mut bytes = Vec::new();

@@ -1,6 +1,6 @@
-//! Jepsen's console, `jepsen.log` and `history.txt`. An operation is printed as four fields,
-//! `3 :invoke :write 4`, and perhaps an error. What a logger puts in front has changed with the
-//! years, so any beginning of a line is taken; lines without an operation are passed over.
+//! Parses Jepsen's console output, `jepsen.log` and `history.txt`. An event is printed as four fields,
+//! `3 :invoke :write 4`, optionally followed by an error. The logger's prefix differs between Jepsen
+//! versions, so any prefix is accepted. Lines without an event are skipped.
 
 use super::cursor::Cursor;
 use super::error::ReadError;
@@ -8,12 +8,12 @@ use super::event::kind_of;
 use super::{Kind, edn};
 use crate::value::Value;
 
-/// How an event is printed.
+/// The error message that describes the expected line format.
 pub(super) const WANTED: &str = "wanted: INFO jepsen.util - PROCESS :KIND :F VALUE";
-/// What ends the part of a line that the logger wrote.
+/// Separators that end the logger's prefix.
 const SEPARATORS: [&str; 2] = [": ", " - "];
 
-/// The one who is no client.
+/// The process name of the nemesis.
 const NEMESIS: &str = ":nemesis";
 
 /// The fields of an event's line.
@@ -24,7 +24,7 @@ pub(super) struct Line {
     pub(super) value: Value,
 }
 
-/// Takes a line apart; none if it is no event's.
+/// Parses a line. Returns `None` if it contains no event.
 pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
     let Some((at, kind)) = kind(text) else {
         return Ok(None);
@@ -37,7 +37,7 @@ pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
     let f = edn::value(&mut cursor)?.ok_or_else(wanted)?;
     let value = edn::value(&mut cursor);
     let value = match kind {
-        // Errors stand in the place of some values; what was asked is known from the invocation.
+        // An error may be printed instead of the value; the invocation still has the argument.
         Kind::Fail | Kind::Info => value.ok().flatten().unwrap_or_default(),
         Kind::Invoke | Kind::Ok => {
             let value = value?.ok_or_else(wanted)?;
@@ -53,7 +53,7 @@ pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
     }))
 }
 
-/// The word that says the kind of an event, and where it begins.
+/// Finds the keyword that gives the event's type, and its byte offset.
 fn kind(text: &str) -> Option<(usize, &str)> {
     let mut before = None;
     let mut garbled = None;
@@ -79,7 +79,7 @@ fn kind(text: &str) -> Option<(usize, &str)> {
         }
         before = Some(word);
     }
-    // Jepsen's own fields are apart by tabs: this was to be an event.
+    // Jepsen separates its fields with tabs, so this line is a malformed event.
     garbled.filter(|(at, _)| text[..*at].ends_with('\t'))
 }
 
@@ -87,12 +87,12 @@ fn is_number(word: &str) -> bool {
     word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Whether a logger has written something in front of an event.
+/// Whether the text before an event contains a logger prefix.
 fn is_logged(front: &str) -> bool {
     SEPARATORS.iter().any(|separator| front.contains(separator))
 }
 
-/// Who acts: the last word of what stands in front, or all of it where no logger wrote.
+/// Parses the process: the last word of `front`, or all of it if there is no logger prefix.
 fn process(front: &str) -> Value {
     let last = front.split_whitespace().next_back().unwrap_or_default();
     let name = if is_logged(front) {
@@ -104,7 +104,7 @@ fn process(front: &str) -> Value {
     name.parse().map_or_else(|_| Value::text(name), Value::Int)
 }
 
-/// Behind a value there is nothing, or an error in a field of its own.
+/// Checks that the value ends the line, or is followed by a tab-separated error field.
 fn ended(cursor: &mut Cursor<&[u8]>, number: u64) -> Result<(), ReadError> {
     while let Some(b' ' | b'\r') = cursor.peek()? {
         cursor.skip();

@@ -1,9 +1,8 @@
-//! Histories: who asked for what, when, and what came of it.
+//! Histories: the clients' requests, their timing, and their results.
 //!
-//! An [`Event`] is one line of a recording: an invocation or a completion. An [`Operation`] is an
-//! invocation with its completion, made by [`Pairing`], which also refuses what cannot be a
-//! history. Both are streamed: nothing here holds more than the operations that are open.
-//! What operations mean is the checkers' business.
+//! An [`Event`] is one line of a history: an invocation or a completion. [`Pairing`] combines the two
+//! into an [`Operation`] and rejects malformed histories. Both are streamed, so only pending operations
+//! are held in memory. The checkers interpret the operations.
 
 mod cursor;
 mod edn;
@@ -25,19 +24,19 @@ pub use read::{Events, Operations, Tally, operations};
 
 use crate::value::Value;
 
-/// Names of functions and nemeses, shared: a history has few.
+/// A shared function or process name. A history has only a few distinct ones.
 pub type Name = Arc<str>;
 
-/// Who acts.
+/// The process that an event belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Process {
-    /// A client, one thing at a time.
+    /// A numbered client, which runs one operation at a time.
     Client(i64),
     /// A client with a name.
     Named(Name),
-    /// The file does not say; all of these are taken for one client.
+    /// The file names no process. All such events count as one client.
     Unnamed,
-    /// Who makes the faults, and is no client: its name says `nemesis`. Checkers do not look at it.
+    /// The fault injector: any process whose name contains `nemesis`. Checkers ignore it.
     Nemesis(Name),
 }
 
@@ -61,44 +60,44 @@ impl fmt::Display for Process {
     }
 }
 
-/// What an event says of its operation.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It begins.
+    /// The operation starts.
     Invoke,
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It did not take effect, and will not.
+    /// The operation did not take effect and never will.
     Fail,
-    /// It may have taken effect, or may still.
+    /// The outcome is unknown: the operation may have taken effect, or may do so later.
     Info,
 }
 
 /// One event of a history.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// The line where it begins, from 1 on.
+    /// The 1-based line on which the event starts.
     pub line: u64,
     /// Its index, where the file gives one.
     pub index: Option<i64>,
     /// Monotonic time in nanoseconds, where the file gives one.
     pub time_nanoseconds: Option<i64>,
-    /// Who.
+    /// The process that ran the operation.
     pub process: Process,
-    /// Begin or end.
+    /// Whether this is an invocation or a completion, and with which outcome.
     pub kind: Kind,
-    /// What is done; empty where the file does not say.
+    /// The function name; empty if the file omits it.
     pub f: Name,
-    /// The key, where the file gives it beside the value.
+    /// The key, if the file gives it as a separate field.
     pub key: Option<Value>,
-    /// What with, or what came back.
+    /// The argument of an invocation, or the result of a completion.
     pub value: Value,
 }
 
 /// A point in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
-    /// How many events came before. This alone is the order that checkers go by.
+    /// The number of earlier events. Checkers order events only by this.
     pub position: u64,
     /// The line of the event.
     pub line: u64,
@@ -117,35 +116,35 @@ pub enum Outcome {
     Unknown,
 }
 
-/// An invocation with what came of it.
+/// An invocation paired with its completion.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Who.
+    /// The process that ran the operation.
     pub process: Process,
-    /// What was done; empty where the file does not say.
+    /// The function name; empty if the file omits it.
     pub f: Name,
-    /// The key, where the file gives it beside the value.
+    /// The key, if the file gives it as a separate field.
     pub key: Option<Value>,
-    /// What it was invoked with.
+    /// The value of the invocation.
     pub asked: Value,
-    /// What came back; [`Value::Nil`] if nothing did.
+    /// The value of the completion; [`Value::Nil`] if there is none.
     pub answered: Value,
     /// When it began.
     pub invoked: Moment,
-    /// When it ended; none if the history ends before it does.
+    /// When it completed; `None` if the history ends first.
     pub completed: Option<Moment>,
     /// How it ended.
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// What is known of it: the answer where there is one, else what was asked.
+    /// The result if the operation succeeded and has one, otherwise the argument.
     pub fn known(&self) -> &Value {
         let told = self.outcome == Outcome::Ok && !self.answered.is_nil();
         if told { &self.answered } else { &self.asked }
     }
 
-    /// Where the effect lies at the latest, as a position; past every event if that is unknown.
+    /// The latest position at which the operation can take effect; `u64::MAX` if its outcome is unknown.
     pub fn returned(&self) -> u64 {
         match (self.outcome, self.completed) {
             (Outcome::Ok | Outcome::Fail, Some(moment)) => moment.position,

@@ -1,4 +1,4 @@
-//! From events to operations, and what a history cannot be.
+//! Pairs events into operations, and rejects malformed histories.
 
 use std::collections::BTreeMap;
 use std::vec::IntoIter;
@@ -8,25 +8,25 @@ use super::{Event, Kind, Moment, Operation, Outcome, Process};
 use crate::hash::QuickMap;
 use crate::value::Value;
 
-/// How far an event's time may lie before that of an earlier line. Recorders take the time first
-/// and the place in the file after, so neighbours change places; whole seconds are another thing.
+/// How far an event's time may precede that of an earlier line. Recorders read the clock before they
+/// append to the file, so adjacent events can be slightly out of order, but not by whole seconds.
 pub const TIME_DISORDER_MAX_NANOSECONDS: i64 = 1_000_000_000;
 
-/// Operations that the history ends before.
+/// Operations that are still pending when the history ends.
 pub(super) type Open = IntoIter<Operation>;
 
-/// Joins invocations with completions, one event after the other.
+/// Pairs invocations with completions, one event at a time.
 #[derive(Debug, Default)]
 pub struct Pairing {
     position: u64,
     index: Option<i64>,
     latest: Option<(i64, u64)>,
-    /// Of the operations that were completed so far, when the last one had begun, and its line.
+    /// The latest invocation time among the operations completed so far, and its line.
     last_begun: Option<(i64, u64)>,
     processes: QuickMap<Process, Standing>,
 }
 
-/// What a process is at.
+/// The state of a process.
 #[derive(Debug)]
 enum Standing {
     Open(Box<Opened>),
@@ -37,21 +37,21 @@ enum Standing {
     },
 }
 
-/// An operation that is under way.
+/// A pending operation.
 #[derive(Debug)]
 struct Opened {
     invocation: Event,
     position: u64,
-    /// [`Pairing::last_begun`] as it was then: this operation ends after that time.
+    /// The value of [`Pairing::last_begun`] at invocation. This operation must not end before that time.
     after: Option<(i64, u64)>,
 }
 
 impl Pairing {
-    /// Takes the next event; gives the operation that it completes.
+    /// Consumes the next event and returns the operation that it completes, if any.
     ///
     /// # Errors
     ///
-    /// The event cannot follow those before it.
+    /// The event is inconsistent with earlier events.
     pub fn event(&mut self, event: Event) -> Result<Option<Operation>, ReadError> {
         self.ordered(&event)?;
         let position = self.position;
@@ -65,7 +65,7 @@ impl Pairing {
         }
     }
 
-    /// What is still open at the history's end, in the order of invocation: outcome unknown.
+    /// Returns the operations that are still pending, in invocation order, with unknown outcomes.
     pub fn finish(self) -> Open {
         let mut open = BTreeMap::new();
         for standing in self.processes.into_values() {
@@ -81,7 +81,7 @@ impl Pairing {
         open.into_values().collect::<Vec<_>>().into_iter()
     }
 
-    /// Indexes rise; times do so but for small disorder.
+    /// Checks that indexes increase, and that times do so within the tolerance.
     fn ordered(&mut self, event: &Event) -> Result<(), ReadError> {
         if let (Some(before), Some(index)) = (self.index, event.index)
             && index <= before
@@ -162,8 +162,9 @@ impl Pairing {
             after,
         } = *opened;
         same_operation(&invocation, &event)?;
-        // However late lines are written, what began after another's end does not end before that
-        // began: these are the recordings of several clients, one behind the other.
+        // However late lines are written, an operation invoked after another one completed cannot end
+        // before that one started. If it does, the file is a concatenation of several clients'
+        // recordings.
         if let (Some(time), Some((begun, line))) = (event.time_nanoseconds, after)
             && time < begun
         {
@@ -194,7 +195,7 @@ fn backwards(line: u64, time: i64, before: i64, before_line: u64) -> ReadError {
     ReadError::new(line, problem)
 }
 
-/// One process sees one clock, so its own events do not go back at all.
+/// Checks that time does not decrease within a process, which reads a single clock.
 fn not_before(event: &Event, before: Option<i64>, line: u64) -> Result<(), ReadError> {
     match (event.time_nanoseconds, before) {
         (Some(time), Some(before)) if time < before => {

@@ -1,4 +1,4 @@
-//! Files as streams of events and operations, whatever their format.
+//! Reads a file in any format as a stream of events or operations.
 
 use std::fmt;
 use std::io::{self, Chain, Read};
@@ -14,23 +14,23 @@ use super::pairing::{Open, Pairing};
 use super::{Event, Format, Operation, edn, json, log};
 use crate::value::Value;
 
-/// The events of a file, in its order. Ends after the first error.
+/// Iterates over a file's events in order. Ends after the first error.
 pub struct Events<R> {
     cursor: Cursor<R>,
     format: Format,
     builder: Builder,
     place: Place,
     seen: bool,
-    /// Lines of a log that are no events, and the first of them.
+    /// The number of log lines without an event, and the first such line.
     other_lines: u64,
     first_other: u64,
 }
 
-/// Where in the file the reader stands.
+/// The reader's position in the file's structure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
     Start,
-    /// Events follow each other without a collection around them.
+    /// In a sequence of events with no enclosing collection.
     Bare,
     /// Within a collection that this byte closes.
     Inside(u8),
@@ -38,7 +38,7 @@ enum Place {
 }
 
 impl<R: Read> Events<R> {
-    /// Reads a file in a format.
+    /// Creates a reader for `source` in the given format.
     pub fn new(source: R, format: Format) -> Self {
         Self {
             cursor: Cursor::new(source, 1),
@@ -78,7 +78,7 @@ impl<R: Read> Events<R> {
         }
     }
 
-    /// The event of a log's line; if there is none, the line is counted.
+    /// Parses the event of a log line. Counts the line if it has none.
     fn logged(&mut self, text: &str, number: u64) -> Result<Option<Event>, ReadError> {
         if let Some(line) = log::line(text, number)? {
             return self.builder.logged(line, number).map(Some);
@@ -109,7 +109,7 @@ impl<R: Read> Events<R> {
         }
     }
 
-    /// The next value of the file or of the collection around everything, and its line.
+    /// Parses the next value of the file or its enclosing collection, with its line number.
     fn next_value(&mut self) -> Result<Option<(Value, u64)>, ReadError> {
         let close = match self.place {
             Place::Inside(close) => Some(close),
@@ -146,7 +146,7 @@ impl<R: Read> Events<R> {
         Ok(value.map_or(Item::End, |value| Item::Value(value, line)))
     }
 
-    /// Looks whether there is one collection around everything.
+    /// Detects whether one collection encloses all events.
     fn open(&mut self) -> Result<(), ReadError> {
         self.blanks()?;
         self.place = match (self.cursor.peek()?, self.format) {
@@ -160,7 +160,7 @@ impl<R: Read> Events<R> {
         Ok(())
     }
 
-    /// Nothing may follow the collection.
+    /// Checks that nothing follows the enclosing collection.
     fn end(&mut self) -> Result<(), ReadError> {
         self.blanks()?;
         match self.cursor.peek()? {
@@ -203,16 +203,16 @@ impl<R: Read> Iterator for Events<R> {
 
 impl<R: Read> FusedIterator for Events<R> {}
 
-/// What was read of a file, and what was passed over.
+/// Counts of the events read and the lines skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Events, of clients and nemeses.
+    /// All events, from clients and nemeses.
     pub events: u64,
-    /// Events of nemeses: no checker looks at them.
+    /// Nemesis events, which checkers ignore.
     pub nemesis_events: u64,
-    /// Operations of clients that the file does not complete: their outcome is unknown.
+    /// Client operations without a completion. Their outcome is unknown.
     pub open_operations: u64,
-    /// Lines of a log that are no events.
+    /// Log lines that contain no event.
     pub other_lines: u64,
 }
 
@@ -235,10 +235,10 @@ impl fmt::Display for Tally {
     }
 }
 
-/// How much of a file is looked at to tell its format.
+/// How much of a file is inspected to detect its format.
 const BEGINNING_BYTES: u64 = 4 << 10;
 
-/// The operations of a file: each when it is completed, those that never are at the end.
+/// Iterates over a file's operations in completion order, followed by those that never completed.
 pub struct Operations<R> {
     refused: Option<ReadError>,
     events: Events<Chain<io::Cursor<Vec<u8>>, R>>,
@@ -247,12 +247,11 @@ pub struct Operations<R> {
     tally: Tally,
 }
 
-/// Reads a file's operations. The source gives UTF-8 without a byte-order mark.
+/// Reads a file's operations. `source` must yield UTF-8 without a byte-order mark.
 ///
 /// # Errors
 ///
-/// The iterator's items are the errors: of the file, its syntax, and of events that make no
-/// history. It ends after the first.
+/// The iterator yields I/O errors, syntax errors and errors for invalid events. It ends after the first one.
 pub fn operations<R: Read>(mut source: R, path: &Path) -> Operations<R> {
     let mut beginning = Vec::new();
     let read = source
@@ -275,7 +274,7 @@ pub fn operations<R: Read>(mut source: R, path: &Path) -> Operations<R> {
 }
 
 impl<R: Read> Operations<R> {
-    /// What was read so far.
+    /// The counts so far.
     pub fn tally(&self) -> Tally {
         Tally {
             other_lines: self.events.other_lines,
@@ -288,7 +287,7 @@ impl<R: Read> Operations<R> {
         self.tally.nemesis_events += u64::from(event.process.is_nemesis());
     }
 
-    /// The file has ended: what is open stays so.
+    /// Collects the operations that are still pending at the end of the file.
     fn finish(&mut self) {
         self.open = self.pairing.take().map(Pairing::finish).unwrap_or_default();
         self.tally.open_operations = self.open.len() as u64;

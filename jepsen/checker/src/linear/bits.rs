@@ -1,4 +1,4 @@
-//! Sets of slots: which of the open calls an order has placed already.
+//! A bitset of slots that tracks which pending calls are already linearized.
 
 /// A set of up to `64 * WORDS` slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,16 +1,16 @@
-//! Why no order exists, in words: the call that cannot be placed, what was open beside it, and
-//! what the object could have been.
+//! Explains a linearizability violation: the call that cannot be linearized, the calls concurrent with
+//! it, and the object's possible states.
 
 use super::{Call, Linear, NEVER_RETURNED, State, Stuck, Unique};
 use crate::picture::{Bar, Picture};
 use crate::report::{Finding, Place, Report};
 
-/// Calls that an explanation lists.
+/// Maximum concurrent calls listed in an explanation.
 const CALLS_SHOWN_MAX: usize = 24;
 /// The name of the finding.
 const ANOMALY: &str = "nonlinearizable";
 
-/// An object's calls, with what is needed to speak of them.
+/// An object's calls, with the data and formatters needed to describe them.
 pub(super) struct Told<'a, A> {
     pub(super) calls: &'a [Call<A>],
     pub(super) places: &'a [Place],
@@ -75,7 +75,7 @@ impl<A: Copy> Told<'_, A> {
         }
     }
 
-    /// The calls that returned last before the one that is stuck was invoked.
+    /// The last calls that returned before the stuck call was invoked.
     fn before(&self, stuck: &Stuck) -> Vec<u32> {
         const BEFORE_SHOWN_MAX: usize = 6;
         let begin = self.calls[stuck.call as usize].invoked;
@@ -86,7 +86,7 @@ impl<A: Copy> Told<'_, A> {
         earlier.split_off(earlier.len().saturating_sub(BEFORE_SHOWN_MAX))
     }
 
-    /// A clash of values that are written once.
+    /// Explains a violation in a register with unique values.
     pub(super) fn clash(&self, clash: &Unique) -> Finding {
         match clash {
             Unique::NotApplicable | Unique::Valid => {

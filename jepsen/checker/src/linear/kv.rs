@@ -1,5 +1,5 @@
-//! Strings by key with `get`, `put` and `append`, as in the lectures' key-value store: an absent
-//! key is the empty string.
+//! A key-value store of strings with `get`, `put` and `append`, as used in distributed systems courses.
+//! An absent key reads as the empty string.
 
 use super::explain;
 use super::{Call, Linear, Model, State, search};
@@ -10,7 +10,7 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Place, Report, Verdict};
 use crate::value::Value;
 
-/// What is done to one key's string; strings are numbers.
+/// An operation on one key. Strings are interned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Action {
     Get(State),
@@ -18,14 +18,14 @@ enum Action {
     Append(State),
 }
 
-/// Steps that each key is given at first.
+/// The step limit for each key in the first round.
 const STEPS_FIRST: u64 = 100_000;
-/// How many times as many it is given in each further round.
+/// The factor by which the step limit grows in each later round.
 const STEPS_GROWTH: u64 = 8;
-/// The string in the beginning.
+/// The ID of the initial, empty string.
 const EMPTY: State = 0;
 
-/// Numbers for strings, and what appending makes of two of them.
+/// Interned strings, with a cache of concatenations.
 struct Strings {
     numbers: QuickMap<Box<str>, State>,
     strings: Vec<Box<str>>,
@@ -99,7 +99,7 @@ impl Model for Strings {
     }
 }
 
-/// The checker of all keys.
+/// Checks linearizability for all keys.
 #[derive(Default)]
 pub struct AppendKv {
     strings: Strings,
@@ -171,8 +171,9 @@ impl Checker for AppendKv {
         Ok(())
     }
 
-    /// The hardest key of an invalid history may take a thousand times as long as the others, and
-    /// one invalid key is enough. So all are tried a little, then those left a little more.
+    /// The hardest key of an invalid history can take a thousand times as long as the others, and one
+    /// invalid key decides the verdict. So all keys are searched with a small step limit, which then
+    /// grows for the undecided ones.
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         let keys = std::mem::take(&mut self.keys);

@@ -1,9 +1,9 @@
-//! Linearizability: is there one order of all operations, each between its invocation and its
-//! return, that one copy of the object could have gone through?
+//! Linearizability: checks that all operations can be ordered, each between its invocation and its
+//! return, so that the order is legal for a single copy of the object.
 //!
-//! [`search`] decides it for any object with a [`Model`]; [`unique`] decides registers in which
-//! each value is written once, without a search. `register`, `kv` and `mutex` take a history's
-//! operations apart into calls on objects; `explain` puts a failure into words.
+//! [`search`] decides this for any object with a [`Model`]. [`unique`] decides it without a search for
+//! registers in which each value is written once. `register`, `kv` and `mutex` convert a history's
+//! operations to calls on objects, and `explain` describes a failure.
 
 mod bits;
 mod explain;
@@ -24,35 +24,35 @@ pub use unique::{Unique, unique};
 
 use crate::budget::Spent;
 
-/// A state of an object, as a number that its model gives it.
+/// An object's state, as an ID assigned by its model.
 pub type State = u32;
 
-/// The position of a call that may take effect at any time after its invocation.
+/// The return position of an indeterminate call, which may take effect at any time after its invocation.
 pub const NEVER_RETURNED: u64 = u64::MAX;
 
-/// A sequential object.
+/// The sequential specification of an object.
 pub trait Model {
-    /// What can be done to it, answer included.
+    /// An operation on the object, including its result.
     type Action: Copy + Eq + Hash + Debug;
 
-    /// Its state in the beginning.
+    /// The object's initial state.
     fn initial(&self) -> State;
 
-    /// The state after an action; none if the action, with its answer, is impossible here.
+    /// The state after `action`, or `None` if the action and its result are illegal in `state`.
     fn step(&mut self, state: State, action: Self::Action) -> Option<State>;
 
-    /// Whether an action changes no state whatsoever. Such a call is placed as soon as it is
-    /// possible, which loses nothing: it stands in nobody's way.
+    /// Whether an action never changes the state. The search linearizes such a call as soon as it is
+    /// legal, which is safe because it cannot affect other calls.
     fn observes_only(&self, action: Self::Action) -> bool;
 
-    /// Whether an action discards the state: after it, nothing that was done before shows. Where
-    /// no such action can come in between, [`Model::leads_to`] is asked.
+    /// Whether an action overwrites the state, hiding all earlier actions. The search uses
+    /// [`Model::leads_to`] only where no such action can intervene.
     fn discards(&self, _action: Self::Action) -> bool {
         true
     }
 
-    /// Whether an action may still become possible in a state by actions that do not discard it.
-    /// Orders in which it may not are given up early.
+    /// Whether an action can still become legal from a state through actions that do not overwrite it.
+    /// The search prunes orders in which it cannot.
     fn leads_to(&self, _state: State, _action: Self::Action) -> bool {
         true
     }
@@ -61,35 +61,34 @@ pub trait Model {
 /// One call on an object.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<A> {
-    /// What was done.
+    /// The operation and its result.
     pub action: A,
     /// Position of the invocation.
     pub invoked: u64,
     /// Position of the return, or [`NEVER_RETURNED`].
     pub returned: u64,
-    /// Which operation it is, for messages.
+    /// The index of the source operation, for messages.
     pub source: u32,
 }
 
-/// What became of one object's calls.
+/// The result of checking one object's calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Linear {
-    /// There is an order.
+    /// A linearization exists.
     Valid,
-    /// There is none.
+    /// No linearization exists.
     Invalid(Stuck),
-    /// Not known: something ran out.
+    /// Undecided, because a limit was exceeded.
     Unknown(Spent),
 }
 
-/// Where every order fails.
+/// The point at which every order fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stuck {
-    /// The call (an index into the calls) that returned, and that no order can place.
+    /// The index of the call that returned but cannot be linearized.
     pub call: u32,
-    /// The states that the object may have been in just before, of the orders that got furthest,
-    /// a few of them.
+    /// A sample of the object's possible states just before, from the orders that got furthest.
     pub states: Vec<State>,
-    /// The calls that were open when it returned.
+    /// The calls that were pending when it returned.
     pub open: Vec<u32>,
 }

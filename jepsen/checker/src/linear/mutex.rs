@@ -8,7 +8,7 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Place, Report};
 use crate::value::Value;
 
-/// What is done to a lock.
+/// An operation on a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Action {
     Acquire,
@@ -40,18 +40,18 @@ impl Model for Lock {
     }
 }
 
-/// The checker of one lock.
+/// Checks linearizability of one lock.
 #[derive(Default)]
 pub struct Mutex {
     calls: Vec<Call<Action>>,
     places: Vec<Place>,
     operations: u64,
-    /// What the first operation was asked with, and its line.
+    /// The first operation's argument and line.
     asked: Option<(Value, u64)>,
 }
 
 impl Mutex {
-    /// Locks with different names are different locks, and this is one.
+    /// Checks that all operations have the same argument, since different ones may name different locks.
     fn is_the_same(&mut self, operation: &Operation) -> Result<(), Misfit> {
         let asked = &operation.asked;
         let first = (asked.clone(), operation.invoked.line);

@@ -11,21 +11,21 @@ use crate::intern::Interner;
 use crate::report::{Place, Report};
 use crate::value::Value;
 
-/// What is done to a register; values are numbers.
+/// An operation on a register. Values are interned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Saw a value.
+    /// Read this value.
     Read(State),
-    /// Put a value.
+    /// Wrote this value.
     Write(State),
-    /// Saw the first, and put the second in its place.
+    /// Found the first value and replaced it with the second.
     Cas(State, State),
 }
 
-/// The register itself.
+/// The sequential model of a register.
 struct Register;
 
-/// The number of nil, the initial value.
+/// The ID of nil, the initial value.
 const INITIAL: State = 0;
 
 impl Model for Register {
@@ -52,10 +52,10 @@ impl Model for Register {
     }
 }
 
-/// What a compare-and-set expected, and what it put in its place.
+/// The expected and new values of a compare-and-set.
 fn compared(operation: &Operation) -> Result<(&Value, &Value), Misfit> {
     let asked = match operation.answered {
-        // It says that it was done, not with what.
+        // The completion only reports success, so use the invocation's values.
         Value::Bool(true) => &operation.asked,
         _ => put(operation)?,
     };
@@ -70,7 +70,7 @@ fn compared(operation: &Operation) -> Result<(&Value, &Value), Misfit> {
     Ok((seen, value))
 }
 
-/// The checker of one register.
+/// Checks linearizability of one register.
 pub struct CasRegister {
     values: Interner,
     calls: Vec<Call<Action>>,
@@ -93,7 +93,7 @@ impl Default for CasRegister {
 }
 
 impl CasRegister {
-    /// What an operation did; none if it says nothing.
+    /// Converts an operation to an action. Returns `None` for a read without a result.
     fn action(&mut self, operation: &Operation) -> Result<Option<Action>, Misfit> {
         Ok(match &*operation.f {
             "read" if operation.outcome == Outcome::Ok => {
@@ -119,7 +119,7 @@ impl CasRegister {
         }
     }
 
-    /// Leaves out lost calls that put what nobody ever saw: they may as well not have happened.
+    /// Drops indeterminate writes whose value was never observed: they can be treated as never happening.
     fn drop_unseen(&mut self) {
         let mut wanted: QuickSet<State> = QuickSet::default();
         for call in &self.calls {

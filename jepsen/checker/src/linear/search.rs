@@ -1,27 +1,27 @@
-//! The search for an order: Wing and Gong's, with Lowe's two improvements.
+//! Wing and Gong's search for a linearization, with Lowe's two improvements.
 //!
-//! Calls are placed just in time: what is left undecided at a return are the calls open then, so
-//! a configuration is (next return, which open calls are placed, state), and one that failed is
-//! remembered. (Wing and Gong, "Testing and Verifying Concurrent Objects", 1993; Lowe, "Testing
-//! for Linearizability", 2017.) Calls that only observe are placed at once.
+//! Calls are linearized just in time: at each return, only the calls pending then are undecided. A
+//! configuration is therefore (next return, set of linearized pending calls, state), and failed
+//! configurations are memoized. (Wing and Gong, "Testing and Verifying Concurrent Objects", 1993; Lowe,
+//! "Testing for Linearizability", 2017.) Read-only calls are linearized immediately.
 //!
-//! Calls that never returned would double the configurations each. But equal ones are
-//! interchangeable, so a configuration only counts how many of each kind it has used; and one
-//! that used fewer of each, all else equal, can do whatever the other can.
+//! Each indeterminate ("lost") call would double the number of configurations. But identical ones are
+//! interchangeable, so a configuration only counts how many of each kind it has used. All else being
+//! equal, a configuration that used fewer of each kind dominates one that used more.
 
 use super::bits::Bits;
 use super::{Call, Linear, Model, NEVER_RETURNED, State, Stuck};
 use crate::budget::{Budget, Spent};
 use crate::hash::QuickMap;
 
-/// States that a failure names.
+/// Maximum states listed in a failure.
 const STATES_SHOWN_MAX: usize = 8;
-/// Returns that are looked ahead for a call that tells what the state must lead to.
+/// How many returns to look ahead for a read that constrains the state.
 const AHEAD_MAX_RETURNS: usize = 64;
-/// Open calls that the widest search tells apart.
+/// Maximum concurrent calls that the search supports.
 const OPEN_CALLS_MAX: u32 = 1024;
 
-/// Looks for an order of one object's calls.
+/// Searches for a linearization of one object's calls.
 pub fn search<M: Model>(
     model: &mut M,
     calls: &[Call<M::Action>],
@@ -37,28 +37,27 @@ pub fn search<M: Model>(
     found.unwrap_or_else(Linear::Unknown)
 }
 
-/// The calls as the search goes through them: return after return.
+/// The calls, indexed for a search that advances one return at a time.
 struct Plan<'a, A> {
     calls: &'a [Call<A>],
     /// The calls in the order of their returns.
     returns: Vec<u32>,
-    /// Per return, where its open calls begin in `open`.
+    /// For each return, the offset of its pending calls in `open`.
     open_from: Vec<usize>,
-    /// The calls open just before each return, itself included.
+    /// The calls pending just before each return, including the returning one.
     open: Vec<u32>,
     /// Per call, its slot; unused for calls that never return.
     slot: Vec<u32>,
-    /// How many slots are in use at most.
+    /// The maximum number of slots in use at once.
     slots: u32,
-    /// The kinds of calls that never return: what they do, and the returns (as indexes) that each
-    /// of them may come before, rising.
+    /// Indeterminate calls, grouped by action. For each call, the index of the first return that it can
+    /// precede, in ascending order.
     lost: Vec<(A, Vec<u32>)>,
-    /// Per call, the number of its return.
+    /// For each call, the index of its return.
     return_of: Vec<u32>,
-    /// Per return, the next one at which a call that discards the state, and began after this
-    /// return, is open.
+    /// For each return, the next return at which an overwriting call invoked after this return is pending.
     discard_from: Vec<u32>,
-    /// Per return, a later call that observes what no call discards before; else `NO_CALL`.
+    /// For each return, a later read-only call that no overwriting call can precede, or `NO_CALL`.
     ahead: Vec<u32>,
 }
 
@@ -100,7 +99,7 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
         let lost = lost.filter(|(action, _)| model.discards(*action));
         let lost_from = lost.filter_map(|(_, from)| from.first()).min().copied();
         let lost_from = lost_from.unwrap_or(NO_CALL);
-        // Rising positions of invocations that discard, each with the first return it is open at.
+        // Invocation positions of overwriting calls, ascending, each with the first return it is pending at.
         let mut from: Vec<(u64, u32)> = Vec::new();
         for step in 0..returns as u32 {
             for number in self.open_at(step) {
@@ -168,16 +167,16 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
         &self.open[self.open_from[step]..self.open_from[step + 1]]
     }
 
-    /// How many lost calls of a kind have been invoked before a return.
+    /// How many indeterminate calls of a kind were invoked before a return.
     fn available(&self, kind: usize, step: u32) -> u32 {
         self.lost[kind].1.partition_point(|from| *from <= step) as u32
     }
 }
 
-/// How many of each kind of lost call are used: pairs of kind and count, by kind.
+/// How many indeterminate calls of each kind are used: (kind, count) pairs, sorted by kind.
 type Used = Vec<(u32, u32)>;
 
-/// Whether `fewer` uses no more of anything than `more`.
+/// Whether `fewer` uses no more of any kind than `more`.
 fn within(fewer: &Used, more: &Used) -> bool {
     fewer.iter().all(|(kind, count)| {
         let found = more.binary_search_by_key(kind, |(kind, _)| *kind);
@@ -192,7 +191,7 @@ struct Configuration<const WORDS: usize> {
     placed: Bits<WORDS>,
 }
 
-/// A configuration on the way, with the next candidate to try from it.
+/// A configuration on the search stack, with the next candidate to try.
 struct Frame<const WORDS: usize> {
     configuration: Configuration<WORDS>,
     used: u32,
@@ -202,10 +201,10 @@ struct Frame<const WORDS: usize> {
 struct Search<'a, M: Model, const WORDS: usize> {
     model: &'a mut M,
     plan: &'a Plan<'a, M::Action>,
-    /// All sets of used lost calls that came up; 0 is the empty one.
+    /// Interned sets of used indeterminate calls; 0 is the empty set.
     used: Vec<Used>,
     used_ids: QuickMap<Used, u32>,
-    /// Where the search has been, with what was used: the first, and in `more` any others.
+    /// Visited configurations with their first used set. Further sets are in `more`.
     visited: QuickMap<Configuration<WORDS>, u32>,
     more: QuickMap<Configuration<WORDS>, Vec<u32>>,
     stack: Vec<Frame<WORDS>>,
@@ -257,7 +256,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         Ok(Linear::Invalid(self.stuck()))
     }
 
-    /// Roughly what the tables hold.
+    /// Estimates the memory used by the tables.
     fn memory_bytes(&self) -> usize {
         let entry = size_of::<Configuration<WORDS>>() + 8;
         (self.visited.capacity() + self.more.capacity() * 4) * entry
@@ -266,8 +265,8 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
             + self.plan.open.len() * 4
     }
 
-    /// The candidates of a configuration: the call that returns next, the other open calls, and
-    /// one of each kind of lost call.
+    /// Tries one candidate. The candidates are, in order: the call that returns next, the other pending
+    /// calls, and one indeterminate call of each kind.
     fn tried(
         &mut self,
         configuration: Configuration<WORDS>,
@@ -298,7 +297,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
     ) -> Tried<WORDS> {
         let slot = self.plan.slot[call as usize];
         let action = self.plan.calls[call as usize].action;
-        // What only observes was placed on entering, where it could be.
+        // Read-only calls were already linearized on entry, if they were legal.
         if configuration.placed.contains(slot) || self.model.observes_only(action) {
             return Tried::No;
         }
@@ -345,7 +344,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         id
     }
 
-    /// Goes on to a configuration, unless it is known; true at the end of the history.
+    /// Pushes a configuration unless it was visited or pruned. Returns true at the end of the history.
     fn enter(&mut self, mut configuration: Configuration<WORDS>, used: u32) -> bool {
         if !self.settle(&mut configuration) {
             return true;
@@ -371,7 +370,8 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         false
     }
 
-    /// Places what only observes, and passes the returns of what is placed; false if none is left.
+    /// Linearizes read-only calls and advances past the returns of linearized calls. Returns false if
+    /// no return is left.
     fn settle(&mut self, configuration: &mut Configuration<WORDS>) -> bool {
         while let Some(target) = self.plan.returns.get(configuration.step as usize) {
             for call in self.plan.open_at(configuration.step) {
@@ -392,7 +392,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         false
     }
 
-    /// Whether a call that must still be placed can not be, whatever else is.
+    /// Whether a remaining call can never be linearized, regardless of the other choices.
     fn is_hopeless(&self, configuration: &Configuration<WORDS>) -> bool {
         let plan = self.plan;
         let until = plan.discard_from[configuration.step as usize];
@@ -418,7 +418,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         open.any(|call| plan.return_of[*call as usize] < until && cannot(*call))
     }
 
-    /// Remembers a configuration; false if one that can do as much was here before.
+    /// Records a configuration. Returns false if one that dominates it was already visited.
     fn visit(&mut self, configuration: Configuration<WORDS>, used: u32) -> bool {
         let Some(first) = self.visited.get(&configuration) else {
             self.visited.insert(configuration, used);
@@ -449,12 +449,12 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
     }
 }
 
-/// What came of a candidate.
+/// The result of trying a candidate.
 enum Tried<const WORDS: usize> {
-    /// Nothing: it is not possible here.
+    /// The candidate is not legal here.
     No,
     /// There are no further candidates.
     NoMore,
-    /// It leads there.
+    /// The candidate leads to this configuration and used set.
     To(Configuration<WORDS>, u32),
 }

@@ -1,41 +1,40 @@
-//! Registers in which each value is written once: decided without a search, in n log n.
+//! Checks registers in which each value is written once, in O(n log n) time and without a search.
 //!
-//! A value's operations are one cluster. With the earliest return `f` and the latest invocation
-//! `s` of a cluster: if `f < s`, the register surely held the value from `f` to `s` (a forward
-//! zone); else its operations all overlap, and a point between `s` and `f` is enough (a backward
-//! zone). An order exists if no read returns before its write is invoked, no two forward zones
-//! overlap, and no backward zone lies within a forward one. (Gibbons and Korach, "Testing Shared
-//! Memories", 1997.)
+//! The operations on one value form a cluster. Let `f` be its earliest return and `s` its latest
+//! invocation. If `f < s`, the register must have held the value from `f` to `s` (a forward zone).
+//! Otherwise all its operations overlap, and one point between `s` and `f` is enough (a backward zone).
+//! A linearization exists if no read returns before its write is invoked, no two forward zones overlap,
+//! and no backward zone lies within a forward zone. (Gibbons and Korach, "Testing Shared Memories",
+//! 1997.)
 
 use super::register::Action;
 use super::{Call, NEVER_RETURNED, State};
 use crate::hash::QuickMap;
 
-/// What became of a register's calls.
+/// The result of checking a register with unique values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unique {
-    /// A value is written twice, or compared: this is not the way to decide it.
+    /// The algorithm does not apply: a value is written twice, or there is a compare-and-set.
     NotApplicable,
-    /// There is an order.
+    /// A linearization exists.
     Valid,
-    /// A read of what nobody wrote: the read's index.
+    /// The index of a read that returned a value that was never written.
     Unwritten(u32),
-    /// A read that returned before its value's write began: read and write.
+    /// The indexes of a read and its write, where the read returned before the write was invoked.
     FromTheFuture(u32, u32),
-    /// Two values, each in place before a call of the other began: for both, the call that
-    /// returned first and the one that began last. The second is the one that lies within, if
-    /// one does.
+    /// Two values whose zones conflict. Each has the indexes of its first call to return and its last
+    /// call to be invoked. If one zone contains the other, the inner one is second.
     Returned([(u32, u32); 2]),
 }
 
-/// A value with what its calls say of it. Positions are shifted by one: 0 is the initial write.
+/// A summary of the calls on one value. Positions are shifted by one; 0 is the initial write.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
     write: Option<u32>,
     write_invoked: u64,
-    /// The earliest return, and whose; the initial write has no call.
+    /// The earliest return and its call. The initial write has no call.
     first_return: (u64, u32),
-    /// The latest invocation, and whose.
+    /// The latest invocation and its call.
     last_invocation: (u64, u32),
     reads: u32,
     written: bool,
@@ -71,7 +70,7 @@ impl Cluster {
     }
 }
 
-/// Decides a register whose values are unique.
+/// Checks linearizability of a register whose values are unique.
 pub fn unique(calls: &[Call<Action>], initial: State) -> Unique {
     let Some(clusters) = clusters(calls, initial) else {
         return Unique::NotApplicable;
@@ -80,7 +79,8 @@ pub fn unique(calls: &[Call<Action>], initial: State) -> Unique {
         return wrong;
     }
     let seen = clusters.values().filter(|cluster| {
-        // A write that was lost and never read may not have been; the initial one asks nothing.
+        // Ignore unread values of indeterminate writes, which may not have happened, and an unread
+        // initial value.
         let lost = cluster.first_return.0 == u64::MAX || cluster.write.is_none();
         cluster.reads > 0 || !lost
     });
@@ -104,7 +104,7 @@ pub fn unique(calls: &[Call<Action>], initial: State) -> Unique {
     Unique::Valid
 }
 
-/// The calls by value; none if this is not the way.
+/// Groups the calls by value. Returns `None` if the algorithm does not apply.
 fn clusters(calls: &[Call<Action>], initial: State) -> Option<QuickMap<State, Cluster>> {
     let mut clusters: QuickMap<State, Cluster> = QuickMap::default();
     let mut first = Cluster::EMPTY;
@@ -135,7 +135,7 @@ fn clusters(calls: &[Call<Action>], initial: State) -> Option<QuickMap<State, Cl
     Some(clusters)
 }
 
-/// A read of a value that was not there yet.
+/// Finds a read of a value that had not been written yet.
 fn misread(calls: &[Call<Action>], clusters: &QuickMap<State, Cluster>) -> Option<Unique> {
     calls.iter().enumerate().find_map(|(number, call)| {
         let Action::Read(value) = call.action else {

@@ -1,7 +1,7 @@
-//! Money that only moves: every read of all accounts shows the same sum, and no account below
-//! zero unless that is allowed.
+//! Checks that transfers conserve money: every read of all accounts has the same total, and no balance
+//! is negative unless that is allowed.
 //!
-//! The sum is that of the first read. A store that loses money before anyone looks is not caught.
+//! The first read defines the total, so money lost before it is not detected.
 
 use crate::budget::Budget;
 use crate::checker::{Checker, Misfit, saw};
@@ -9,14 +9,14 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// The checker of a bank.
+/// Checks the bank model.
 pub struct Bank {
     negative_balances: bool,
     reads: Vec<(u64, Place, Balances)>,
     operations: u64,
 }
 
-/// Accounts by name, sorted, with what is on them; nil is nothing known.
+/// Account names and balances, sorted by name. `None` is a nil balance.
 type Balances = Vec<(String, Option<i64>)>;
 
 impl Bank {
@@ -50,7 +50,7 @@ fn balances(operation: &Operation) -> Result<Balances, Misfit> {
     Ok(balances)
 }
 
-/// What is wrong with a read, measured by the first one.
+/// Compares a read with the first read. Returns the anomaly's name and description, if any.
 fn wrong(first: &Balances, read: &Balances, negative: bool) -> Option<(&'static str, String)> {
     let names = |balances: &Balances| -> Vec<String> {
         balances.iter().map(|(name, _)| name.clone()).collect()

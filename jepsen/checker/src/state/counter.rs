@@ -1,5 +1,5 @@
-//! A counter with `add` and `read`: each read lies between what was surely added before it began
-//! and what may have been added before it returned. (Bounds, not an order of all operations.)
+//! Checks a counter with `add` and `read`. Each read must be between the sum definitely added before it
+//! started and the sum possibly added before it returned. This checks bounds, not linearizability.
 
 use crate::budget::Budget;
 use crate::checker::{Checker, Misfit, put, saw};
@@ -7,7 +7,7 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// The checker of a counter.
+/// Checks that counter reads are within bounds.
 #[derive(Default)]
 pub struct Counter {
     adds: Vec<Add>,
@@ -78,7 +78,7 @@ impl Checker for Counter {
     }
 }
 
-/// Sums of amounts up to a position.
+/// Prefix sums of amounts by position.
 struct Sums(Vec<(u64, i128)>);
 
 impl Sums {

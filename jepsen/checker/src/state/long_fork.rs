@@ -1,7 +1,7 @@
 //! Long forks: two reads of one group of keys that saw two writes in opposite orders.
 //!
-//! Each key is written once, so of two reads one must have seen all that the other saw. Reads
-//! take whole groups. (Parallel snapshot isolation allows long forks, snapshot isolation does
+//! Each key is written once and each read covers a whole group, so of any two reads, one must see all
+//! writes that the other saw. (Parallel snapshot isolation allows long forks, snapshot isolation does
 //! not: Sovran et al., "Transactional storage for geo-replicated systems", 2011.)
 
 use std::collections::BTreeMap;
@@ -12,15 +12,15 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// Keys of a group, where nothing else is said.
+/// The default number of keys in a group.
 pub const GROUP_SIZE_DEFAULT_KEYS: usize = 2;
 
-/// The checker of long forks.
+/// Checks for long forks.
 pub struct LongFork {
     group_size: usize,
-    /// Per group of keys: what reads saw, and one place of each.
+    /// For each group of keys, the distinct read results, each with one example.
     groups: BTreeMap<Vec<String>, Vec<(Seen, Place)>>,
-    /// What each key was seen with: one value, ever.
+    /// The value read for each key. A key must never have a second one.
     values: BTreeMap<String, Value>,
     operations: u64,
 }
@@ -29,7 +29,7 @@ pub struct LongFork {
 type Seen = Vec<bool>;
 
 impl LongFork {
-    /// Reads take groups of so many keys.
+    /// Creates a checker for reads of `group_size` keys.
     pub fn new(group_size: usize) -> Self {
         Self {
             group_size,

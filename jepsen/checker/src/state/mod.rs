@@ -1,6 +1,6 @@
-//! Checkers of one promise each: what was added is there, sums add up, money is kept.
+//! Checkers of single invariants: added elements are present, counters add up, money is conserved.
 //!
-//! They prove less than an order of all operations would, and need no search.
+//! They prove less than linearizability, but need no search.
 
 mod bank;
 mod counter;

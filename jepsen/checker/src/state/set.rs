@@ -1,4 +1,4 @@
-//! A set that is read at the end: every acknowledged element is there, and nothing else.
+//! Checks a set's final read: it must contain every acknowledged element, and none that was not added.
 
 use crate::budget::Budget;
 use crate::checker::{Checker, Misfit, put, saw_elements};
@@ -6,7 +6,7 @@ use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
 use crate::report::{Finding, Place, Report};
 
-/// The checker of a set's last read.
+/// Checks a set's final read.
 #[derive(Default)]
 pub struct Set {
     elements: Interner,
@@ -30,16 +30,16 @@ struct Read {
     place: Place,
 }
 
-/// What is known of an element that the last read may show.
+/// The origin of an element that the final read may contain.
 #[derive(Clone, Copy)]
 enum Origin {
-    /// Nobody added it.
+    /// It was never added.
     None,
     /// Adding it failed.
     Refused(Place),
-    /// Adding it began only after the read had ended.
+    /// Its add was invoked after the read had returned.
     Late(Place),
-    /// It was added, perhaps.
+    /// It was added, or may have been.
     Added,
 }
 
@@ -87,7 +87,7 @@ impl Checker for Set {
         for add in &self.adds {
             let at = add.element as usize;
             if add.outcome == Outcome::Ok && !present[at] {
-                // What was acknowledged after the last read had begun may have come after it.
+                // An add acknowledged after the final read started may have taken effect after that read.
                 if add.returned > read.invoked {
                     unjudged += 1;
                     continue;

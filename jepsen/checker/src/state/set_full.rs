@@ -1,8 +1,8 @@
-//! A set that is read all the time: what became of each element, read after read.
+//! Checks a set that is read throughout the history, tracking each element across the reads.
 //!
-//! An element is *known* once its addition is acknowledged, or once a read that saw it has
-//! returned. Of reads that begin after that, the last ones tell: still absent is lost; absent and
-//! then present again is stale, which is wrong only where reads are to be linearizable.
+//! An element is *known* once its add is acknowledged, or once a read that contains it returns. Only
+//! reads that start later count. The element is *lost* if the last of them lacks it. It is *stale* if
+//! one lacks it and a later one contains it, which is a violation only if reads must be linearizable.
 
 use crate::budget::Budget;
 use crate::checker::{Checker, Misfit, put, saw_elements};
@@ -10,7 +10,7 @@ use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
 use crate::report::{Finding, Place, Report};
 
-/// The checker of a set that is read all the time.
+/// Checks a set that is read throughout the history.
 #[derive(Default)]
 pub struct SetFull {
     linearizable: bool,
@@ -38,22 +38,22 @@ struct Read {
     place: Place,
 }
 
-/// What is known of one element, reads in the order of their invocations.
+/// The history of one element. Reads are in invocation order.
 #[derive(Clone, Default)]
 struct Life {
-    /// Position from which on it is known, and the time of it.
+    /// The position and time at which the element became known.
     known: Option<(u64, Option<i64>)>,
     place: Option<Place>,
-    /// Position where adding it began, if that did not fail.
+    /// The invocation position of its first add that did not fail.
     attempted: Option<u64>,
     acknowledged: bool,
     refused: bool,
-    /// Numbers of the reads that saw it, rising.
+    /// The indexes of the reads that contain it, ascending.
     seen: Vec<u32>,
 }
 
 impl SetFull {
-    /// Stale reads are wrong, too, if reads are to be `linearizable`.
+    /// Creates a checker. If `linearizable`, stale reads are violations too.
     pub fn new(linearizable: bool) -> Self {
         Self {
             linearizable,
@@ -167,12 +167,12 @@ impl SetFull {
     }
 }
 
-/// What became of an element.
+/// The classification of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Unread,
     Lost,
-    /// Missing at that time, and seen later.
+    /// Missing from a read at this time, but present in a later one.
     Stale(Option<i64>),
     Stable,
 }

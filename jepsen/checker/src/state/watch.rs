@@ -1,11 +1,11 @@
-//! Watches: each watcher is told each change of its keys once, in the order of the store, and
+//! Checks watches: each watcher receives each change to its keys once, in the store's order, and
 //! nothing else.
 //!
-//! Writers tell what they changed, and the revision that the store gave it; watchers what they were
-//! told. A watcher that begins with *now* is owed what is asked for after it had begun, one from the
-//! *beginning* is owed all. What one was told proves what another has missed: within a range,
-//! whoever was told of something earlier and something later was owed what lies between, whether
-//! its writer heard of it or not.
+//! Writers record their changes and the assigned revisions; watchers record the events that they
+//! receive. A watcher that starts from *now* must receive every write invoked after it started, and one
+//! that starts from the *beginning* must receive all writes. Watchers are also checked against each
+//! other: within a range, a watcher that received two events must receive any change between them, even
+//! if its writer got no response.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::value::Value;
 /// What makes a change one of its own: the range, the revision there, and the key.
 type Name = (i64, i64, Value);
 
-/// The checker of watches.
+/// Checks watch events against writes.
 #[derive(Default)]
 pub struct Watch {
     writes: Vec<Write>,
@@ -27,13 +27,13 @@ pub struct Watch {
     operations: u64,
 }
 
-/// A put, or a delete of what was there.
+/// A put, or a delete of an existing key.
 struct Write {
     key: Value,
-    /// None: a delete.
+    /// `None` for a delete.
     value: Option<Value>,
     outcome: Outcome,
-    /// As it was acknowledged.
+    /// The revision in the acknowledgement, if there was one.
     revision: Option<i64>,
     invoked: u64,
     returned: u64,
@@ -44,7 +44,7 @@ struct Write {
 struct Watcher {
     begin: Option<Begin>,
     told: Vec<Told>,
-    /// When it was asked for the last time, to tell all that had been acknowledged.
+    /// The invocation of `last-events`, which must deliver all writes acknowledged before it.
     end: Option<(u64, Place)>,
 }
 
@@ -55,7 +55,7 @@ struct Begin {
     with_all: bool,
 }
 
-/// An event as a watcher was told it.
+/// An event received by a watcher.
 struct Told {
     name: Name,
     value: Option<Value>,
@@ -63,10 +63,10 @@ struct Told {
     place: Place,
 }
 
-/// A change that somebody was told of.
+/// A change that at least one watcher received.
 struct Change {
     value: Option<Value>,
-    /// The write that it is, if that can be told.
+    /// The index of the matching write, if there is one.
     write: Option<usize>,
 }
 
@@ -77,7 +77,7 @@ impl Watch {
         let answered = &operation.answered;
         let revision = match (operation.outcome, answered.field("revision")) {
             (Outcome::Ok, Some(Value::Int(revision))) => Some(*revision),
-            // There was nothing to be deleted.
+            // The key did not exist, so nothing changed.
             (Outcome::Ok, Some(Value::Nil)) if !is_put => return Ok(()),
             (Outcome::Ok, _) => {
                 let what = format!("wanted an answer {{revision}}, found `{answered}`");
@@ -149,7 +149,7 @@ impl Watch {
         Ok(())
     }
 
-    /// All changes that anybody was told of, and those that nobody made.
+    /// Collects all changes that any watcher received, and reports those that match no write.
     fn changes(&self, report: &mut Report) -> BTreeMap<Name, Change> {
         let mut matching = Matching::of(&self.writes);
         let mut changes: BTreeMap<Name, Change> = BTreeMap::new();
@@ -178,7 +178,7 @@ impl Watch {
         changes
     }
 
-    /// Whether one watcher was told everything once and in order, and nothing from before it began.
+    /// Checks that a watcher received its events once and in order, and none from before it started.
     fn order(&self, number: i64, changes: &BTreeMap<Name, Change>, report: &mut Report) {
         let watcher = &self.watchers[&number];
         let mut seen = BTreeSet::new();
@@ -216,7 +216,7 @@ impl Watch {
         }
     }
 
-    /// What one watcher was owed and was not told.
+    /// Reports changes that a watcher should have received but did not.
     fn losses(&self, number: i64, changes: &BTreeMap<Name, Change>, report: &mut Report) {
         let watcher = &self.watchers[&number];
         let Some(begin) = watcher.begin else {
@@ -247,7 +247,7 @@ impl Watch {
         self.unheard(number, changes, begin, report);
     }
 
-    /// What was acknowledged, and told to nobody.
+    /// Reports acknowledged writes that no watcher received.
     fn unheard(
         &self,
         number: i64,
@@ -272,13 +272,13 @@ impl Watch {
 }
 
 impl Watcher {
-    /// Whether it was asked for the last time after a write was acknowledged.
+    /// Whether its `last-events` was invoked after `write` was acknowledged.
     fn is_after(&self, write: &Write) -> bool {
         self.end.is_some_and(|(end, _)| write.returned < end)
     }
 }
 
-/// Which write an event is, each at most once.
+/// Matches events to writes, using each write at most once.
 struct Matching<'a> {
     writes: &'a [Write],
     puts: QuickMap<&'a Value, Vec<usize>>,
@@ -304,7 +304,7 @@ impl<'a> Matching<'a> {
         }
     }
 
-    /// The write of an event, or the name of what is wrong, and why it is.
+    /// Returns the write that matches an event, or an anomaly's name and explanation.
     fn take(&mut self, told: &Told) -> Result<usize, (&'static str, &'static str)> {
         let (_, revision, key) = &told.name;
         let candidates = match &told.value {
@@ -323,7 +323,7 @@ impl<'a> Matching<'a> {
             self.taken.insert(*at);
             return Ok(*at);
         }
-        // Nobody knows at which revision a write without an answer took effect.
+        // A write without a response may have taken effect at any revision.
         let left = possible()
             .filter(is_open)
             .find(|at| !self.taken.contains(at));

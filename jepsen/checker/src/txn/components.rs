@@ -1,12 +1,12 @@
-//! Strongly connected components: where the cycles are (Tarjan, "Depth-first search and linear
-//! graph algorithms", 1972), without recursion.
+//! Finds strongly connected components, which contain the cycles. This is an iterative form of Tarjan's
+//! algorithm ("Depth-first search and linear graph algorithms", 1972).
 
 use super::graph::{Allowed, Graph};
 
 const UNSEEN: u32 = u32::MAX;
 
-/// The components of more than one node, as node lists. `within` restricts the graph to the nodes
-/// of some list, or to all.
+/// Returns the components with more than one node, as node lists. If `within` is given, only those
+/// nodes are considered.
 pub fn components(graph: &Graph, allowed: Allowed, within: Option<&[u32]>) -> Vec<Vec<u32>> {
     let mut local = Vec::new();
     if let Some(nodes) = within {
@@ -87,7 +87,7 @@ impl Tarjan {
         }
     }
 
-    /// Takes a component off the stack once its first node is done.
+    /// Pops a component off the stack once its root is finished.
     fn close(&mut self, node: usize) {
         if self.low[node] != self.index[node] {
             return;

@@ -1,11 +1,11 @@
-//! Cycles of transactions, sorted into Adya's kinds: the least surprising ones first.
+//! Finds dependency cycles and classifies them by Adya's anomalies, simplest kinds first.
 //!
-//! Components tell *that* there are cycles, in linear time; a search in breadth from one edge of
-//! each wanted kind makes a short one of it. That search is bounded: in a huge component a rarer
-//! kind may be missed beside the others, and then the result says so. Whether a cycle without two
-//! adjacent read-write edges exists (which decides snapshot isolation) is bounded as well.
-//! (Adya, "Weak Consistency", 1999; Cerone and Gotsman, "Analysing Snapshot Isolation", 2018;
-//! Kingsbury and Alvaro, "Elle", 2020.)
+//! Strongly connected components show in linear time *whether* there are cycles. A breadth-first search
+//! from an edge of each wanted kind then finds a short one. The search is bounded, so it may miss a
+//! rarer kind in a huge component; the result is then marked partial. The search for a cycle without
+//! two adjacent read-write edges, which decides snapshot isolation, is bounded too. (Adya, "Weak
+//! Consistency", 1999; Cerone and Gotsman, "Analysing Snapshot Isolation", 2018; Kingsbury and Alvaro,
+//! "Elle", 2020.)
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -16,24 +16,24 @@ use crate::budget::{Budget, Spent};
 use crate::hash::{QuickMap, QuickSet};
 use crate::report::FINDINGS_SHOWN_MAX;
 
-/// Edges that one search of a kind of cycle starts from, at most, in one component.
+/// Maximum starting edges per kind of cycle and component.
 const STARTS_MAX: usize = 2_000;
-/// Nodes that all searches of a kind visit together, at most, in one component.
+/// Maximum total node visits per kind of cycle and component.
 const VISITS_MAX: usize = 2_000_000;
 
-/// A cycle: transactions, each with why the next one (the first, after the last) comes after it.
+/// A cycle of transactions, each with its edge to the next. The last edge leads back to the first.
 pub type Cycle = Vec<(u32, Kind)>;
 
-/// What was found.
+/// The result of a cycle search.
 #[derive(Debug, Default)]
 pub struct Cycles {
-    /// Cycles by name, a few of each.
+    /// A few cycles of each kind, with their anomaly names.
     pub found: Vec<(String, Cycle)>,
-    /// Something was not searched to the end: there may be kinds that are not in `found`.
+    /// The search was cut short, so there may be kinds that are not in `found`.
     pub partial: bool,
 }
 
-/// The name of a cycle, by its edges.
+/// The anomaly name of a cycle, determined by its edges.
 pub fn name(cycle: &Cycle) -> String {
     let is_rw = |at: usize| cycle[at % cycle.len()].1.why == Why::ReadWrite;
     let rw = (0..cycle.len()).filter(|at| is_rw(*at)).count();
@@ -54,11 +54,11 @@ pub fn name(cycle: &Cycle) -> String {
     format!("{base}{suffix}")
 }
 
-/// What a search looks for: a cycle through an edge of one reason, the rest of it restricted.
+/// A kind of cycle to search for: the type of its first edge, and the types allowed for the rest.
 struct Wanted {
     start: Why,
     rest: Why,
-    /// No read-write edge next to another.
+    /// Forbids two adjacent read-write edges.
     nonadjacent: bool,
 }
 
@@ -95,11 +95,11 @@ const WANTED: [Wanted; 5] = [
     },
 ];
 
-/// Looks for cycles in a graph, on any ground up to one.
+/// Searches a graph for cycles, using ordering assumptions up to `ground`.
 ///
 /// # Errors
 ///
-/// The budget ran out before it was clear whether there is any.
+/// The budget ran out before it was clear whether a cycle exists.
 pub fn cycles(graph: &Graph, ground: Ground, budget: &mut Budget<'_>) -> Result<Cycles, Spent> {
     let all = Allowed {
         why: Why::ReadWrite,
@@ -131,7 +131,7 @@ pub fn cycles(graph: &Graph, ground: Ground, budget: &mut Budget<'_>) -> Result<
     Ok(cycles)
 }
 
-/// Any cycle of a component, where no search got to one: a transaction, and a way back to it.
+/// Returns any cycle in a component. Used when the bounded searches found none.
 fn any(graph: &Graph, allowed: Allowed, knot: &[u32]) -> Cycle {
     let way = Way {
         graph,
@@ -159,7 +159,7 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Looks for cycles of the wanted kind among nodes that lie on cycles.
+    /// Searches for cycles of the wanted kind among the nodes that lie on any cycle.
     fn all(&mut self, knotted: &[u32], budget: &mut Budget<'_>) -> Result<(), Spent> {
         let why = self.wanted.rest.max(self.wanted.start);
         let allowed = Allowed {
@@ -174,7 +174,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Looks in one component; true if enough were found.
+    /// Searches one component. Returns true if enough cycles were found.
     fn part(&mut self, part: &[u32], budget: &mut Budget<'_>) -> Result<bool, Spent> {
         let (graph, wanted) = (self.graph, self.wanted);
         let members: QuickSet<u32> = part.iter().copied().collect();
@@ -209,7 +209,7 @@ impl Search<'_> {
         Ok(false)
     }
 
-    /// Takes a cycle, unless there are enough of its name; true if there are now.
+    /// Records a cycle unless there are already enough of its kind. Returns true if there are enough now.
     fn take(&mut self, cycle: Cycle) -> bool {
         let name = name(&cycle);
         let known = self.cycles.found.iter();
@@ -234,16 +234,16 @@ impl Search<'_> {
     }
 }
 
-/// A node of the search, with whether the way came there over a read-write edge.
+/// A search state: a node, and whether the path reached it through a read-write edge.
 type Spot = (u32, bool);
 
-/// A way that is looked for, to close a circle.
+/// The constraints on a path that closes a cycle.
 struct Way<'a> {
     graph: &'a Graph,
     allowed: Allowed,
-    /// The nodes that it may lead through.
+    /// The nodes that the path may use.
     members: &'a QuickSet<u32>,
-    /// No read-write edge next to another.
+    /// Forbids two adjacent read-write edges.
     nonadjacent: bool,
 }
 
@@ -253,8 +253,8 @@ impl Way<'_> {
         self.allowed.has(kind) && !(self.nonadjacent && adjacent)
     }
 
-    /// The shortest way from one node to another: nodes, each with the edge that leaves it. The
-    /// way came over an edge of the kind `over`, and that edge comes again after it.
+    /// Finds the shortest path between two nodes, as nodes with their outgoing edges. `over` is the
+    /// edge that closes the cycle, so it both precedes and follows the path.
     fn find(
         &self,
         (from, to): (u32, u32),
@@ -267,7 +267,7 @@ impl Way<'_> {
         let mut queue = VecDeque::from([start]);
         came.insert(start, (start, over));
         while let Some(spot) = queue.pop_front() {
-            // Back at the start: the first edge follows, and must be allowed there.
+            // The cycle is closed. Its first edge follows the last one, so that pair must be allowed too.
             if spot.0 == to && !(self.nonadjacent && spot.1 && over_rw) {
                 return Some(back(&came, start, spot));
             }
@@ -291,7 +291,7 @@ impl Way<'_> {
     }
 }
 
-/// The way back along a search's traces.
+/// Reconstructs a path from the search's predecessor map.
 fn back(came: &QuickMap<Spot, (Spot, Kind)>, start: Spot, end: Spot) -> Vec<(u32, Kind)> {
     let mut way = Vec::new();
     let mut spot = end;
@@ -304,7 +304,7 @@ fn back(came: &QuickMap<Spot, (Spot, Kind)>, start: Spot, end: Spot) -> Vec<(u32
     way
 }
 
-/// A cycle without its joints: each transaction with the reason that it is left for.
+/// Builds a cycle without its joints: each transaction with its outgoing edge.
 fn cycle(graph: &Graph, start: u32, first: Kind, path: &[(u32, Kind)]) -> Cycle {
     let mut cycle = vec![(start, first)];
     let real = path.iter().filter(|(node, _)| graph.is_transaction(*node));

@@ -1,9 +1,9 @@
-//! Graphs of transactions: who must come before whom, and why. Edges first, then rows.
+//! Transaction dependency graphs. Edges are collected in a list, then converted to adjacency rows.
 //!
-//! Besides transactions there are *joints*: nodes that stand for nobody, through which many edges
-//! run as few. An edge's kind is told where a transaction is left; from a joint on it is a link.
+//! A graph also has *joints*: auxiliary nodes that represent many edges with few. The edge that leaves
+//! a transaction carries the dependency's kind; edges that leave a joint are plain links.
 
-/// Why one transaction comes before another.
+/// The type of a dependency between two transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Why {
     /// The second overwrote what the first wrote.
@@ -12,39 +12,39 @@ pub enum Why {
     WriteRead,
     /// The second overwrote what the first read.
     ReadWrite,
-    /// The order of a process, or of time.
+    /// Process order or real-time order.
     Order,
-    /// From a joint onwards: the kind was told before.
+    /// An edge that leaves a joint. The preceding edge has the actual type.
     Link,
 }
 
-/// What an edge rests on beyond the transactions' own values.
+/// The ordering assumption that an edge relies on, beyond the values read and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Ground {
-    /// Nothing.
+    /// No assumption: the edge follows from values alone.
     Values,
     /// Each process sees its own transactions in order.
     Session,
-    /// What ended before another thing began came before it.
+    /// A transaction that ended before another one began precedes it.
     Realtime,
 }
 
 impl Ground {
-    /// All of them, the weakest assumption first.
+    /// All assumptions, weakest first.
     pub const ALL: [Self; 3] = [Self::Values, Self::Session, Self::Realtime];
 }
 
 /// The kind of an edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Kind {
-    /// Why.
+    /// The dependency type.
     pub why: Why,
-    /// On what ground.
+    /// The ordering assumption that it relies on.
     pub ground: Ground,
 }
 
 impl Kind {
-    /// A kind that rests on values alone.
+    /// An edge kind that follows from values alone.
     pub const fn of(why: Why) -> Self {
         Self {
             why,
@@ -52,23 +52,23 @@ impl Kind {
         }
     }
 
-    /// A kind that rests on some ground.
+    /// An edge kind that relies on the assumption `ground`.
     pub const fn on(why: Why, ground: Ground) -> Self {
         Self { why, ground }
     }
 }
 
-/// Which edges a search may take.
+/// The edges that a search may follow.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed {
-    /// The reason that goes furthest: `WriteWrite` alone, with `WriteRead`, or all.
+    /// The allowed dependency types: only `WriteWrite`, also `WriteRead`, or all.
     pub why: Why,
-    /// The strongest ground.
+    /// The strongest allowed ordering assumption.
     pub ground: Ground,
 }
 
 impl Allowed {
-    /// Whether an edge of a kind may be taken.
+    /// Whether an edge of this kind may be followed.
     pub fn has(self, kind: Kind) -> bool {
         let why = match kind.why {
             Why::WriteWrite | Why::WriteRead | Why::ReadWrite => kind.why <= self.why,
@@ -78,7 +78,7 @@ impl Allowed {
     }
 }
 
-/// Edges as they are found.
+/// An edge list under construction.
 #[derive(Debug)]
 pub struct Edges {
     transactions: u32,
@@ -87,7 +87,7 @@ pub struct Edges {
 }
 
 impl Edges {
-    /// None yet, between so many transactions.
+    /// Creates an empty edge list for the given number of transactions.
     pub fn new(transactions: u32) -> Self {
         Self {
             transactions,
@@ -96,21 +96,21 @@ impl Edges {
         }
     }
 
-    /// Adds an edge; one from a node to itself says nothing, and is left out.
+    /// Adds an edge. Self-loops are ignored.
     pub fn add(&mut self, from: u32, to: u32, kind: Kind) {
         if from != to {
             self.list.push((from, to, kind));
         }
     }
 
-    /// A new joint.
+    /// Adds a joint and returns its node ID.
     pub fn joint(&mut self) -> u32 {
         self.nodes += 1;
         self.nodes - 1
     }
 
-    /// Adds edges from each of `from` to each of `to`, but never from one to itself, in linear
-    /// size: two rows of joints along `to`, one backwards, one forwards. Both lists rise.
+    /// Connects every node in `from` to every node in `to`, except to itself, in linear space. It uses
+    /// two chains of joints along `to`, one backward and one forward. Both lists must be sorted.
     pub fn add_all(&mut self, from: &[u32], to: &[u32], kind: Kind) {
         const FEW: usize = 16;
         if from.len() * to.len() <= FEW {
@@ -134,7 +134,8 @@ impl Edges {
             self.add(pair[0].1, pair[1].1, link);
         }
         for from in from {
-            // All before the first that is not smaller, and all behind it if it is the same.
+            // Connect to all smaller targets through the backward chain, and all larger ones through
+            // the forward chain.
             let at = to.partition_point(|to| to < from);
             if let Some(before) = at.checked_sub(1) {
                 self.add(*from, rows[before].0, kind);
@@ -146,7 +147,7 @@ impl Edges {
         }
     }
 
-    /// Rows of edges by node.
+    /// Converts the list to a graph with adjacency rows.
     pub fn into_graph(self) -> Graph {
         let mut starts = vec![0u32; self.nodes as usize + 1];
         for (from, ..) in &self.list {
@@ -170,7 +171,7 @@ impl Edges {
     }
 }
 
-/// A graph that does not change any more.
+/// An immutable graph in compressed sparse row form.
 #[derive(Debug)]
 pub struct Graph {
     transactions: u32,

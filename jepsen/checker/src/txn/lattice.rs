@@ -1,11 +1,11 @@
-//! Consistency models, which of them are stronger than which, and what rules each one out.
+//! The lattice of consistency models, and the anomalies that rule out each model.
 //!
-//! After the graph that Elle uses (`consistency_model.clj`), with the models that people ask for.
-//! A model that is ruled out takes all stronger ones with it.
+//! Based on Elle's graph (`consistency_model.clj`), limited to commonly used models. Ruling out a model
+//! also rules out all stronger ones.
 
 use super::graph::Ground;
 
-/// A model: its name, the ground that it promises, and the weaker models that it includes.
+/// A model: its name, the order that it guarantees, and the weaker models that it implies.
 struct Consistency {
     name: &'static str,
     ground: Ground,
@@ -84,10 +84,10 @@ const MODELS: [Consistency; 17] = [
     ),
 ];
 
-/// The strongest model, and the one that is asked for where nothing else is said.
+/// The strongest model, which is also the default.
 pub const STRICT: &str = "strict-serializable";
 
-/// Other names for the same.
+/// Alternative names for models.
 const ALIASES: [(&str, &str); 5] = [
     ("strong-serializable", STRICT),
     ("PL-1", "read-uncommitted"),
@@ -130,7 +130,7 @@ const RULED_OUT: [(&str, &[&str]); 27] = [
     ("G2-item-realtime", &[STRICT]),
 ];
 
-/// Two anomalies of an order that values leave open.
+/// More anomalies that depend on process or real-time order, with the models that they rule out.
 const CYCLIC_ON_GROUND: [(&str, &[&str]); 3] = [
     (
         "cyclic-versions-process",
@@ -144,11 +144,11 @@ fn find(name: &str) -> Option<&'static Consistency> {
     MODELS.iter().find(|model| model.name == name)
 }
 
-/// A model that can be asked for, by its name or another name of it; else what is known.
+/// Resolves a model's name or alias to its canonical name.
 ///
 /// # Errors
 ///
-/// The names of all models.
+/// The name is unknown. The message lists all models.
 pub fn parse(name: &str) -> Result<&'static str, String> {
     let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
     let name = alias.map_or(name, |(_, name)| name);
@@ -161,18 +161,18 @@ pub fn parse(name: &str) -> Result<&'static str, String> {
     })
 }
 
-/// What a model promises about the order of transactions that do not touch each other.
+/// The order that a model guarantees between transactions that have no data dependency.
 pub fn ground(model: &str) -> Ground {
     find(model).map_or(Ground::Realtime, |model| model.ground)
 }
 
-/// Whether one model promises all that another does.
+/// Whether `strong` implies `weak`.
 pub fn includes(strong: &str, weak: &str) -> bool {
     strong == weak
         || find(strong).is_some_and(|model| model.includes.iter().any(|next| includes(next, weak)))
 }
 
-/// The weakest models that some anomalies rule out, none of them stronger than another.
+/// The weakest models that the anomalies rule out. None of them implies another.
 pub fn ruled_out<'a>(anomalies: impl Iterator<Item = &'a str>) -> Vec<&'static str> {
     let known = || RULED_OUT.iter().chain(&CYCLIC_ON_GROUND);
     let mut models: Vec<&'static str> = anomalies

@@ -1,8 +1,8 @@
-//! Lists by key, with transactions of reads and appends.
+//! Checks transactions that read and append to per-key lists.
 //!
-//! All that is committed and was read has a place in its key's order. What was appended and never
-//! read came after everything that was. So the graph is complete: if it has no cycle, a serial
-//! order exists.
+//! Every committed append that was read has a position in its key's version order. Appends that were
+//! never read follow all that were. The dependency graph is therefore complete: if it has no cycle, a
+//! serial order exists.
 
 use super::cycles::{Cycles, cycles};
 use super::graph::{Edges, Kind, Why};
@@ -21,7 +21,7 @@ const WORDS: Words = Words {
     lists: true,
 };
 
-/// The checker of lists.
+/// Checks list-append transactions.
 pub struct ListAppend {
     asked: &'static str,
     closed: bool,
@@ -30,8 +30,9 @@ pub struct ListAppend {
 }
 
 impl ListAppend {
-    /// Checks for a consistency (see [`super::parse_consistency`]). If `closed`, nobody else
-    /// writes to the keys: what nobody appended must not be read.
+    /// Creates a checker for the consistency model `asked` (see [`super::parse_consistency`]). If
+    /// `closed`, only the history's clients write, so reading an element that was never appended is an
+    /// anomaly.
     pub fn new(asked: &'static str, closed: bool) -> Self {
         Self {
             asked,
@@ -70,7 +71,7 @@ impl ListAppend {
         cycles(&edges.into_graph(), ground, budget)
     }
 
-    /// What was appended and never read follows the last append that was, and all who read that.
+    /// Orders unread appends after the key's last observed append, and after all reads of the full list.
     fn unobserved(&self, versions: &Versions, reads: &mut Reads, edges: &mut Edges) {
         let mut unread: QuickMap<u32, Vec<u32>> = QuickMap::default();
         for number in 0..self.store.rows.len() as u32 {
@@ -159,21 +160,21 @@ impl Checker for ListAppend {
     }
 }
 
-/// What was gathered of all reads.
+/// Data collected from all reads.
 #[derive(Default)]
 struct Reads {
-    /// Per key, the transactions that read all that anybody ever read of it.
+    /// For each key, the transactions that read its longest observed list.
     of_everything: QuickMap<u32, Vec<u32>>,
-    /// Who read a version, by key and length, and then wrote the key.
+    /// For each version (key and length), the first transaction that read it and then wrote the key.
     updates: QuickMap<(u32, u32), u32>,
 }
 
-/// What a transaction knows of a key so far.
+/// A transaction's view of one key so far.
 struct Known {
     key: u32,
-    /// The first read's list: where, and how long.
+    /// The offset and length of the list from its first read.
     read: Option<(u32, u32)>,
-    /// The length of the version that it read from others.
+    /// The length of the version that it read, as written by other transactions.
     version: Option<u32>,
     appended: Vec<u32>,
 }
@@ -219,7 +220,7 @@ impl Walk<'_> {
         self.store.describe(number, WORDS.write, WORDS.lists)
     }
 
-    /// Two transactions that both built on one version.
+    /// Reports a lost update if another transaction also read this version and appended to it.
     fn update(&mut self, number: u32, key: u32, version: u32) {
         let first = *self.reads.updates.entry((key, version)).or_insert(number);
         if first != number {
@@ -252,7 +253,7 @@ impl Walk<'_> {
         }
         let own = if fits { known.appended.len() as u32 } else { 0 };
         if fits {
-            // Further appends of its own are counted from here.
+            // Track the transaction's own appends from this read onward.
             known.read = Some((begin, length));
             known.appended.clear();
         }
@@ -267,7 +268,7 @@ impl Walk<'_> {
         self.version(number, known.key, length - own);
     }
 
-    /// Adds what follows from a read of a key's first elements.
+    /// Adds the edges and anomalies implied by a read of a key's first `length` elements.
     fn version(&mut self, number: u32, key: u32, length: u32) {
         let writers = self.versions.writers(key);
         let (before, after) = writers.split_at(length as usize);

@@ -1,5 +1,5 @@
-//! Versions of lists: since each element is appended once and a read shows all of them, the
-//! longest read of a key tells the order of its appends, and every other read is a prefix of it.
+//! Infers the version order of lists. Each element is appended once and a read returns the whole list,
+//! so a key's longest read gives the order of its appends. Every other read must be a prefix of it.
 
 use super::graph::{Edges, Kind, Why};
 use super::store::{Act, Store, UNREAD};
@@ -7,16 +7,16 @@ use crate::hash::QuickMap;
 use crate::history::Outcome;
 use crate::report::{Finding, Report};
 
-/// Nobody, or nowhere.
+/// Marks a missing transaction or position.
 pub(super) const NONE: u32 = u32::MAX;
 
 /// One append.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Append {
     pub(super) transaction: u32,
-    /// Its transaction appends nothing more to the key.
+    /// Whether this is its transaction's last append to the key.
     pub(super) last: bool,
-    /// Where the longest read shows it.
+    /// Its position in the longest read.
     pub(super) position: u32,
 }
 
@@ -26,7 +26,7 @@ pub(super) type Appends = QuickMap<(u32, u32), Append>;
 /// The order of one key's appends.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Order {
-    /// The longest read: where it lies, its length, and whose it is.
+    /// The longest read's offset, length and transaction.
     begin: u32,
     length: u32,
     reader: u32,
@@ -37,16 +37,16 @@ pub(super) struct Order {
 /// The orders of all keys.
 pub(super) struct Versions {
     orders: Vec<Order>,
-    /// Per element of a longest read: who appended it, if that took place.
+    /// For each element of a longest read, the transaction that appended it, or `NONE` if no valid one did.
     writers: Vec<u32>,
-    /// Per transaction of unknown outcome: somebody saw something of it.
+    /// For each transaction with an unknown outcome, whether a read observed one of its appends.
     pub(super) observed: Vec<bool>,
-    /// Elements that nobody appended.
+    /// The number of elements that were read but never appended.
     pub(super) garbage: u64,
 }
 
 impl Versions {
-    /// Infers the orders, and says what contradicts that there are any.
+    /// Infers the version orders and reports the anomalies found on the way.
     pub(super) fn infer(store: &Store, appends: &mut Appends, report: &mut Report) -> Self {
         let mut versions = Self {
             orders: longest(store),
@@ -66,13 +66,13 @@ impl Versions {
         store.list(order.begin, order.length)
     }
 
-    /// Per element of a key, who appended it.
+    /// The transaction that appended each element of a key.
     pub(super) fn writers(&self, key: u32) -> &[u32] {
         let order = self.orders[key as usize];
         &self.writers[order.writers..order.writers + order.length as usize]
     }
 
-    /// Whether a transaction took place, as far as one can tell.
+    /// Whether a transaction is known to have committed: it succeeded, or a read observed it.
     pub(super) fn took_place(&self, store: &Store, number: u32) -> bool {
         store.is_ok(number) || self.observed[number as usize]
     }
@@ -112,7 +112,7 @@ impl Versions {
         }
     }
 
-    /// Marks what a read shows that does not fit the order: it was seen all the same.
+    /// Marks the writers of a read's elements as observed, for a read that contradicts the version order.
     pub(super) fn see(&mut self, store: &Store, appends: &Appends, key: u32, list: &[u32]) {
         for element in list {
             if let Some(append) = appends.get(&(key, *element))
@@ -123,7 +123,7 @@ impl Versions {
         }
     }
 
-    /// Adds the order of writes of all keys.
+    /// Adds the write-write edges of all keys.
     pub(super) fn write_edges(&self, edges: &mut Edges) {
         for key in 0..self.orders.len() as u32 {
             let mut before = None;
@@ -153,7 +153,7 @@ fn longest(store: &Store) -> Vec<Order> {
     orders
 }
 
-/// How a step of a transaction is told.
+/// Describes a transaction for a finding.
 fn told(store: &Store, number: u32) -> String {
     store.describe(number, "append", true)
 }

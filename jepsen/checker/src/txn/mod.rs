@@ -1,10 +1,9 @@
-//! Transactions: from what they read and wrote to the order that they must have had, and to what
-//! no such order explains.
+//! Transaction checkers: infer dependencies from reads and writes, and find isolation anomalies.
 //!
-//! [`list_append`](ListAppend) and [`register`](RwRegister) infer from values which version of a
-//! key came before which; `graph` holds who must then come before whom, `cycles` finds where that
-//! contradicts itself, `lattice` says which consistency models that rules out. (Kingsbury and
-//! Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations", 2020.)
+//! [`list_append`](ListAppend) and [`register`](RwRegister) infer each key's version order from the
+//! values. `graph` holds the resulting dependencies, `cycles` finds cycles in them, and `lattice`
+//! determines which consistency models those rule out. (Kingsbury and Alvaro, "Elle: Inferring
+//! Isolation Anomalies from Experimental Observations", 2020.)
 
 mod components;
 mod cycles;

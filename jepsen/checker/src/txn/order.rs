@@ -1,31 +1,31 @@
-//! Whether any order of each key's writes gives the transactions a serial order.
+//! Searches for an order of each key's writes that makes the transactions serializable.
 //!
-//! For each two writes of a key, one came first, and all who read the first precede the second.
-//! What follows is drawn on; what stays open is tried both ways. Exponential at worst, so it is
-//! bounded in size and steps. (The problem is NP-complete: Papadimitriou, "The Serializability of
-//! Concurrent Database Updates", 1979.)
+//! Of any two writes to a key, one comes first, and all its readers precede the second. The search
+//! propagates forced choices and tries both orders for the rest. This is exponential in the worst case,
+//! so the history's size and the number of steps are limited. (The problem is NP-complete:
+//! Papadimitriou, "The Serializability of Concurrent Database Updates", 1979.)
 
 use super::graph::{Allowed, Graph, Ground, Why};
 use super::register::Version;
 use crate::budget::{Budget, Spent};
 
-/// Transactions of the largest history for which this is tried.
+/// Maximum transactions in a history for which the search runs.
 pub(super) const EXACT_MAX_TRANSACTIONS: usize = 500;
-/// Choices that are tried at most.
+/// Maximum number of branching choices to try.
 const CHOICES_MAX: u32 = 20_000;
 
-/// What was found.
+/// The result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exact {
-    /// There is an order.
+    /// A serial order exists.
     Some,
-    /// There is none.
+    /// No serial order exists.
     None,
-    /// Too many choices to say.
+    /// Undecided: the limit on choices was reached.
     TooMany,
 }
 
-/// Who surely precedes whom: a row of bits for each transaction.
+/// The transitive closure of the precedence relation, as one row of bits per transaction.
 #[derive(Clone)]
 struct Before {
     words: usize,
@@ -42,7 +42,7 @@ impl Before {
         self.bits[from as usize * self.words + to as usize / 64] |= 1 << (to % 64);
     }
 
-    /// Adds a pair, and all that follows; false if that is a contradiction.
+    /// Adds an edge and its transitive consequences. Returns false if it would create a cycle.
     fn add(&mut self, from: u32, to: u32) -> bool {
         if from == to || self.has(to, from) {
             return false;
@@ -73,10 +73,10 @@ impl Before {
     }
 }
 
-/// Two versions of a key whose order is open.
+/// Two versions of a key whose order is undecided.
 type Choice<'a> = (&'a Version, &'a Version);
 
-/// Looks for an order. The graph has no cycle.
+/// Searches for a serial order. The graph must be acyclic.
 pub(super) fn exists(
     graph: &Graph,
     transactions: usize,
@@ -97,7 +97,7 @@ pub(super) fn exists(
     search(&mut before, &mut choices, &mut tried, budget)
 }
 
-/// Who precedes whom along the graph's edges.
+/// Computes the transitive closure of the graph's edges.
 fn known(graph: &Graph, transactions: usize, ground: Ground) -> Before {
     let allowed = Allowed {
         why: Why::ReadWrite,
@@ -126,7 +126,7 @@ fn known(graph: &Graph, transactions: usize, ground: Ground) -> Before {
     before
 }
 
-/// Puts one version before the other; false if that is a contradiction.
+/// Orders the first version before the second. Returns false if that creates a cycle.
 fn decide(before: &mut Before, (first, second): Choice<'_>) -> bool {
     let readers = first.readers.iter();
     let mut readers = readers.filter(|reader| **reader != second.writer);
@@ -140,7 +140,7 @@ fn search(
     tried: &mut u32,
     budget: &mut Budget<'_>,
 ) -> Result<Exact, Spent> {
-    // Draws on what only one order is left for, until nothing new follows.
+    // Apply choices that have only one possible order, until none is left.
     loop {
         let open = choices.len();
         let mut stuck = false;

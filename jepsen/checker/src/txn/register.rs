@@ -1,9 +1,9 @@
-//! Registers by key, with transactions of reads and writes; each value is written once.
+//! Checks transactions that read and write per-key registers. Each value is written once.
 //!
-//! Values do not tell their order, so it is inferred: nil comes first; what a transaction writes
-//! follows what it read; and where the consistency that was asked for orders sessions or time,
-//! versions follow each other as the transactions that touch them do. For histories of up to
-//! [`EXACT_MAX_TRANSACTIONS`] the orders left open are then tried.
+//! Values do not reveal the version order, so it is inferred. Nil comes first, and a transaction's
+//! write follows the version that it read. If the requested model guarantees session or real-time
+//! order, versions also follow the order of the transactions that access them. For histories of up to
+//! [`EXACT_MAX_TRANSACTIONS`] transactions, the remaining orders are then searched.
 
 use super::components::components;
 use super::cycles::{Cycles, cycles};
@@ -25,10 +25,10 @@ const WORDS: Words = Words {
     lists: false,
 };
 
-/// Nobody.
+/// Marks a version that has no writer.
 const NONE: u32 = u32::MAX;
 
-/// The checker of registers.
+/// Checks read-write register transactions.
 pub struct RwRegister {
     asked: &'static str,
     closed: bool,
@@ -42,17 +42,18 @@ pub struct RwRegister {
 pub(super) struct Version {
     pub(super) key: u32,
     value: u32,
-    /// Who wrote it; nobody for nil, and for what the history does not tell.
+    /// The writing transaction. `NONE` for nil, and for values that the history does not write.
     pub(super) writer: u32,
-    /// Its writer writes nothing more to the key.
+    /// Whether this is its transaction's last write to the key.
     last: bool,
-    /// Who read it from others.
+    /// The transactions that read it before writing the key themselves (external reads).
     pub(super) readers: Vec<u32>,
 }
 
 impl RwRegister {
-    /// Checks for a consistency (see [`super::parse_consistency`]). If `closed`, nobody else
-    /// writes to the keys: what nobody wrote must not be read.
+    /// Creates a checker for the consistency model `asked` (see [`super::parse_consistency`]). If
+    /// `closed`, only the history's clients write, so reading a value that was never written is an
+    /// anomaly.
     pub fn new(asked: &'static str, closed: bool) -> Self {
         Self {
             asked,
@@ -114,7 +115,7 @@ impl RwRegister {
         Ok(cycles)
     }
 
-    /// Who certainly took place: what answered, and what somebody saw.
+    /// For each transaction, whether it is known to have committed: it succeeded, or a read observed it.
     fn took_place(&self) -> Vec<bool> {
         let rows = 0..self.store.rows.len() as u32;
         let mut took_place: Vec<bool> = rows.map(|number| self.store.is_ok(number)).collect();
@@ -127,7 +128,7 @@ impl RwRegister {
         took_place
     }
 
-    /// Goes through a transaction: its own contradictions, and what it touches.
+    /// Checks a transaction's internal consistency and records the keys that it accesses.
     fn transaction(
         &mut self,
         number: u32,
@@ -173,7 +174,7 @@ impl RwRegister {
         }
     }
 
-    /// A read of what somebody else wrote.
+    /// Records and checks an external read: one that precedes the transaction's own writes of the key.
     fn external(&mut self, number: u32, version: u32, garbage: &mut u64, report: &mut Report) {
         self.versions[version as usize].readers.push(number);
         let Version {
@@ -200,7 +201,7 @@ impl RwRegister {
         report.mention(Finding::new(anomaly, summary).steps(steps));
     }
 
-    /// Transactions that both built on one version.
+    /// Reports pairs of transactions that read the same version and both overwrote it.
     fn lost_updates(&self, touches: &[Touch], report: &mut Report) {
         let mut updates: QuickMap<u32, u32> = QuickMap::default();
         for touch in touches {
@@ -233,7 +234,7 @@ impl RwRegister {
         }
     }
 
-    /// Which version came before which, but for nil, which came before all.
+    /// Infers ordered pairs of versions. Nil is omitted, because it precedes all versions.
     fn version_order(&mut self, touches: &[Touch], ground: Ground) -> Vec<(u32, u32, Ground)> {
         let mut order = Vec::new();
         for touch in touches {
@@ -242,7 +243,7 @@ impl RwRegister {
             }
         }
         touched_in_order(touches, ground, &mut order);
-        // Others may write what the history does not tell any number of times; nil is no news.
+        // Skip versions without a writer: outside clients may write them repeatedly, and nil is always first.
         let told = |version: u32| self.versions[version as usize].writer != NONE;
         order.retain(|(before, after, _)| before != after && told(*before) && told(*after));
         order.sort_unstable();
@@ -328,7 +329,7 @@ impl RwRegister {
         }
     }
 
-    /// Tries the orders that are left open, where that is feasible and asked for.
+    /// Searches the remaining version orders, if the model implies serializability and the history is small.
     fn exact(
         &self,
         graph: &Graph,

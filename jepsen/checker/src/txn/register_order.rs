@@ -1,14 +1,14 @@
-//! Versions of registers in the order in which sessions, or time, touched them.
+//! Orders register versions by the session order or real-time order of the transactions that access them.
 //!
-//! Where one transaction had ended before another began, what the first left of a key came before
-//! what the second found. Of all that ended before, only the latest matter: those that no other of
-//! them began after.
+//! If one transaction ended before another began, the first one's final version of a key precedes the
+//! second one's initial version. Only the latest of the earlier transactions matter: those that no
+//! other earlier transaction started after.
 
 use super::graph::Ground;
 use super::store::Store;
 use crate::hash::QuickMap;
 
-/// What one transaction did to one key.
+/// One transaction's access to one key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Touch {
     pub(super) transaction: u32,
@@ -16,9 +16,9 @@ pub(super) struct Touch {
     process: u32,
     invoked: u64,
     returned: u64,
-    /// The version that it read from others.
+    /// The version returned by its external read.
     pub(super) read: Option<u32>,
-    /// The version that it left.
+    /// The last version that it wrote.
     pub(super) wrote: Option<u32>,
 }
 
@@ -45,7 +45,7 @@ impl Touch {
     }
 }
 
-/// Adds pairs of versions, earlier and later, as sessions and time order them.
+/// Adds the (earlier, later) pairs of versions implied by session and real-time order.
 pub(super) fn touched_in_order(
     touches: &[Touch],
     ground: Ground,

@@ -1,4 +1,4 @@
-//! Transactions as compact rows: what each did, to which key, in which order.
+//! Compact storage for transactions and their steps.
 
 use super::graph::{Edges, Ground, Kind, Why};
 use crate::checker::Misfit;
@@ -8,7 +8,7 @@ use crate::intern::Interner;
 use crate::report::Place;
 use crate::value::Value;
 
-/// Nothing was read: the transaction's outcome is not known.
+/// Marks a read without a result, in a transaction that did not complete successfully.
 pub(super) const UNREAD: u32 = u32::MAX;
 
 /// What one step of a transaction did.
@@ -16,7 +16,7 @@ pub(super) const UNREAD: u32 = u32::MAX;
 pub(super) enum Act {
     /// Wrote or appended a value.
     Write(u32),
-    /// Read: where the value begins, and how long it is. `UNREAD` if that is not known.
+    /// A read, as the offset and length of its result. The offset is `UNREAD` if there is no result.
     Read(u32, u32),
 }
 
@@ -42,7 +42,7 @@ fn is_read(name: &Value) -> bool {
     matches!(name.as_text(), Some("r" | "read"))
 }
 
-/// Whether an answered step is the one that was asked for: a read may have seen anything.
+/// Whether a completed step matches the invoked one. A read may have any result.
 fn same(asked: &Value, answered: &Value) -> bool {
     match (asked.as_list(), answered.as_list()) {
         (Some([asked, key, ..]), Some([answered, answered_key, ..])) if is_read(asked) => {
@@ -52,7 +52,7 @@ fn same(asked: &Value, answered: &Value) -> bool {
     }
 }
 
-/// An answer has the steps that were asked for, and says what they read.
+/// Checks that a completion has the same steps as its invocation and includes the read results.
 fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
     if operation.key.is_some() {
         let what = "steps name their keys; a `key` beside them is for --independent alone";
@@ -86,18 +86,18 @@ fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
 pub(super) struct Store {
     pub(super) rows: Vec<Row>,
     steps: Vec<Step>,
-    /// What reads saw, one behind the other.
+    /// The results of all reads, concatenated.
     pub(super) seen: Vec<u32>,
     pub(super) keys: Interner,
     pub(super) values: Interner,
     processes: QuickMap<Process, u32>,
-    /// Per key, the longest list that was read so far: where it begins, and how long it is.
+    /// For each key, the offset and length of the longest list read so far.
     longest: Vec<(u32, u32)>,
 }
 
 impl Store {
-    /// Takes an operation apart. `write` is what the model calls a write; lists are read if
-    /// `lists`, else single values.
+    /// Parses and stores a transaction. `write` is the model's name for a write step. Reads return
+    /// lists if `lists`, otherwise single values.
     pub(super) fn add(
         &mut self,
         operation: &Operation,
@@ -174,8 +174,8 @@ impl Store {
         Some(Act::Read(begin, 1))
     }
 
-    /// Most lists begin as the longest one so far does: comparing is quicker than looking up, and
-    /// what is a part of it is not kept again.
+    /// Stores a list read. Most lists share a prefix with the longest one so far. Comparing that prefix
+    /// is faster than interning it, and a list that is only a prefix is not stored again.
     fn read_list(&mut self, key: u32, list: &[Value]) -> Act {
         let key = key as usize;
         if self.longest.len() <= key {
@@ -212,17 +212,17 @@ impl Store {
         &self.steps[begin as usize..self.rows[number].steps as usize]
     }
 
-    /// What a read saw.
+    /// The result of a read.
     pub(super) fn list(&self, begin: u32, length: u32) -> &[u32] {
         &self.seen[begin as usize..(begin + length) as usize]
     }
 
-    /// Whether a transaction certainly took place.
+    /// Whether a transaction completed successfully.
     pub(super) fn is_ok(&self, number: u32) -> bool {
         self.rows[number as usize].outcome == Outcome::Ok
     }
 
-    /// Adds the orders of processes and of time, between transactions that took place.
+    /// Adds process-order and real-time edges between committed transactions.
     pub(super) fn orders(
         &self,
         edges: &mut Edges,
@@ -249,8 +249,8 @@ impl Store {
         }
     }
 
-    /// One row of joints along the returns: each return leads to its joint, each joint to the
-    /// next, and the last joint before an invocation to what is invoked.
+    /// Adds real-time edges through a chain of joints. Each return points to its joint, each joint to
+    /// the next, and the last joint before an invocation to the invoked transaction.
     fn realtime(&self, edges: &mut Edges, rows: &[u32]) {
         let mut returns: Vec<(u64, u32)> = rows
             .iter()
@@ -280,7 +280,7 @@ impl Store {
         }
     }
 
-    /// A transaction in words.
+    /// Describes a transaction for a finding.
     pub(super) fn describe(&self, number: u32, write: &str, lists: bool) -> String {
         const ELEMENTS_SHOWN_MAX: usize = 12;
         let steps = self.steps(number).iter().map(|step| {

@@ -1,4 +1,4 @@
-//! From anomalies to a verdict on the consistency that was asked for, and cycles in words.
+//! Derives the verdict for the requested consistency model from the anomalies, and describes cycles.
 
 use super::cycles::{Cycle, Cycles};
 use super::graph::{Ground, Kind, Why};
@@ -7,22 +7,22 @@ use super::store::{Act, Store, UNREAD};
 use crate::picture::Picture;
 use crate::report::{Finding, Report, Verdict};
 
-/// The names by which a model calls its steps.
+/// How a model's steps are described.
 pub(super) struct Words {
-    /// Its writes.
+    /// The name of a write step.
     pub(super) write: &'static str,
-    /// Reads see lists.
+    /// Whether reads return lists.
     pub(super) lists: bool,
 }
 
-/// Writes cycles into a report, as what they are.
+/// Adds a finding to the report for each cycle.
 pub(super) fn tell(cycles: &Cycles, store: &Store, words: &Words, report: &mut Report) {
     for (name, cycle) in &cycles.found {
         report.mention(finding(name, cycle, store, words));
     }
 }
 
-/// Decides: invalid if an anomaly rules out what was asked for.
+/// Sets the verdict: invalid if an anomaly rules out the requested model.
 pub(super) fn decide(report: &mut Report, asked: &'static str, partial: bool) {
     let names = report.counts.iter().map(|(name, _)| name.as_str());
     report.ruled_out = lattice::ruled_out(names);
@@ -64,7 +64,7 @@ fn finding(name: &str, cycle: &Cycle, store: &Store, words: &Words) -> Finding {
     Finding::new(name, summary).steps(steps).picture(picture)
 }
 
-/// Why one transaction comes before another, in words.
+/// Explains why one transaction precedes another.
 fn because(store: &Store, from: u32, to: u32, kind: Kind, words: &Words) -> String {
     let key = shared_key(store, from, to, kind.why);
     let key = key.map(|key| format!(" of key {key}")).unwrap_or_default();
@@ -89,7 +89,7 @@ fn because(store: &Store, from: u32, to: u32, kind: Kind, words: &Words) -> Stri
     }
 }
 
-/// The keys that both touch in the way that the reason says: it holds for one of them at least.
+/// The keys that both transactions access in the way that `why` implies. At least one causes the edge.
 fn shared_key(store: &Store, from: u32, to: u32, why: Why) -> Option<String> {
     let writes = |act: Act| matches!(act, Act::Write(_));
     let reads = |act: Act| matches!(act, Act::Read(begin, _) if begin != UNREAD);
