@@ -1,7 +1,7 @@
-//! One client of a run: does one thing at a time, and has each call recorded.
+//! One client of a run. It makes one call at a time and records each in the history.
 //!
-//! After an unknown outcome it takes up a new process number and new connections: the old call may
-//! still take effect, and a process does one thing at a time.
+//! After an unknown outcome it switches to a new process ID and new connections, because the old call
+//! may still take effect and a process must have at most one pending call.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -19,30 +19,30 @@ use crate::error::LabError;
 use crate::random::Random;
 use crate::record::{End, Line, Recorder};
 
-/// A call that is not answered within this has an unknown outcome.
+/// The timeout of a call. After it, the outcome is unknown.
 const CALL_MAX: Duration = Duration::from_millis(1500);
-/// After this the next attempt is made, where attempts are repeated.
+/// The timeout of one attempt, after which the call is retried if retries are enabled.
 const ATTEMPT_MAX: Duration = Duration::from_millis(500);
 
-/// How callers reach the nodes.
+/// The connection settings of callers.
 #[derive(Clone, Debug)]
 pub(crate) struct Ways {
-    /// By node.
+    /// One endpoint per node.
     pub(crate) endpoints: Vec<String>,
     pub(crate) keyspace: String,
-    /// Failed attempts are made again, where that is safe.
+    /// Whether to retry failed attempts when that is safe.
     pub(crate) retries: bool,
-    /// By which they connect with TLS.
+    /// The certificate directory, if connections use TLS.
     pub(crate) certs_dir: Option<PathBuf>,
 }
 
 impl Ways {
-    /// A client of its own connections to one node.
+    /// Creates a client with its own connections to one node.
     pub(crate) fn client(&self, place: usize) -> Result<Client, LabError> {
         self.client_at(vec![self.endpoints[place].clone()])
     }
 
-    /// A client of its own connections to all nodes, which begins at one of them.
+    /// Creates a client with its own connections to all nodes, starting with the node at `place`.
     fn client_from(&self, place: usize) -> Result<Client, LabError> {
         let mut endpoints = self.endpoints.clone();
         endpoints.rotate_left(place);
@@ -62,37 +62,37 @@ impl Ways {
     }
 }
 
-/// What a caller has seen of a key: the values, and the context that stands for them.
+/// The values that a caller last read for a key, and their causal context.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) values: Vec<i64>,
     pub(crate) context: Bytes,
 }
 
-/// What a call is, as it is recorded.
+/// A call's invocation, as recorded in the history.
 pub(crate) struct Ask<'a> {
     pub(crate) f: &'a str,
     pub(crate) key: Option<i64>,
     pub(crate) value: Json,
 }
 
-/// How the store answered.
+/// The store's response.
 pub(crate) enum Told<T> {
-    /// It is done; what the answer is in the recording, and what the caller makes of it.
+    /// Success: the result to record, and the value to return to the workload.
     Done(Json, T),
-    /// A condition did not hold: nothing was changed.
+    /// A condition failed, and nothing was changed.
     Refused,
 }
 
-/// What came of a call, whoever was called.
+/// The outcome of a call to any store.
 pub(crate) enum Came<T> {
-    /// It is done; what is recorded as its answer, and what the caller makes of it.
+    /// Success: the result to record, and the value to return to the workload.
     Done(Json, T),
-    /// A condition did not hold: nothing was changed.
+    /// A condition failed, and nothing was changed.
     Refused,
-    /// It was not served; why.
+    /// The call failed without effect, for this reason.
     Failed(String),
-    /// Nobody knows; why.
+    /// The outcome is unknown, for this reason.
     Unknown(String),
 }
 
@@ -100,11 +100,11 @@ pub(crate) enum Came<T> {
 pub(crate) struct Caller {
     pub(crate) number: usize,
     pub(crate) random: Random,
-    /// What was seen of keys lately.
+    /// The most recent read of each key.
     pub(crate) seen: HashMap<i64, Seen>,
-    /// Of the session that the process is.
+    /// The current process's session token.
     pub(crate) token: Bytes,
-    /// How many processes this caller has been.
+    /// How many times this caller has switched to a new process ID.
     pub(crate) lives: i64,
     stride: i64,
     home: usize,
@@ -114,7 +114,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The client of a number among `stride` ones, at home at one node.
+    /// Creates caller `number` out of `stride` callers, and assigns it a home node.
     pub(crate) fn new(
         number: usize,
         stride: usize,
@@ -136,13 +136,12 @@ impl Caller {
         }
     }
 
-    /// The process that it is now.
+    /// The caller's current process ID.
     pub(crate) fn process(&self) -> i64 {
         i64::try_from(self.number).expect("callers are few") + self.lives * self.stride
     }
 
-    /// A client of the node where this caller is at home, or, in so many of a hundred cases, of
-    /// any node.
+    /// Returns a client for the home node or, with probability `strays_percent`, for a random node.
     pub(crate) fn client(&mut self, strays_percent: usize) -> Client {
         let place = if self.random.percent(strays_percent) {
             self.random.below(self.clients.len())
@@ -162,24 +161,23 @@ impl Caller {
         client
     }
 
-    /// A client of connections of its own, which goes to any other node where the one is lost at
-    /// which this caller is at home.
+    /// Creates a client with its own connections that starts at the home node and fails over to the others.
     pub(crate) fn roaming_client(&self) -> Client {
         let client = self.ways.client_from(self.home);
         client.expect("the same options made the first client of the run")
     }
 
-    /// Where the node is reached where this caller is at home.
+    /// The endpoint of the caller's home node.
     pub(crate) fn home(&self) -> &str {
         &self.ways.endpoints[self.home]
     }
 
-    /// Where all nodes are reached.
+    /// The endpoints of all nodes.
     pub(crate) fn endpoints(&self) -> &[String] {
         &self.ways.endpoints
     }
 
-    /// Does one call and records it; what it gave, if it was done.
+    /// Runs and records one call. Returns its result if it succeeded.
     pub(crate) async fn call<T>(
         &mut self,
         ask: Ask<'_>,
@@ -191,7 +189,7 @@ impl Caller {
                 Ok(Told::Refused) => Came::Refused,
                 Err(error) => match error.effect() {
                     Effect::None => Came::Failed(problem(&error)),
-                    // What was applied in part may yet be applied, or go.
+                    // A partly applied write may still complete or be lost.
                     Effect::Applied | Effect::Unknown => Came::Unknown(problem(&error)),
                 },
             }
@@ -199,7 +197,7 @@ impl Caller {
         self.record(ask, work).await
     }
 
-    /// Records one call of anything; what it gave, if it was done.
+    /// Runs and records one call to any store. Returns its result if it succeeded.
     pub(crate) async fn record<T>(
         &mut self,
         ask: Ask<'_>,
@@ -238,7 +236,7 @@ impl Caller {
         self.token = SESSION_BEGIN;
     }
 
-    /// Takes note of a session's new token.
+    /// Stores the session's new token, unless it is empty.
     pub(crate) fn remember(&mut self, token: &Bytes) {
         if !token.is_empty() {
             self.token = token.clone();
@@ -246,7 +244,7 @@ impl Caller {
     }
 }
 
-/// What a failed call says, without what differs from call to call.
+/// An error's reason or code, without details that vary between calls.
 pub(crate) fn problem(error: &ClientError) -> String {
     match error.reason() {
         Some(reason) => reason.as_str().to_owned(),
@@ -254,8 +252,8 @@ pub(crate) fn problem(error: &ClientError) -> String {
     }
 }
 
-/// The whole numbers that a key's values are, lowest first; other bytes are told as they are
-/// damaged: as a number that nobody writes.
+/// Parses a key's values as integers, in ascending order. A corrupt value becomes a number that no
+/// client writes.
 pub(crate) fn numbers(got: &Got) -> Vec<i64> {
     let entries = got.entry.iter().chain(&got.siblings);
     let mut numbers: Vec<i64> = entries.map(|entry| number(&entry.value)).collect();
@@ -263,7 +261,7 @@ pub(crate) fn numbers(got: &Got) -> Vec<i64> {
     numbers
 }
 
-/// The whole number that a value is.
+/// Parses a value as an integer, or returns `i64::MIN` if it is corrupt.
 pub(crate) fn number(value: &[u8]) -> i64 {
     let text = std::str::from_utf8(value).unwrap_or_default();
     text.parse().unwrap_or(i64::MIN)

@@ -1,4 +1,4 @@
-//! Certificates of a run with TLS: a CA of its own, one certificate for all nodes and one for all clients.
+//! Certificates for a run with TLS: its own CA, one certificate for all nodes, and one for all clients.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,17 +10,17 @@ use tokio::process::Command;
 
 use crate::error::LabError;
 
-/// Whom clients are.
+/// The user name in the client certificate.
 const USER: &str = "lab";
 
-/// Has `program` make them in a folder of the run, for nodes at these addresses.
+/// Runs `program` to create the certificates in the run's directory, valid for the node addresses `hosts`.
 pub(crate) async fn make(
     program: &Path,
     dir: &Path,
     hosts: BTreeSet<IpAddr>,
 ) -> Result<PathBuf, LabError> {
     let certs_dir = dir.join("lab-certs");
-    // A run that is tried again has other addresses.
+    // A retried run has different addresses.
     if certs_dir.exists() {
         std::fs::remove_dir_all(&certs_dir).map_err(|error| LabError::file(&certs_dir, error))?;
     }
@@ -42,7 +42,7 @@ pub(crate) async fn make(
     Ok(certs_dir)
 }
 
-/// A client, with certificates where the run has some.
+/// Creates a client that uses TLS if the run has certificates.
 pub(crate) fn connect(
     options: ClientOptions,
     certs_dir: Option<&Path>,

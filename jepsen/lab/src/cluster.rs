@@ -1,6 +1,6 @@
-//! The nodes of a run, and what can be done to them. Several nemeses may be at work at once: each
-//! names its own cuts, and what is cut is what any of them cuts. A node that has lost its data is
-//! replaced by a spare, for which the hosts have a place.
+//! The nodes of a run, and the operations that nemeses perform on them. Several nemeses can run at
+//! once. Each has its own set of blocked links, and their union is in effect. A node that has lost its
+//! data is replaced by a spare, for which a host is reserved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,25 +24,24 @@ use crate::plan::Plan;
 use crate::regions::{locality, oceans};
 use crate::versions::Versions;
 
-/// The name that the nodes' data carries.
+/// The cluster name stored in the nodes' data.
 const CLUSTER_NAME: &str = "lab";
-/// A cluster that has just been started serves after this, or never.
+/// Maximum time for a new cluster to start serving.
 const READY_MAX: Duration = Duration::from_secs(60);
 pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// Who leads is asked for so long.
+/// The timeout for status requests, such as finding the leader.
 pub(crate) const ASK_MAX: Duration = Duration::from_secs(1);
-/// Read to see whether a store that is not ours serves.
+/// The key that is read to check whether a third-party store is serving.
 const UNWRITTEN_KEY: i64 = -1;
 const HAND_OVER_MAX: Duration = Duration::from_secs(4);
-/// A replica has moved after this, while other faults go on, or the next one is tried.
+/// Maximum time to wait for a replica move, during other faults, before trying the next one.
 const MOVE_MAX: Duration = Duration::from_secs(15);
 
-/// A spare has taken the place of a lost node after this, or never does. Others may be down or cut
-/// off meanwhile.
+/// Maximum time for a spare to replace a lost node. Other nodes may be down or partitioned meanwhile.
 const REPLACE_MAX: Duration = Duration::from_secs(40);
 const REPLACE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A replica that is to move.
+/// A planned replica move.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedMove {
     range: u64,
@@ -60,31 +59,31 @@ impl std::fmt::Display for PlannedMove {
 /// The nodes of a run.
 pub(crate) struct Cluster {
     hosts: Arc<dyn Hosts>,
-    /// Founders first, then spares.
+    /// The initial members, followed by the spares.
     nodes: Vec<Mutex<Node>>,
     founders: usize,
-    /// Who belongs to it now, and the next spare.
+    /// The current members and the next unused spare.
     members: RwLock<Members>,
     versions: Versions,
-    /// It uses all that the new program brings.
+    /// Whether the upgrade is finished, which enables the new binary's features.
     is_upgraded: AtomicBool,
     /// The store under test, if it is not Quorate.
     foreign: Option<ForeignStore>,
     node_arguments: Vec<String>,
-    /// Nodes and clients connect with TLS, by what is there.
+    /// The certificate directory, if nodes and clients use TLS.
     certs_dir: Option<PathBuf>,
     data: PathBuf,
-    /// Nodes have disks that take orders.
+    /// Whether nodes run with disk fault injection.
     fault_disks: bool,
-    /// Nodes name regions.
+    /// Whether nodes are assigned to regions.
     has_regions: bool,
-    /// And those are far apart, whatever else is strained or healed.
+    /// Whether inter-region latency is enabled. It is independent of other link faults and of healing.
     has_oceans: AtomicBool,
-    /// By nemesis, what it cuts.
+    /// The links that each nemesis blocks.
     cuts: Mutex<BTreeMap<usize, BTreeSet<Cut>>>,
-    /// By nemesis, what it strains.
+    /// The links that each nemesis degrades.
     strains: Mutex<BTreeMap<usize, Strains>>,
-    /// The node whose files were damaged.
+    /// The node whose files were corrupted.
     damaged: Mutex<Option<usize>>,
 }
 
@@ -135,7 +134,7 @@ impl Cluster {
         cluster.started().await
     }
 
-    /// The same of so many nodes that are a program's `server` command, without spares.
+    /// Starts `nodes` nodes with `program`'s `server` command, without spares, and waits until they serve.
     pub(crate) async fn start_on(
         hosts: HostsKind,
         nodes: usize,
@@ -146,7 +145,7 @@ impl Cluster {
         Self::plain(hosts, nodes, dir, program).started().await
     }
 
-    /// The same in three regions, which are next to each other until [`Cluster::lay_oceans`].
+    /// Starts a cluster in three regions, with no latency between them until [`Cluster::lay_oceans`].
     pub(crate) async fn start_in_regions(
         nodes: usize,
         dir: &Path,
@@ -220,7 +219,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A cluster that is being founded refuses for a while what it will serve: so it is asked again.
+    /// Retries a put until it succeeds, because a cluster rejects requests while it bootstraps.
     async fn wait_until_ready(&self) -> Result<(), LabError> {
         let begin = Instant::now();
         loop {
@@ -243,7 +242,7 @@ impl Cluster {
         members.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// All nodes that belong to it, by number.
+    /// The IDs of all current members, in ascending order.
     pub(crate) fn ids(&self) -> Vec<usize> {
         self.members().ids.into_iter().collect()
     }
@@ -253,7 +252,7 @@ impl Cluster {
         self.nodes.len() + 1 - self.members().next_spare
     }
 
-    /// Counts a spare among the nodes, if one is left.
+    /// Adds a spare to the members and returns its ID, if one is left.
     pub(crate) fn take_spare(&self) -> Option<usize> {
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
         let spare = members.next_spare;
@@ -286,7 +285,7 @@ impl Cluster {
         self.nodes[id - 1].lock().await
     }
 
-    /// Where a node is reached by clients.
+    /// A node's client endpoint.
     pub(crate) fn endpoint(&self, id: usize) -> String {
         self.hosts.listen(id).to_string()
     }
@@ -295,7 +294,7 @@ impl Cluster {
         self.ids().into_iter().map(|id| self.endpoint(id)).collect()
     }
 
-    /// A client of its own connections.
+    /// Creates a client with its own connections.
     pub(crate) fn client(
         &self,
         endpoints: &[String],
@@ -311,12 +310,12 @@ impl Cluster {
         certificates::connect(options, self.certs_dir())
     }
 
-    /// Where the certificates are; none: connections are made without TLS.
+    /// The certificate directory, or `None` if connections do not use TLS.
     pub(crate) fn certs_dir(&self) -> Option<&Path> {
         self.certs_dir.as_deref()
     }
 
-    /// Starts a node, if it does not run; one that was replaced stays out.
+    /// Starts a node unless it is running or has been replaced.
     pub(crate) async fn start_node(&self, id: usize) -> Result<(), LabError> {
         if !self.members().ids.contains(&id) {
             return Ok(());
@@ -365,7 +364,7 @@ impl Cluster {
         command.arg(format!("--http-listen={}", self.hosts.http(id)));
         command.arg(format!("--cluster={CLUSTER_NAME}"));
         command.arg("--stdin-watch");
-        // They are for the caller's other clusters.
+        // Certificates from the environment belong to the user's other clusters.
         command.env_remove("QUORATE_CERTS_DIR");
         match &self.certs_dir {
             Some(dir) => command.arg(format!("--certs-dir={}", dir.display())),
@@ -382,7 +381,7 @@ impl Cluster {
             let orders = self.disk(id);
             command.arg(format!("--disk-fault-file={}", orders.path().display()));
         }
-        // Spares join by those who are there; founders always name each other.
+        // Spares join through the current members; initial members always list each other.
         let is_founder = id <= self.founders;
         let peers = if is_founder {
             (1..=self.founders).collect()
@@ -402,12 +401,12 @@ impl Cluster {
         command
     }
 
-    /// Where a node keeps its data.
+    /// A node's data directory.
     pub(crate) fn folder(&self, id: usize) -> PathBuf {
         self.data.join(format!("node-{id}"))
     }
 
-    /// By which a node's disk is told what is wrong with it.
+    /// The files that control a node's disk faults.
     pub(crate) fn disk(&self, id: usize) -> DiskFiles {
         DiskFiles::of(id, &self.data)
     }
@@ -416,14 +415,14 @@ impl Cluster {
         self.data.join(format!("clock-{id}"))
     }
 
-    /// Makes a node's clock wrong by so much; 0: right.
+    /// Sets a node's clock offset in milliseconds; 0 restores the correct time.
     pub(crate) fn set_clock(&self, id: usize, offset_ms: i64) -> Result<(), LabError> {
         let path = self.clock_file(id);
         let written = std::fs::write(&path, offset_ms.to_string());
         written.map_err(|error| LabError::file(path, error))
     }
 
-    /// How wrong the others see the clocks of these nodes, the worst of them, milliseconds.
+    /// The largest clock offset that the other nodes observe for the nodes `of`, in milliseconds.
     pub(crate) async fn clock_offset(&self, of: &[usize]) -> Option<i64> {
         let others = self.ids().into_iter().filter(|id| !of.contains(id));
         let endpoints: Vec<String> = others.map(|id| self.endpoint(id)).collect();
@@ -436,7 +435,7 @@ impl Cluster {
             .max_by_key(|offset| offset.abs())
     }
 
-    /// Cuts what one nemesis wants cut, beside what the others do.
+    /// Sets the links that one nemesis blocks, in addition to those of the others.
     pub(crate) async fn cut(&self, nemesis: usize, cuts: BTreeSet<Cut>) -> Result<(), LabError> {
         let mut all = self.cuts.lock().await;
         all.insert(nemesis, cuts);
@@ -449,13 +448,13 @@ impl Cluster {
         oceans(if is_apart { self.nodes.len() } else { 0 })
     }
 
-    /// Puts the regions apart for good.
+    /// Enables inter-region latency permanently.
     pub(crate) async fn lay_oceans(&self) -> Result<(), LabError> {
         self.has_oceans.store(true, Ordering::Relaxed);
         self.hosts.strain(&self.oceans()).await
     }
 
-    /// Strains what one nemesis wants strained, beside what the others do.
+    /// Sets the links that one nemesis degrades, in addition to those of the others.
     pub(crate) async fn strain(&self, nemesis: usize, strains: Strains) -> Result<(), LabError> {
         let mut all = self.strains.lock().await;
         all.insert(nemesis, strains);
@@ -467,7 +466,7 @@ impl Cluster {
         self.hosts.strain(&joined).await
     }
 
-    /// Has a node hand over what it leads: how many ranges, and how many of them it leads no more.
+    /// Asks a node to transfer its leaderships. Returns how many ranges it led and how many it transferred.
     pub(crate) async fn hand_over(&self, id: usize) -> Option<(u32, u32)> {
         let client = self
             .client(&[self.endpoint(id)], "default", HAND_OVER_MAX)
@@ -476,8 +475,8 @@ impl Cluster {
         Some((handed.led, handed.handed_over))
     }
 
-    /// A replica of one of a keyspace's ranges, and a node that has none; `None`: there is no such
-    /// node, or none answers. `choice`: any two numbers.
+    /// Picks a replica of one of the keyspace's ranges and a target node without one. `choice` is two
+    /// random numbers. Returns `None` if there is no such node or no node responds.
     pub(crate) async fn planned_move(
         &self,
         keyspace: &str,
@@ -496,8 +495,8 @@ impl Cluster {
         })
     }
 
-    /// Moves a replica, and keeps in `progress` what the cluster last said about it. Empty: no node
-    /// took the move on.
+    /// Moves a replica and stores the last reported status in `progress`, which stays empty if no node
+    /// accepted the move.
     pub(crate) async fn move_replica(&self, planned: PlannedMove, progress: &mut String) {
         let PlannedMove { range, from, to } = planned;
         let begin = Instant::now();
@@ -515,7 +514,7 @@ impl Cluster {
         }
     }
 
-    /// The node whose files were damaged, if it is still there.
+    /// The node whose files were corrupted, unless it has been replaced.
     pub(crate) async fn damaged(&self) -> Option<usize> {
         *self.damaged.lock().await
     }
@@ -524,13 +523,13 @@ impl Cluster {
         *self.damaged.lock().await = Some(id);
     }
 
-    /// How a node's last process ended, if it ended by itself.
+    /// The exit code of a node's last process, if it exited on its own.
     pub(crate) async fn exit_of(&self, id: usize) -> Option<i32> {
         let mut node = self.node(id).await;
         if node.is_running() { None } else { node.exit }
     }
 
-    /// Puts a spare in the place of the damaged node, if that has said data loss.
+    /// Replaces the corrupted node with a spare, if it has exited with the data-loss code.
     pub(crate) async fn replace_lost(&self) -> Result<(), LabError> {
         let mut damaged = self.damaged.lock().await;
         let Some(lost) = *damaged else {
@@ -553,7 +552,7 @@ impl Cluster {
         let client = self.client(&endpoints, "default", REPLACE_MAX)?;
         let begin = Instant::now();
         let (lost_id, spare_id) = (lost as u64, spare as u64);
-        // The others have to see that the one is gone, and the other is there.
+        // Retry until the other nodes see that the lost node is down and the spare is up.
         while let Err(error) = client.admin().replace_node(lost_id, spare_id, |_| {}).await {
             if begin.elapsed() > REPLACE_MAX {
                 return Err(LabError::NotReplaced {
@@ -567,7 +566,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node that leads most ranges of a keyspace, as far as one can be asked.
+    /// The node that leads the most ranges of a keyspace, or `None` if that cannot be determined.
     pub(crate) async fn leader(&self, keyspace: &str) -> Option<usize> {
         let client = self.client(&self.endpoints(), keyspace, ASK_MAX).ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
@@ -579,7 +578,7 @@ impl Cluster {
         usize::try_from(leader).ok()
     }
 
-    /// Makes everything whole: no cuts, no pauses, all nodes running.
+    /// Removes all faults: restores links, clocks and disks, and resumes or restarts all nodes.
     pub(crate) async fn heal(&self) -> Result<(), LabError> {
         self.cuts.lock().await.clear();
         self.hosts.cut(&BTreeSet::new()).await?;
@@ -596,7 +595,7 @@ impl Cluster {
         self.replace_lost().await
     }
 
-    /// Waits until a node serves by itself, and says how long that took.
+    /// Waits until a request sent directly to the node succeeds, and returns the time that took.
     pub(crate) async fn serves(&self, id: usize, longest: Duration) -> Result<Duration, String> {
         let begin = Instant::now();
         let endpoint = [self.endpoint(id)];
@@ -625,7 +624,7 @@ impl Cluster {
         put.map(drop).map_err(|error| error.to_string())
     }
 
-    /// By a client of its own: a key that nobody writes is read.
+    /// Starts a new client process and reads a key that is never written.
     async fn ask_foreign_node(&self, store: &ForeignStore, endpoint: &str) -> Result<(), String> {
         let program = store.program(endpoint, &self.endpoints());
         let mut program = program.map_err(|error| error.to_string())?;
@@ -636,10 +635,10 @@ impl Cluster {
         }
     }
 
-    /// Ends all processes, and takes the hosts away.
+    /// Kills all processes and tears down the hosts.
     pub(crate) async fn close(&self) {
         for node in &self.nodes {
-            // A process that cannot be killed is told by its closed input.
+            // If the kill fails, the process exits when its standard input closes.
             let _ = node.lock().await.kill().await;
         }
         self.hosts.close().await;

@@ -1,26 +1,26 @@
-//! What a node's disk is told to do wrong, and what it tells: two files beside the node's data, by
-//! which a server that was started with `--disk-fault-file` has its faults. Killed, such a server
-//! loses what it had not synced.
+//! Controls a node's disk faults through two files next to its data directory: one with commands for a
+//! server started with `--disk-fault-file`, and one with the counters that it reports. Such a server
+//! loses its unsynced writes when it is killed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::error::LabError;
 
-/// The files of one node's disk.
+/// The control files of one node's disk.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskFiles {
     orders: PathBuf,
 }
 
-/// What a disk has done since its process started.
+/// A disk's fault counters since its process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
-    /// Bytes written and not synced, now: what a kill drops.
+    /// Bytes currently written but not synced, which a kill would lose.
     pub(crate) held_bytes: u64,
-    /// Syncs that took longer.
+    /// Syncs that were delayed.
     pub(crate) slowed: u64,
-    /// Writes for which there was no room.
+    /// Writes rejected because the disk was full.
     pub(crate) refused: u64,
     /// Syncs that failed.
     pub(crate) failed: u64,
@@ -33,25 +33,25 @@ impl DiskFiles {
         }
     }
 
-    /// What the server is to be told.
+    /// The path to pass to the server.
     pub(crate) fn path(&self) -> &Path {
         &self.orders
     }
 
-    /// Tells the disk what is wrong with it from now on; nothing: it is well.
+    /// Sets the disk's faults. An empty text clears them.
     pub(crate) fn order(&self, text: &str) -> Result<(), LabError> {
-        // As a whole: half an order would be another one.
+        // Replace the file atomically, because a partial command could mean something else.
         let unfinished = self.orders.with_extension("new");
         fs::write(&unfinished, text)
             .and_then(|()| fs::rename(&unfinished, &self.orders))
             .map_err(|error| LabError::file(&self.orders, error))
     }
 
-    /// What the process that runs, or ran last, has told.
+    /// Reads the counters of the current or most recent process.
     pub(crate) fn tally(&self) -> Tally {
         let mut path = self.orders.clone().into_os_string();
         path.push(".tally");
-        // A process that has not come so far has done nothing.
+        // If the process has not written the file yet, all counters are zero.
         let text = fs::read_to_string(path).unwrap_or_default();
         Tally::read(&text)
     }

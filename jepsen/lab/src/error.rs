@@ -1,4 +1,4 @@
-//! Why a run did not take place, or broke off.
+//! Errors that prevent or abort a run.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,24 +6,24 @@ use std::path::PathBuf;
 use quorate_client::ClientError;
 use thiserror::Error;
 
-/// An error of the lab itself. What a store under test does wrong is a verdict, not an error.
+/// An error in the lab itself. Misbehavior of the store under test is a verdict, not an error.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum LabError {
-    /// The plan asks for what cannot be done; nothing was started.
+    /// The plan is invalid or unsupported; nothing was started.
     #[error("{what}")]
     Refused {
-        /// What, and why.
+        /// The problem and its cause.
         what: String,
         /// What to do instead.
         hint: String,
     },
-    /// A program that hosts need failed.
+    /// An external command failed.
     #[error("`{command}` failed: {problem}")]
     Command {
-        /// As it was called.
+        /// The command line.
         command: String,
-        /// What it said.
+        /// Its error output.
         problem: String,
     },
     /// A file cannot be used.
@@ -48,9 +48,9 @@ pub enum LabError {
     /// The cluster did not come up.
     #[error("the cluster is not ready after {waited_seconds} s: {problem}")]
     NotReady {
-        /// How long was waited.
+        /// How long the lab waited.
         waited_seconds: u64,
-        /// What was still wrong.
+        /// The last error seen.
         problem: String,
     },
     /// A node that has lost its data was not replaced.
@@ -59,9 +59,9 @@ pub enum LabError {
     )]
     NotReplaced {
         node: usize,
-        /// How long was waited.
+        /// How long the lab waited.
         waited_seconds: u64,
-        /// What was still wrong.
+        /// The last error seen.
         problem: String,
     },
     /// Preparing the keyspace failed.
@@ -73,7 +73,7 @@ pub enum LabError {
 }
 
 impl LabError {
-    /// Refuses a plan.
+    /// Creates an error that rejects a plan.
     pub(crate) fn refused(what: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::Refused {
             what: what.into(),
@@ -81,7 +81,7 @@ impl LabError {
         }
     }
 
-    /// A file that cannot be used.
+    /// Creates an error for a failed file operation.
     pub(crate) fn file(path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File {
             path: path.into(),
@@ -89,7 +89,7 @@ impl LabError {
         }
     }
 
-    /// What to do instead, where there is something.
+    /// What to do instead; empty if there is no advice.
     pub fn hint(&self) -> &str {
         match self {
             Self::Refused { hint, .. } => hint,

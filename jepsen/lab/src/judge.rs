@@ -1,4 +1,4 @@
-//! The recording, held against the workload's model.
+//! Checks the recorded history against the workload's model.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -11,18 +11,18 @@ use quorate_types::chain;
 
 use crate::error::LabError;
 
-/// A check that takes longer ends as unknown.
+/// The deadline for a check, after which its verdict is unknown.
 const CHECK_MAX: Duration = Duration::from_secs(120);
 const MEMORY_MAX_BYTES: usize = 2 << 30;
 
-/// A verdict, and how long it took.
+/// A check's report and duration.
 pub(crate) struct Judgement {
     pub(crate) model: Model,
     pub(crate) report: Report,
     pub(crate) took: Duration,
 }
 
-/// Checks a file, away from the threads that serve.
+/// Checks a history file on a blocking thread.
 pub(crate) async fn judge(
     path: PathBuf,
     (model, options): (Model, Options),

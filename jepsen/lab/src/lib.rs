@@ -1,9 +1,9 @@
-//! The lab: a cluster of real server processes, faults that really happen, clients whose calls are
-//! recorded, and a verdict on the recording.
+//! The lab: runs a cluster of real server processes, injects faults, records the clients' calls, and
+//! checks the history.
 //!
-//! [`run`] is one cell: a [`Plan`] from the first process to the report. What clients do is a
-//! workload, what is done to the nodes a nemesis, where the nodes live [`hosts`]. Judging histories
-//! is not done here but in `quorate-jepsen`, which knows nothing of all this.
+//! [`run`] executes one [`Plan`], from starting the nodes to writing the report. A workload defines the
+//! clients' operations, a nemesis injects faults, and [`hosts`] provide the nodes' network. The
+//! checkers are in `quorate-jepsen`, which does not depend on this crate.
 
 mod caller;
 mod certificates;

@@ -1,5 +1,5 @@
-//! Many runs, as a text that says which: workloads, nemeses, levels and modes, and all combinations
-//! of them.
+//! Parses a test matrix: a text that lists workloads, nemeses, levels and modes, and expands to all
+//! their combinations.
 
 use std::time::Duration;
 
@@ -9,31 +9,31 @@ use crate::error::LabError;
 use crate::nemesis::Nemesis;
 use crate::workload::WorkloadKind;
 
-/// In at most eight minutes on two cores.
+/// The quick matrix, which takes at most eight minutes on two cores.
 pub const QUICK: &str = include_str!("../matrix/quick.txt");
-/// All of it, in a night.
+/// The full matrix, meant to run overnight.
 pub const NIGHTLY: &str = include_str!("../matrix/nightly.txt");
-/// Most runs of one matrix.
+/// Maximum runs in one matrix.
 pub const CELLS_MAX: usize = 2000;
 
-/// The usual of a column.
+/// Selects a column's default.
 const USUAL: &str = "-";
 
 /// One run of a matrix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cell {
-    /// What clients do.
+    /// The workload that clients run.
     pub workload: WorkloadKind,
-    /// What is done to the nodes, all at the same time.
+    /// The nemeses, which run concurrently.
     pub nemeses: Vec<Nemesis>,
-    /// At which level; none: the workload's own.
+    /// The consistency level; `None` uses the workload's default.
     pub level: Option<Ladder>,
-    /// In a keyspace of which mode; none: the workload's own.
+    /// The keyspace mode; `None` uses the workload's default.
     pub mode: Option<Mode>,
 }
 
 impl Cell {
-    /// The nemeses in one word.
+    /// The nemeses' names joined with `+`, or `none`.
     pub fn trouble(&self) -> String {
         let names: Vec<&str> = self.nemeses.iter().map(|nemesis| nemesis.name()).collect();
         if names.is_empty() {
@@ -44,20 +44,20 @@ impl Cell {
     }
 }
 
-/// A matrix that was read.
+/// A parsed matrix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Matrix {
     /// The runs, in order.
     pub cells: Vec<Cell>,
-    /// How long clients work in each, if the text says so.
+    /// The load duration of each run, if the text specifies one.
     pub time: Option<Duration>,
 }
 
-/// Reads a matrix.
+/// Parses a matrix.
 ///
 /// # Errors
 ///
-/// [`LabError::Refused`] with the line and what is wrong in it.
+/// [`LabError::Refused`] gives the line and the problem.
 pub fn parse(text: &str) -> Result<Matrix, LabError> {
     let mut matrix = Matrix::default();
     for (number, line) in text.lines().enumerate() {

@@ -1,7 +1,6 @@
-//! One node's process: started, killed, paused, asked to stop.
+//! Controls one node's process: start, kill, pause and graceful stop.
 //!
-//! A node lives as long as its standard input is open, so that none is left behind when the lab
-//! itself is killed.
+//! A node exits when its standard input closes, so none is left running if the lab itself is killed.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -13,24 +12,24 @@ use tokio::process::{Child, ChildStdin, Command};
 
 use crate::error::LabError;
 
-/// A node that was asked to stop is killed after so long.
+/// Maximum time for a graceful stop, after which the node is killed.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// A node, whether it runs or not.
+/// A node, which may or may not be running.
 pub(crate) struct Node {
     pub(crate) id: usize,
     log: PathBuf,
     running: Option<Running>,
     paused: bool,
-    /// Starts so far.
+    /// The number of times it was started.
     pub(crate) starts: u64,
-    /// The exit code of the last process, if it ended by itself.
+    /// The exit code of the last process, if it exited on its own.
     pub(crate) exit: Option<i32>,
 }
 
 struct Running {
     child: Child,
-    /// Open as long as the node is to live.
+    /// Kept open for as long as the node should run.
     stdin: Option<ChildStdin>,
 }
 
@@ -51,7 +50,7 @@ impl Node {
         move |source| LabError::Process { node, what, source }
     }
 
-    /// Starts the process, if none runs.
+    /// Starts the process unless one is running.
     pub(crate) fn start(&mut self, mut command: Command) -> Result<(), LabError> {
         if self.running.is_some() {
             return Ok(());
@@ -76,12 +75,12 @@ impl Node {
         Ok(())
     }
 
-    /// The process that runs now.
+    /// The ID of the running process.
     pub(crate) fn process_id(&self) -> Option<u32> {
         self.running.as_ref()?.child.id()
     }
 
-    /// Whether its process runs, and has not ended by itself.
+    /// Whether its process is still running.
     pub(crate) fn is_running(&mut self) -> bool {
         let Some(running) = &mut self.running else {
             return false;
@@ -89,7 +88,7 @@ impl Node {
         match running.child.try_wait() {
             Ok(None) => return true,
             Ok(Some(status)) => self.exit = status.code(),
-            // A process that nobody can wait for is nobody's any more.
+            // If waiting fails, treat the process as gone.
             Err(_) => {}
         }
         self.running = None;
@@ -105,7 +104,7 @@ impl Node {
         Ok(true)
     }
 
-    /// kill -9, and waits until it is gone. The process that is gone, if there was one.
+    /// Sends SIGKILL and waits for the exit. Returns the process's ID, if one was running.
     pub(crate) async fn kill(&mut self) -> Result<Option<u32>, LabError> {
         let id = self.process_id();
         if let Some(mut running) = self.running.take() {
@@ -116,7 +115,7 @@ impl Node {
         Ok(id)
     }
 
-    /// Asks it to stop in order, and waits.
+    /// Stops the node gracefully and waits for the exit.
     pub(crate) async fn stop(&mut self) -> Result<Option<u32>, LabError> {
         let id = self.process_id();
         self.resume()?;
@@ -135,13 +134,13 @@ impl Node {
         Ok(id)
     }
 
-    /// Stops its time; says whether it now stands still, as the system sees it.
+    /// Sends SIGSTOP. Returns whether there was a process to pause.
     pub(crate) fn pause(&mut self) -> Result<bool, LabError> {
         self.paused = self.signal(Signal::STOP)?;
         Ok(self.paused)
     }
 
-    /// Lets its time go on.
+    /// Sends SIGCONT if the process is paused.
     pub(crate) fn resume(&mut self) -> Result<(), LabError> {
         if std::mem::take(&mut self.paused) {
             self.signal(Signal::CONT)?;
@@ -149,12 +148,12 @@ impl Node {
         Ok(())
     }
 
-    /// Whether the system says that it stands still.
+    /// Whether the OS reports the process as stopped.
     pub(crate) fn stands_still(&self) -> bool {
         let Some(id) = self.process_id() else {
             return false;
         };
-        // "PID (NAME) STATE …"; the name may hold anything but is closed by the last bracket.
+        // The format is "PID (NAME) STATE …". The name may contain anything, so split at the last `)`.
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat"));
         let stat = stat.unwrap_or_default();
         let state = stat.rsplit_once(')').map(|(_, rest)| rest.trim_start());

@@ -1,5 +1,5 @@
-//! The report as one page of HTML that needs nothing else to be looked at: what came of calls over
-//! time with the faults shaded, the faults and their proofs, and what is wrong.
+//! Renders a run's report as a self-contained HTML page: call outcomes over time with the faults
+//! shaded, the faults and their evidence, and the anomalies.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::results::Results;
 const WIDTH: f64 = 1000.0;
 const HEIGHT: f64 = 220.0;
 const LEFT: f64 = 60.0;
-/// Room for the time's axis, and a line for each nemesis.
+/// The heights of the time axis and of each nemesis's lane.
 const AXIS: f64 = 24.0;
 const LANE: f64 = 16.0;
 
@@ -22,10 +22,10 @@ td,th{text-align:left;padding:.15em 1em .15em 0;vertical-align:top}\
 .held{background:#2a7d46}.broken{background:#b3261e}.open{background:#8a6d00}\
 .key{display:inline-block;width:.8em;height:.8em;margin:0 .3em 0 1em}code{font-size:13px}";
 
-/// How many calls ended in one way.
+/// Selects the count of one outcome.
 type Count = fn(&Counts) -> u64;
 
-/// What calls came to, lowest in the picture first, with its colour.
+/// The call outcomes and their colours, stacked from the bottom up.
 const KINDS: [(&str, &str, Count); 4] = [
     ("done", "#4a90d9", |counts| counts.ok),
     ("condition did not hold", "#b9c6d3", |counts| counts.refused),
@@ -33,7 +33,7 @@ const KINDS: [(&str, &str, Count); 4] = [
     ("unknown", "#b3261e", |counts| counts.unknown),
 ];
 
-/// The page of a run.
+/// Renders the page for a run.
 pub(crate) fn html(results: &Results) -> String {
     let options = &results.plan.options;
     let outcome = results.outcome().name();
@@ -66,7 +66,7 @@ pub(crate) fn html(results: &Results) -> String {
     page + "</html>\n"
 }
 
-/// Where a moment is drawn.
+/// Maps a time to an x coordinate.
 fn across(moment: Duration, whole: Duration) -> f64 {
     LEFT + (WIDTH - LEFT) * moment.as_secs_f64() / whole.as_secs_f64()
 }

@@ -1,4 +1,4 @@
-//! What a run is to do, checked before anything is started.
+//! The options of a run, validated before anything starts.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,68 +11,69 @@ use crate::hosts::HostsKind;
 use crate::nemesis::Nemesis;
 use crate::workload::WorkloadKind;
 
-/// Most nodes of a run.
+/// Maximum nodes in a run.
 pub const NODES_MAX: usize = 9;
-/// Nodes that stand ready where data is damaged.
+/// The number of spare nodes for nemeses that replace or add nodes.
 const SPARES: usize = 2;
-/// Longest run.
+/// Maximum duration of a run.
 pub const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Most clients at once.
+/// Maximum concurrent clients.
 pub const CLIENTS_MAX: usize = 200;
 
-/// What can be asked for; the rest has defaults.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct PlanOptions {
-    /// What clients do.
+    /// The workload that clients run.
     pub workload: WorkloadKind,
-    /// What is done to the nodes; none: nothing.
+    /// The nemeses; empty for a run without faults.
     pub nemeses: Vec<Nemesis>,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// How long clients work.
+    /// The duration of the load.
     pub time: Duration,
-    /// Which choices are made.
+    /// The RNG seed.
     pub seed: u64,
-    /// The level of calls; none: the workload's own.
+    /// The consistency level; `None` uses the workload's default.
     pub level: Option<Ladder>,
-    /// Where nodes live; none: namespaces where they can be had, else proxies.
+    /// How nodes are hosted; `None` uses namespaces if available, otherwise proxies.
     pub hosts: Option<HostsKind>,
-    /// Folder of all that the run leaves.
+    /// The run's output directory.
     pub dir: PathBuf,
-    /// The program whose `server` command is a node.
+    /// The binary whose `server` command runs a node.
     pub program: PathBuf,
-    /// The release before, which nodes run at first; none: all run `program`.
+    /// An older binary that nodes start with; `None` means that all run `program`.
     pub before: Option<PathBuf>,
-    /// How many clients work at once.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Calls a second, all clients together.
+    /// Total calls per second, across all clients.
     pub rate_per_second: f64,
-    /// The mode of the workload's keyspace; none: the workload's own.
+    /// The keyspace mode; `None` uses the workload's default.
     pub mode: Option<Mode>,
-    /// Primaries of each range; none: the workload's own.
+    /// The number of primaries per range; `None` uses the workload's default.
     pub replication: Option<u8>,
-    /// A run in which a smaller share of calls was answered does not count, percent.
+    /// The minimum percentage of calls that must get a response for the run to count.
     pub served_min_percent: u8,
     /// The store under test, if it is not Quorate.
     pub foreign: Option<ForeignStore>,
-    /// Keep the nodes' data after a run in which all went well.
+    /// Keep the nodes' data even if the run passes.
     pub keep_data: bool,
-    /// Ranges that the bank begins with under the nemesis `split`, and never has fewer of.
+    /// The bank workload's initial and minimum number of ranges under the `split` nemesis.
     pub ranges: usize,
-    /// Attempts without an answer are made again by workloads that do not by themselves, since
-    /// another coordinator would make a second write of it.
+    /// Retry unanswered attempts even in workloads that normally do not, because a different
+    /// coordinator would duplicate the write.
     pub retries: bool,
     /// Nodes and clients connect with TLS.
     pub secure: bool,
-    /// Nodes are in three regions with oceans between them, and the keyspace survives the loss of one.
+    /// Place the nodes in three regions with latency between them, and make the keyspace survive the
+    /// loss of one.
     pub regions: bool,
-    /// With regions: leaders serve linearizable reads by a lease.
+    /// With `regions`: leaders serve linearizable reads with a lease.
     pub lease_reads: bool,
-    /// What else each node is told on its command line.
+    /// Extra command-line arguments for each node.
     pub node_arguments: Vec<String>,
 }
 
-/// A run that can be done.
+/// A validated run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub(crate) options: PlanOptions,
@@ -80,11 +81,11 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Checks what can be checked before anything is started.
+    /// Validates the options without starting anything.
     ///
     /// # Errors
     ///
-    /// [`LabError::Refused`] names what does not fit.
+    /// [`LabError::Refused`] describes the invalid option.
     pub async fn new(options: PlanOptions) -> Result<Self, LabError> {
         within("--nodes", options.nodes, 1, NODES_MAX)?;
         within("--clients", options.clients, 1, CLIENTS_MAX)?;
@@ -106,17 +107,17 @@ impl Plan {
         }
         check_copies(&options)?;
         check_regions(&options)?;
-        // Oceans take hosts that can delay.
+        // Inter-region latency needs hosts that support delays.
         let mut needed = options.nemeses.clone();
         needed.extend(options.regions.then_some(Nemesis::Delay));
         let hosts = HostsKind::choose(options.hosts, &needed).await?;
         let plan = Self { options, hosts };
-        // A workload that does not know the level, or a keyspace that does not serve it.
+        // Reject a level or mode that the workload does not support.
         plan.options.workload.check(&plan.options)?;
         Ok(plan)
     }
 
-    /// Nodes that can take the place of lost ones.
+    /// The number of spare nodes that the nemeses need.
     pub(crate) fn spares(&self) -> usize {
         let needs = |nemesis| matches!(nemesis, &Nemesis::BitFlip | &Nemesis::Join);
         if self.options.nemeses.iter().any(needs) {
@@ -126,17 +127,17 @@ impl Plan {
         }
     }
 
-    /// Where the nodes will live.
+    /// How the nodes will be hosted.
     pub fn hosts(&self) -> HostsKind {
         self.hosts
     }
 
-    /// What was asked for.
+    /// The options that the plan was created from.
     pub fn options(&self) -> &PlanOptions {
         &self.options
     }
 
-    /// The command that does the same again.
+    /// The command line that repeats this run.
     pub fn command(&self) -> String {
         let options = &self.options;
         let nemeses: Vec<&str> = options
@@ -208,8 +209,8 @@ fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Damage of one node's data is none of the cluster's only where each write is elsewhere, too; and
-/// a write that need not be on any disk may be lost with the power.
+/// Rejects combinations that may lose data legitimately. Corrupting one node is harmless only if each
+/// write has another copy, and power loss can lose a write that was acknowledged from memory.
 fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
     let has = |nemesis| options.nemeses.contains(&nemesis);
     let own = options.workload.own_level();

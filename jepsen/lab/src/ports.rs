@@ -1,10 +1,10 @@
-//! Free ports on loopback for processes that are about to start: the lab's nodes, those of
-//! `quorate dev --port 0`, those of tests. Whoever listens itself binds port 0 instead.
+//! Allocates free loopback ports for processes that are about to start: lab nodes,
+//! `quorate dev --port 0`, and tests. Code that listens in its own process should bind port 0 instead.
 //!
-//! Between the choice of a port and its process's `bind`, and while that process is down, the port
-//! is open to two takers. The system gives ports from 32,768 on to outgoing connections, so ours lie
-//! below. Other callers of this module, in any process, are kept away by a claim: a UDP socket with
-//! the same number, which does not hinder TCP and ends with its process.
+//! Before the process binds its port, and while it is down, two parties could take the port. The OS
+//! assigns ephemeral ports from 32,768 up, so we use lower ones. Other callers of this module, in any
+//! process, are excluded by a claim: a UDP socket on the same port number, which does not affect TCP
+//! and is released when its process exits.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,14 +13,14 @@ use std::sync::{Mutex, PoisonError};
 
 const PORT_FIRST: u16 = 12_000;
 const PORT_END: u16 = 32_000;
-/// Claims that one process holds, each an open file. The nodes of older ones have long listened.
+/// Maximum claims per process; each uses a file descriptor. Nodes with older claims are already listening.
 const CLAIMS_MAX: usize = 128;
-/// Processes with neighbouring ids begin their search this far apart.
+/// The distance between the first ports tried by processes with consecutive IDs.
 const PROCESS_STRIDE: u32 = 997;
 
-/// What this process has given out.
+/// This process's allocation state.
 struct Given {
-    /// Ports that were tried so far. A search goes on behind them.
+    /// The number of ports tried so far. The next search continues after them.
     tried: u32,
     claims: VecDeque<UdpSocket>,
 }
@@ -30,11 +30,11 @@ static GIVEN: Mutex<Given> = Mutex::new(Given {
     claims: VecDeque::new(),
 });
 
-/// The first of `count` ports in a row that are free, and that no other caller gets.
+/// Claims `count` consecutive free ports and returns the first.
 ///
 /// # Errors
 ///
-/// What the system said of the last port that was tried, if there is no such row.
+/// Returns the OS error for the last port tried if no such block exists.
 pub fn free_row(count: u16) -> io::Result<u16> {
     let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
     let firsts = u32::from((PORT_END - PORT_FIRST).saturating_sub(count));
@@ -63,17 +63,17 @@ pub fn free_row(count: u16) -> io::Result<u16> {
     Err(refused)
 }
 
-/// So many addresses on loopback whose ports are free, and that no other caller gets.
+/// Claims `count` free ports and returns their loopback addresses.
 ///
 /// # Errors
 ///
-/// As [`free_row`].
+/// See [`free_row`].
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     (0..count).map(|_| free_row(1).map(address)).collect()
 }
 
-/// The claim comes first: to try a port that another process has chosen could fail its `bind`.
+/// Claims a port before probing it, because probing another process's port could make its `bind` fail.
 fn claim(port: u16) -> io::Result<UdpSocket> {
     let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?;
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
@@ -91,7 +91,7 @@ mod tests {
         let first = free_addresses(4).unwrap();
         let second = free_addresses(4).unwrap();
         assert!(first.iter().all(|port| !second.contains(port)), "{first:?}");
-        // What another process would find.
+        // Another process would get this error.
         let error = claim(second[3].port()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }

@@ -1,20 +1,20 @@
-//! Chance that is the same for the same seed: what clients do and what is done to them.
+//! A seeded RNG for workloads and nemeses.
 //!
-//! Which of it happens first still depends on the machine: a seed repeats choices, not races.
+//! A seed reproduces the random choices but not the timing of races, which depends on the machine.
 
 use std::time::Duration;
 
 use quorate_types::dice::Dice;
 
-/// Keeps the choices for different purposes apart.
+/// A multiplier that separates the random streams for different purposes.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The choices of a run.
+/// One stream of random numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(Dice);
 
 impl Random {
-    /// The choices of a seed, for one purpose among many.
+    /// Creates the stream for one `purpose` under a seed.
     pub(crate) fn of(seed: u64, purpose: u64) -> Self {
         let mut dice = Dice::new(seed ^ purpose.wrapping_mul(SPREAD));
         dice.any();
@@ -25,28 +25,28 @@ impl Random {
         self.0.any()
     }
 
-    /// A number below `bound`, which is not 0.
+    /// A random number below `bound`, which must not be 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.next() % bound as u64).expect("it is below a usize")
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns true with a probability of `share` percent.
     pub(crate) fn percent(&mut self, share: usize) -> bool {
         self.below(100) < share
     }
 
-    /// One of them; they are not empty.
+    /// A random element of a non-empty slice.
     pub(crate) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.below(all.len())]
     }
 
-    /// A time between two.
+    /// A random duration between `least` and `most`.
     pub(crate) fn between(&mut self, least: Duration, most: Duration) -> Duration {
         let span = u64::try_from((most - least).as_micros()).unwrap_or(u64::MAX);
         least + Duration::from_micros(self.next() % span.max(1))
     }
 
-    /// The same ones in any order.
+    /// Returns the elements in random order.
     pub(crate) fn shuffled<T>(&mut self, mut all: Vec<T>) -> Vec<T> {
         for end in (1..all.len()).rev() {
             let other = self.below(end + 1);

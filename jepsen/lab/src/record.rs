@@ -1,7 +1,7 @@
-//! The recording: each event is on its way to the file before the next one is taken.
+//! Records the history. Each event is written to the file before the next one is accepted.
 //!
-//! The order of lines is the order of events, so the time is taken under the lock. Beside the
-//! file, what came of the calls is counted per slice of time, for the report.
+//! Line order defines event order, so timestamps are taken under the lock. Call outcomes are also
+//! counted per time slice for the report.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 
 use crate::error::LabError;
 
-/// Calls are counted in slices of time that long.
+/// The width of the time slices in which calls are counted.
 pub(crate) const SLICE: Duration = Duration::from_millis(250);
 
 /// How a call ended.
@@ -22,15 +22,15 @@ pub(crate) const SLICE: Duration = Duration::from_millis(250);
 pub(crate) enum End {
     /// It took effect.
     Ok,
-    /// It did not: a condition did not hold, which is an answer.
+    /// It had no effect because a condition failed. This counts as a response.
     Refused,
-    /// It did not, since it was not served.
+    /// It had no effect because it was not served.
     Failed,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// What calls came to.
+/// Call counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) ok: u64,
@@ -75,7 +75,7 @@ pub(crate) struct Recorder {
     tape: Mutex<Tape>,
 }
 
-/// What is recorded beside an event's kind.
+/// An event's fields other than its type.
 pub(crate) struct Line<'a> {
     pub(crate) process: Json,
     pub(crate) f: &'a str,
@@ -84,7 +84,7 @@ pub(crate) struct Line<'a> {
 }
 
 impl Recorder {
-    /// Begins a new file; time begins now.
+    /// Creates the history file and starts its clock.
     pub(crate) fn create(path: &Path) -> Result<Self, LabError> {
         let file = File::create(path).map_err(|error| LabError::file(path, error))?;
         Ok(Self {
@@ -109,7 +109,7 @@ impl Recorder {
         self.write(&mut self.tape(), "invoke", line);
     }
 
-    /// Records an end, and what was the matter where it was not served.
+    /// Records a completion, with the error if the call was not served.
     pub(crate) fn end(&self, line: &Line<'_>, end: End, problem: Option<&str>) {
         let kind = match end {
             End::Ok => "ok",
@@ -130,7 +130,7 @@ impl Recorder {
         }
     }
 
-    /// Something that is no call of a client: checkers pass over it.
+    /// Records an event that is not a client call. Checkers ignore it.
     pub(crate) fn remark(&self, who: &str, f: &str, value: &Json) {
         let line = Line {
             process: json!(who),
@@ -172,17 +172,17 @@ impl Recorder {
         self.tape().counts
     }
 
-    /// Counts by slice of time.
+    /// The counts for each time slice.
     pub(crate) fn slices(&self) -> Vec<Counts> {
         self.tape().slices.clone()
     }
 
-    /// What was the matter with calls that were not served, counted.
+    /// The number of unserved calls by error.
     pub(crate) fn problems(&self) -> BTreeMap<String, u64> {
         self.tape().problems.clone()
     }
 
-    /// The first error of the file, if there was one: then the recording is not whole.
+    /// Takes the first write error, if any. The history is incomplete if there was one.
     pub(crate) fn failure(&self) -> Option<io::Error> {
         self.tape().failed.take()
     }

@@ -1,4 +1,4 @@
-//! After the last fault: everything serves again within a bound, and replicas are the same.
+//! Checks recovery after the last fault: all nodes must serve again in time, and replicas must converge.
 
 use std::time::{Duration, Instant};
 
@@ -9,34 +9,34 @@ use serde_json::{Value as Json, json};
 use crate::cluster::Cluster;
 use crate::workload::KEYSPACE;
 
-/// Each node serves a linearizable put by itself within this after the heal.
+/// Maximum time after the heal for each node to serve a linearizable put.
 const SERVES_MAX: Duration = Duration::from_secs(20);
-/// In what is said of replicas that hold other things than each other.
+/// The word that identifies a problem as diverged replicas.
 const DIFFER: &str = "differ";
-/// Where the same ones do for so long, they stay so.
+/// If the same replicas differ for this long, they are assumed never to converge.
 const STILL_MAX: Duration = Duration::from_secs(25);
-/// Replicas hold the same within this after that, and nothing waits to be handed over or decided.
+/// Maximum further time for replicas to converge, with no hints or absorption pending.
 const SAME_MAX: Duration = Duration::from_secs(45);
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 const ASK_MAX: Duration = Duration::from_secs(10);
 
-/// How the cluster came back.
+/// The result of the recovery check.
 #[derive(Clone, Debug)]
 pub(crate) struct Recovery {
-    /// By node: after how long it served, or why it did not.
+    /// For each node, how long it took to serve, or why it did not.
     pub(crate) serves: Vec<(usize, Result<Duration, String>)>,
-    /// After how long replicas were the same, or how they were not; none: there is no way to look.
+    /// How long replicas took to converge, or why they did not. `None` if they cannot be inspected.
     pub(crate) same: Option<Result<Duration, String>>,
 }
 
 impl Recovery {
-    /// Whether all of it came back in time.
+    /// Whether the cluster recovered fully and in time.
     pub(crate) fn is_whole(&self) -> bool {
         self.same.as_ref().is_none_or(Result::is_ok)
             && self.serves.iter().all(|(_, serves)| serves.is_ok())
     }
 
-    /// What is not as it should be.
+    /// Describes each recovery failure.
     pub(crate) fn problems(&self) -> Vec<String> {
         let silent = self.serves.iter().filter_map(|(node, serves)| {
             let problem = serves.as_ref().err()?;
@@ -61,9 +61,8 @@ impl Recovery {
     }
 }
 
-/// Waits for the cluster to come back; everything has been healed before.
-/// Replicas are looked at in keyspaces of a mode; none: of a store that is not ours, whose replicas
-/// nobody can look at.
+/// Waits for the cluster to recover. All faults must already be healed. `mode` is the keyspace's mode,
+/// or `None` for a third-party store, whose replicas cannot be inspected.
 pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
     let begin = Instant::now();
     let serving = cluster.ids().into_iter().map(async |id| {
@@ -92,14 +91,14 @@ async fn same(cluster: &Cluster, mode: Mode, begin: Instant) -> Result<Duration,
         };
         let problem = match rest {
             Ok(true) => return Ok(begin.elapsed()),
-            // Whoever was sent it takes it up before the first look at what replicas hold.
+            // Pause once, so that receivers can process the data before replicas are first compared.
             Ok(false) => {
                 is_delivered = true;
                 "what was sent has only just arrived".to_owned()
             }
             Err(problem) => problem,
         };
-        // Damage may be found only now, when all is read.
+        // Corruption may be detected only now, when all data is read.
         let replaced = cluster.replace_lost().await;
         replaced.map_err(|error| error.to_string())?;
         if problem != last || !problem.contains(DIFFER) {
@@ -112,9 +111,9 @@ async fn same(cluster: &Cluster, mode: Mode, begin: Instant) -> Result<Duration,
     }
 }
 
-/// Whether all that nodes have sent each other has arrived. A write that nobody waits for any more
-/// may stand in a connection that was cut: the kernel tries again later and later, so that it comes
-/// seconds after the heal, when replicas had long been the same.
+/// Checks that all data sent between nodes has arrived. An abandoned write may still be buffered in a
+/// connection that was partitioned. TCP retransmits with exponential backoff, so it can arrive seconds
+/// after the heal, when the replicas already appear to have converged.
 async fn delivered(cluster: &Cluster) -> Result<(), String> {
     let bytes = cluster.hosts().on_their_way().await;
     match bytes.map_err(|error| error.to_string())? {
@@ -132,7 +131,7 @@ async fn rest(cluster: &Cluster, mode: Mode) -> Result<(), String> {
 async fn look(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), String> {
     let client = cluster.client(&cluster.endpoints(), KEYSPACE, ASK_MAX);
     let admin = client.map_err(|error| error.to_string())?.admin();
-    // First: what is handed over in between is with the replicas by then.
+    // Query hints first, so that any hint delivered between the two requests is already in the replicas.
     let nodes = admin.status().await;
     let nodes = nodes.map_err(|error| error.to_string())?.nodes;
     let ranges = admin.ranges(KEYSPACE, true).await;
@@ -144,7 +143,7 @@ async fn look(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), 
     }
 }
 
-/// Whether no stand-in keeps a write that the replicas may lack, however equal they are.
+/// Checks that no stand-in holds a hint. Even equal replicas may all lack a hinted write.
 fn nothing_kept(nodes: &[NodeStatus]) -> Result<(), String> {
     nodes.iter().try_for_each(|node| match node.hints {
         _ if !node.reachable => Err(format!("node {} does not answer", node.id)),
@@ -153,7 +152,7 @@ fn nothing_kept(nodes: &[NodeStatus]) -> Result<(), String> {
     })
 }
 
-/// Whether all replicas of a range hold the same, and have nothing left to do.
+/// Checks that all replicas of a range are equal and have no pending work.
 fn at_rest(range: &RangeStatus, mode: Mode) -> Result<(), String> {
     let problem = |what: String| Err(format!("range {}: {what}", range.id));
     let Some((first, others)) = range.replicas.split_first() else {

@@ -1,4 +1,4 @@
-//! Three regions with oceans between them: which node is where, and how far that is.
+//! The three simulated regions: node placement and the latency between them ("oceans").
 
 use std::time::Duration;
 
@@ -6,25 +6,25 @@ use quorate_proto::v1::Geography;
 
 use crate::hosts::{Cut, Strain, Strains};
 
-/// Nodes are in one after the other.
+/// The region names. Nodes are assigned round-robin.
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "asia"];
-/// Between them, milliseconds.
+/// Round-trip times between regions, in milliseconds.
 pub(crate) const ROUND_TRIPS_MS: [[u64; 3]; 3] = [[0, 20, 150], [20, 0, 80], [150, 80, 0]];
-/// How far apart clocks may be where reads are served by a lease.
+/// The maximum clock skew that lease reads allow.
 pub(crate) const LEASE_BOUND_MS: u32 = 250;
 
-/// The place in [`REGIONS`] of a node's region; nodes count from 1.
+/// The index in [`REGIONS`] of a node's region. Nodes are numbered from 1.
 pub(crate) fn region_of(node: usize) -> usize {
     (node - 1) % REGIONS.len()
 }
 
-/// As `--locality` and `--peer` have it; each node of a region is in a zone of its own.
+/// A node's locality for `--locality` and `--peer`. Each node in a region has its own zone.
 pub(crate) fn locality(node: usize) -> String {
     let zone = node.div_ceil(REGIONS.len());
     format!("region={},zone={zone}", REGIONS[region_of(node)])
 }
 
-/// The delays between so many nodes.
+/// The inter-region link delays for a cluster of `nodes` nodes.
 pub(crate) fn oceans(nodes: usize) -> Strains {
     let ways = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| Cut { from, to }));
     let over_water = ways.filter(|way| region_of(way.from) != region_of(way.to));
@@ -42,7 +42,7 @@ pub(crate) fn oceans(nodes: usize) -> Strains {
     delayed.collect()
 }
 
-/// Of a keyspace that survives the loss of a region.
+/// The placement settings of a keyspace that survives the loss of a region.
 pub(crate) fn surviving(lease_reads: bool) -> Geography {
     Geography {
         survive: Some("region".to_owned()),

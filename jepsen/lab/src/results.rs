@@ -1,4 +1,4 @@
-//! What a run came to: whether it counts, and what it says of the store.
+//! The results of a run: whether it is conclusive, and whether the store passed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,19 +13,19 @@ use crate::plan::Plan;
 use crate::record::Counts;
 use crate::recovery::Recovery;
 
-/// What a run says.
+/// The overall outcome of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The store kept its promise, and came back.
+    /// The store kept its guarantees and recovered.
     Held,
-    /// It did not.
+    /// The store violated a guarantee or did not recover.
     Broken,
-    /// The run does not tell: no verdict, faults that did not happen, too few calls answered.
+    /// Inconclusive: there is no verdict, a nemesis had no confirmed fault, or too few calls got a response.
     Open,
 }
 
 impl Outcome {
-    /// In one word.
+    /// The outcome's name in reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Held => "held",
@@ -35,7 +35,7 @@ impl Outcome {
     }
 }
 
-/// All that is known of a run.
+/// The complete results of a run.
 pub struct Results {
     pub(crate) plan: Plan,
     pub(crate) judgement: Judgement,
@@ -44,14 +44,14 @@ pub struct Results {
     pub(crate) problems: BTreeMap<String, u64>,
     pub(crate) faults: Vec<Fault>,
     pub(crate) recovery: Option<Recovery>,
-    /// What the store said or did that is not as it should be, beside the recording.
+    /// Violations that were detected outside the history check.
     pub(crate) breaches: Vec<String>,
     pub(crate) interrupted: bool,
     pub(crate) took: Duration,
 }
 
 impl Results {
-    /// What the run says of the store.
+    /// The overall outcome of the run.
     pub fn outcome(&self) -> Outcome {
         let verdict = self.judgement.report.verdict;
         let control = self.plan.options.workload.is_control();
@@ -61,14 +61,14 @@ impl Results {
             _ if !back => Outcome::Broken,
             Verdict::Invalid if !control => Outcome::Broken,
             Verdict::Unknown => Outcome::Open,
-            // A control that finds nothing tells nothing.
+            // A negative control that finds no anomaly is inconclusive.
             Verdict::Valid if control => Outcome::Open,
             Verdict::Valid | Verdict::Invalid if !self.doubts().is_empty() => Outcome::Open,
             Verdict::Valid | Verdict::Invalid => Outcome::Held,
         }
     }
 
-    /// Why the run does not count, whatever the verdict.
+    /// The reasons why the run is inconclusive, regardless of the verdict.
     pub fn doubts(&self) -> Vec<String> {
         let mut doubts = Vec::new();
         if self.interrupted {
@@ -93,23 +93,23 @@ impl Results {
         doubts
     }
 
-    /// How many calls ended, and the share of them that was answered, in percent.
+    /// The number of completed calls, and the percentage that got a response.
     pub fn calls(&self) -> (u64, f64) {
         (self.counts.total(), self.counts.served_percent())
     }
 
-    /// The verdict on the recording.
+    /// The checker's verdict on the history.
     pub fn verdict(&self) -> Verdict {
         self.judgement.report.verdict
     }
 
-    /// Faults that are known to have happened.
+    /// The number of faults confirmed to have taken effect.
     pub fn faults_proven(&self) -> usize {
         let proven = self.faults.iter().filter(|fault| fault.proof.is_some());
         proven.count()
     }
 
-    /// Anomalies by name, and what did not come back.
+    /// The anomalies with their counts, followed by recovery failures and other violations.
     pub fn findings(&self) -> Vec<String> {
         let counts = self.judgement.report.counts.iter();
         let anomalies = counts.map(|(name, count)| format!("{name} ×{count}"));
@@ -118,12 +118,12 @@ impl Results {
         anomalies.chain(recovery).chain(breaches).collect()
     }
 
-    /// Whether it was told to stop before its time.
+    /// Whether the run was stopped early.
     pub fn was_interrupted(&self) -> bool {
         self.interrupted
     }
 
-    /// The folder of the run.
+    /// The run's output directory.
     pub fn dir(&self) -> &PathBuf {
         &self.plan.options.dir
     }
@@ -133,7 +133,7 @@ impl Results {
         &self.plan
     }
 
-    /// For programs.
+    /// Formats the results as JSON.
     pub fn to_json(&self) -> Json {
         let options = &self.plan.options;
         let model = self.judgement.model.name();
@@ -171,7 +171,7 @@ impl Results {
         })
     }
 
-    /// For people.
+    /// Formats the results as human-readable text.
     pub fn to_text(&self) -> String {
         let options = &self.plan.options;
         let counts = &self.counts;

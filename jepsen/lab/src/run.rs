@@ -1,4 +1,4 @@
-//! One run, from the first process to the report.
+//! Executes one run, from starting the nodes to writing the report.
 
 use std::fs;
 use std::future::Future;
@@ -30,17 +30,17 @@ const HISTORY: &str = "history.jsonl";
 pub(crate) const RESULTS: &str = "results.json";
 const REPORT: &str = "report.html";
 const DATA: &str = "data";
-/// Making the keyspace, and what a workload needs in it.
+/// Maximum time to create the keyspace and the workload's initial data.
 const PREPARE_MAX: Duration = Duration::from_secs(30);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs a plan until its time is up or `stop` ends, and says what it came to. Leaves a folder with
-/// `history.jsonl`, `results.json`, `report.html` and the nodes' logs; the nodes' data as well, if
-/// all is not well.
+/// Runs a plan until its time is up or `stop` completes, and returns the results. Writes
+/// `history.jsonl`, `results.json`, `report.html` and the nodes' logs to the output directory. The
+/// nodes' data is kept if the run does not pass.
 ///
 /// # Errors
 ///
-/// [`LabError`] where the lab itself fails; nothing of it is left running.
+/// Returns [`LabError`] if the lab itself fails. No process is left running.
 pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, LabError> {
     let begin = Instant::now();
     let options = &plan.options;
@@ -80,11 +80,11 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     Ok(results)
 }
 
-/// What there is once the work is done.
+/// The raw data collected during a run.
 struct Worked {
     recorder: Arc<Recorder>,
     faults: Vec<Fault>,
-    /// None: it was interrupted before.
+    /// `None` if the run was interrupted first.
     recovery: Option<Recovery>,
     interrupted: bool,
     /// Why an upgrade could not be finished.
@@ -151,10 +151,10 @@ async fn work(
     } else {
         Some(recover(cluster, mode).await)
     };
-    // Of replicas that have not come together the last reads would tell what is not lost as lost.
+    // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
     if recovery.as_ref().is_some_and(Recovery::is_whole) {
         let ways = Ways {
-            // One node may have taken another's place.
+            // A node may have been replaced.
             endpoints: cluster.endpoints(),
             ..ways
         };
@@ -180,7 +180,7 @@ async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Res
     workload.prepare(&client).await.map_err(LabError::Prepare)
 }
 
-/// Makes a keyspace, and waits until each node knows it.
+/// Creates a keyspace and waits until every node knows it.
 pub(crate) async fn make_keyspace(
     cluster: &Cluster,
     name: &str,
@@ -200,7 +200,7 @@ pub(crate) async fn make_keyspace(
         .await
     {
         match error.reason() {
-            // An attempt before this one has made it, and its answer was lost.
+            // An earlier attempt created it, but its response was lost.
             Some(Reason::KeyspaceExists) => break,
             Some(_) | None if begin.elapsed() > PREPARE_MAX => {
                 return Err(LabError::Prepare(error));
@@ -210,7 +210,7 @@ pub(crate) async fn make_keyspace(
     }
     for endpoint in cluster.endpoints() {
         let client = cluster.client(&[endpoint], name, PREPARE_MAX)?;
-        // A node hears of a new keyspace a moment after it was made.
+        // Nodes learn of a new keyspace shortly after it is created.
         while let Err(error) = client.get("lab/ready").await {
             if begin.elapsed() > PREPARE_MAX {
                 return Err(LabError::Prepare(error));
@@ -225,19 +225,19 @@ fn callers_of(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>) -> Vec<Caller>
     let count = plan.options.clients;
     let caller = |number| {
         let random = Random::of(plan.options.seed, 1 + number as u64);
-        // The last reads are made by processes of their own, one for each node.
+        // Reserve one process ID per node for the final reads.
         let stride = count + ways.endpoints.len() + plan.spares();
         Caller::new(number, stride, ways.clone(), random, recorder.clone())
     };
     (0..count).map(caller).collect()
 }
 
-/// Between two calls of one caller, on average.
+/// The average pause between two calls of one caller.
 fn pause(plan: &Plan) -> Duration {
     Duration::from_secs_f64(plan.options.clients as f64 / plan.options.rate_per_second)
 }
 
-/// Calls at a steady rate until it is over. A call that has begun is ended.
+/// Makes calls at a steady average rate until the run ends. A call in flight is allowed to finish.
 async fn call(
     mut caller: Caller,
     workload: Arc<dyn Workload>,
@@ -255,11 +255,11 @@ async fn call(
     }
 }
 
-/// Reads by new callers, one at home at each node, once all has come to rest.
+/// Runs the final reads after recovery, with one new caller per node.
 async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload: &dyn Workload) {
     let (clients, nodes) = (plan.options.clients, ways.endpoints.len());
     let reading = (0..nodes).map(async |place| {
-        // Its process numbers lie between those of the others; its home is the node of its place.
+        // This caller uses a reserved process ID and connects only to its own node.
         let only = Ways {
             endpoints: vec![ways.endpoints[place].clone()],
             retries: true,
@@ -274,8 +274,8 @@ async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload
     futures::future::join_all(reading).await;
 }
 
-/// Makes the folder, and takes away what an earlier run left in it. A run's folder is known by its
-/// record, a file of this name, which is there from now on.
+/// Creates the output directory and removes the files of an earlier run. A run's directory is
+/// recognized by the file named `record`, which this function creates.
 pub(crate) fn fresh_folder(dir: &Path, record: &str) -> Result<(), LabError> {
     let is_used = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_used(dir) && !dir.join(record).exists() {
@@ -324,7 +324,7 @@ fn leave(results: &Results) -> Result<(), LabError> {
     )
 }
 
-/// Leaves what a run came to in its folder, and the nodes' data if that is wanted.
+/// Writes the result files, and deletes the nodes' data unless `keep_data` is set.
 pub(crate) fn leave_files(
     dir: &Path,
     files: &[(&str, &str)],

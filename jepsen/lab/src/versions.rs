@@ -1,23 +1,23 @@
-//! Two programs in one cluster: which of them each node runs while the cluster is upgraded.
+//! Tracks which of two binaries each node runs during an upgrade.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-/// The programs of a run.
+/// The binaries of a run.
 #[derive(Debug)]
 pub(crate) struct Versions {
     today: PathBuf,
-    /// The release before; none: all nodes run one program.
+    /// The older binary; `None` if all nodes run the same one.
     before: Option<PathBuf>,
-    /// Nodes that run the release before.
+    /// The nodes that run the older binary.
     old: RwLock<BTreeSet<usize>>,
     one_went_back: AtomicBool,
 }
 
 impl Versions {
-    /// All nodes run one program.
+    /// Makes all nodes run `program`.
     pub(crate) fn one(program: &Path) -> Versions {
         Versions {
             today: program.to_owned(),
@@ -27,7 +27,7 @@ impl Versions {
         }
     }
 
-    /// Nodes begin with the release before, if there is one.
+    /// Makes all nodes start with the older binary, if there is one.
     pub(crate) fn from(self, before: Option<PathBuf>, nodes: usize) -> Versions {
         let old = before.iter().flat_map(|_| 1..=nodes).collect();
         Versions {
@@ -37,12 +37,12 @@ impl Versions {
         }
     }
 
-    /// Whether there are two.
+    /// Whether the run has two binaries.
     pub(crate) fn are_two(&self) -> bool {
         self.before.is_some()
     }
 
-    /// What a node runs when it is started next.
+    /// The binary that a node runs at its next start.
     pub(crate) fn of(&self, id: usize) -> &Path {
         match &self.before {
             Some(before) if self.old().contains(&id) => before,
@@ -50,13 +50,13 @@ impl Versions {
         }
     }
 
-    /// Nodes that run the release before.
+    /// The nodes that run the older binary.
     pub(crate) fn old(&self) -> BTreeSet<usize> {
         let old = self.old.read();
         old.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Has a node run the other program from its next start on.
+    /// Switches a node to the other binary from its next start.
     pub(crate) fn change(&self, id: usize) {
         let mut old = self.old.write().unwrap_or_else(PoisonError::into_inner);
         if !old.remove(&id) {
@@ -65,7 +65,7 @@ impl Versions {
         }
     }
 
-    /// Whether a node has run the new program and then the release before.
+    /// Whether any node has rolled back from the new binary to the older one.
     pub(crate) fn one_went_back(&self) -> bool {
         self.one_went_back.load(Ordering::Relaxed)
     }

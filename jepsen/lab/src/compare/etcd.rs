@@ -1,5 +1,5 @@
-//! etcd under comparison: its processes in the same namespaces, and the operations that it has, by
-//! the JSON gateway on its client port.
+//! etcd as a comparison target. Its members run in the same namespaces, and requests use the JSON
+//! gateway on its client port.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,33 +25,33 @@ use crate::error::LabError;
 use crate::hosts::{Hosts, Meet};
 use crate::node::Node;
 
-/// A cluster that has just been started serves after this, or never.
+/// Maximum time for a new cluster to start serving.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// After the heal: each member serves, and all hold the same.
+/// Maximum time after the heal for all members to serve and converge.
 const RECOVER_MAX: Duration = Duration::from_secs(60);
 const ASK_MAX: Duration = Duration::from_secs(2);
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
-/// A member ends with the process that started it (util-linux).
+/// A command prefix (util-linux) that kills a member when its parent process exits.
 const END_WITH_PARENT: [&str; 3] = ["setpriv", "--pdeathsig", "KILL"];
 
-/// Where its gateway has the hash of all keys: from 3.5 on, and before.
+/// The gateway paths that return the hash of all keys: for etcd 3.5 and later, and for older versions.
 const HASH_PATHS: [&str; 2] = ["/v3/maintenance/hashkv", "/v3/maintenance/hash"];
 
-/// Its place among the probes.
+/// The index of the serializable read among the probes.
 const SERIALIZABLE_READ: usize = 1;
 
-/// A cluster that runs.
+/// A running etcd cluster.
 pub(crate) struct Etcd {
     hosts: Arc<dyn Hosts>,
     nodes: Vec<Mutex<Node>>,
-    /// By node.
+    /// One client per node.
     clients: Vec<Http>,
     probes: Vec<Probe>,
     timeout: Duration,
     version: String,
 }
 
-/// What a member tells of itself.
+/// A member's own ID and its leader's ID.
 struct Status {
     member: String,
     leader: String,
@@ -147,7 +147,7 @@ impl Etcd {
         })
     }
 
-    /// Waits until each member takes a put by itself.
+    /// Waits until each member accepts a put sent directly to it.
     async fn serving(&self, longest: Duration) -> Result<(), Vec<String>> {
         let deadline = Instant::now() + longest;
         let waiting = self.ids().into_iter().map(async |id| {
@@ -171,7 +171,7 @@ impl Etcd {
         }
     }
 
-    /// Asks a member, and says in words what was wrong.
+    /// Sends a request to a member. Errors are returned as text.
     async fn ask(
         &self,
         id: usize,
@@ -201,7 +201,7 @@ impl Etcd {
         })
     }
 
-    /// The hash of all that a member holds.
+    /// The hash of a member's data.
     async fn hash(&self, id: usize) -> Result<Json, String> {
         let mut problem = String::new();
         for path in HASH_PATHS {
@@ -213,7 +213,7 @@ impl Etcd {
         Err(problem)
     }
 
-    /// Whether all members hold the same, or how not.
+    /// Checks that all members have the same revision and hash.
     async fn same(&self) -> Result<(), String> {
         let mut hashes = Vec::new();
         for id in self.ids() {
@@ -236,7 +236,7 @@ fn range_request(key: &str, serializable: bool) -> Json {
     json!({"key": STANDARD.encode(key), "serializable": serializable})
 }
 
-/// The numbers that a range's answer holds; what is none is told as it is damaged.
+/// Parses the values in a Range response as integers. A corrupt value becomes a number that no client writes.
 fn values(answer: &Json) -> Vec<i64> {
     let rows = answer["kvs"].as_array().into_iter().flatten();
     let value = |row: &Json| STANDARD.decode(row["value"].as_str().unwrap_or_default());
@@ -244,7 +244,7 @@ fn values(answer: &Json) -> Vec<i64> {
         .collect()
 }
 
-/// What a failed call was. A write that was refused may have been proposed before.
+/// Classifies a failed call. A rejected write may already have been proposed.
 fn failed(error: &HttpError) -> Answer {
     let (came_to, problem) = match error {
         HttpError::Status { body, .. } => {
@@ -349,7 +349,7 @@ impl Target for Etcd {
 
     async fn close(&self) {
         for node in &self.nodes {
-            // A process that cannot be killed ends with this one.
+            // If the kill fails, the member dies when this process exits.
             let _ = node.lock().await.kill().await;
         }
         self.hosts.close().await;

@@ -1,4 +1,4 @@
-//! The report as files: the page, its pictures as SVG, and its numbers as CSV.
+//! Writes the report's files: the HTML page, its charts as SVG, and its data as CSV.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use super::results::{Comparison, Part};
 use super::sample::Side;
 use crate::error::LabError;
 
-/// Writes `report.html` of one or more comparisons into a folder, with pictures and tables beside it.
+/// Writes `report.html` for one or more comparisons into `dir`, together with the SVG and CSV files.
 ///
 /// # Errors
 ///
@@ -32,7 +32,7 @@ pub fn write_report(
         })
 }
 
-/// Lines for each store, level and side.
+/// Builds a CSV table with rows for each store, level and side.
 fn table(stores: &[&Comparison], heads: &str, lines: fn(&Part) -> Vec<String>) -> String {
     let mut text = format!("store,cut,operation,level,side,{heads}\n");
     for store in stores {

@@ -1,4 +1,4 @@
-//! HTTP to one address of the lab's own nodes: a page, or a call with JSON.
+//! A minimal HTTP client for one of the lab's nodes: GET a page, or POST JSON.
 
 use std::net::SocketAddr;
 
@@ -10,32 +10,32 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::Value as Json;
 use thiserror::Error as ThisError;
 
-/// Longest answer that is read.
+/// Maximum size of a response body.
 const ANSWER_MAX_BYTES: usize = 16 << 20;
 
-/// Why there is no answer.
+/// A failed HTTP request.
 #[derive(Debug, ThisError)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub(super) enum HttpError {
-    /// Nobody listens, the connection broke, or it is not HTTP.
+    /// The connection was refused or broke, or the peer does not speak HTTP.
     #[error("no answer")]
     Silent(#[source] Error),
-    /// The answer is too long, or was cut off.
+    /// The response body is too long or truncated.
     #[error("the answer cannot be read: {0}")]
     Body(String),
-    /// The request cannot be written.
+    /// The request cannot be built.
     #[error("no such request")]
     Request(#[source] hyper::http::Error),
-    /// It answered, with another status than 200.
+    /// The response has a status other than 200.
     #[error("status {status}: {body}")]
     Status {
         status: u16,
-        /// What it said beside it.
+        /// The response body.
         body: String,
     },
 }
 
-/// A way to one address.
+/// An HTTP client for one address.
 pub(super) struct Http {
     address: SocketAddr,
     client: Client<HttpConnector, Full<Bytes>>,
@@ -44,22 +44,22 @@ pub(super) struct Http {
 impl Http {
     pub(super) fn new(address: SocketAddr) -> Self {
         let mut connector = HttpConnector::new();
-        // Small messages would wait for company, which is only slow.
+        // Disable Nagle's algorithm, which would only add latency.
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
-            // What the node may have done is not asked for again.
+            // Do not retry a request that the node may already have executed.
             .retry_canceled_requests(false)
             .build(connector);
         Self { address, client }
     }
 
-    /// The text of a page.
+    /// Sends a GET request and returns the body as text.
     pub(super) async fn get(&self, path: &str) -> Result<String, HttpError> {
         let answer = self.send(Method::GET, path, Bytes::new()).await?;
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// What a call with JSON answers.
+    /// Sends a POST request with a JSON body and parses the JSON response.
     pub(super) async fn post(&self, path: &str, asked: &Json) -> Result<Json, HttpError> {
         let answer = self.send(Method::POST, path, asked.to_string().into());
         serde_json::from_slice(&answer.await?).map_err(|error| HttpError::Body(error.to_string()))
@@ -104,7 +104,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let http = Http::new(listener.local_addr().unwrap());
         let serving = tokio::spawn(async move {
-            // One connection alone: a second one would never be taken.
+            // Accept only one connection, so that the client must reuse it.
             let (mut stream, _) = listener.accept().await.unwrap();
             let answers = [
                 "HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n{\"a\":1}",

@@ -1,5 +1,6 @@
-//! The clients: for each level and side a stream of calls at a steady rate, whether those before
-//! were answered or not, so that a store that stalls cannot slow down what it is measured with.
+//! The load generator: one stream of calls per level and side, at a fixed rate. It is open-loop: calls
+//! start whether or not earlier ones have completed, so a stalled store cannot slow down the
+//! measurement.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,26 +20,26 @@ use super::target::{Call, Target};
 use crate::error::LabError;
 use crate::random::Random;
 
-/// Keys that each stream of writes has for itself.
+/// The number of private keys of each write stream.
 const OWN_KEYS: usize = 2;
-/// Of so many writes in a hundred the key is shared with the other side.
+/// The percentage of writes that go to a key shared with the other side.
 const SHARED_PERCENT: usize = 25;
-/// A shared key is written for so long, and then left for a new one.
+/// How long a shared key is used before it is replaced by a new one.
 const ROUND: Duration = Duration::from_secs(2);
-/// Calls of one stream under way; with more of them the store would be flooded by its own delay.
+/// Maximum calls in flight per stream, so that a slow store is not flooded.
 const UNDER_WAY_MAX: usize = 256;
 
-/// What all streams share.
+/// The state shared by all streams.
 pub(crate) struct Load {
     pub(crate) target: Arc<dyn Target>,
     pub(crate) sides: Sides,
-    /// When what counts begins.
+    /// The end of the warm-up, when measurement starts.
     epoch: Instant,
     values: AtomicI64,
     tape: Mutex<Tape>,
 }
 
-/// Calls that have ended, here and in a file, where they stay if the lab does not live to its end.
+/// Completed calls, kept in memory and also written to a file in case the lab dies.
 struct Tape {
     samples: Vec<Sample>,
     file: File,
@@ -46,7 +47,7 @@ struct Tape {
 }
 
 impl Tape {
-    /// One call a line.
+    /// Records a call as one JSON line.
     fn write(&mut self, sample: Sample) {
         let line = json!({
             "probe": sample.probe,
@@ -69,7 +70,7 @@ impl Tape {
 }
 
 impl Load {
-    /// The clients of a run; what counts begins after some time in which all warm up.
+    /// Creates the load for a run. Measurement starts after `warm_up`.
     pub(crate) fn new(
         target: Arc<dyn Target>,
         sides: Sides,
@@ -89,7 +90,7 @@ impl Load {
         })
     }
 
-    /// Now.
+    /// The current time, relative to the start of measurement.
     pub(crate) fn now(&self) -> Moment {
         let now = Instant::now();
         match now.checked_duration_since(self.epoch) {
@@ -98,8 +99,7 @@ impl Load {
         }
     }
 
-    /// All calls that have ended, in the order in which they began; or why not all of them are in
-    /// the file.
+    /// Returns all completed calls in order of their start, or the error if writing the file failed.
     pub(crate) fn take_samples(&self) -> Result<Vec<Sample>, io::Error> {
         let mut tape = self.tape.lock().expect("nobody panics while recording");
         if let Some(error) = tape.failed.take() {
@@ -131,19 +131,19 @@ impl Load {
     }
 }
 
-/// One level on one side.
+/// The calls of one level on one side.
 struct Stream {
     load: Arc<Load>,
     probe: usize,
     side: Side,
     random: Random,
-    /// Streams of writes that reads look at.
+    /// The write probes whose keys are read.
     shown: Vec<usize>,
-    /// Calls so far.
+    /// The number of calls so far.
     turn: usize,
 }
 
-/// Starts all streams; they end when it is over.
+/// Starts all streams. They stop when `over` becomes true.
 pub(crate) fn start(
     load: &Arc<Load>,
     rate_per_second: f64,
@@ -177,7 +177,7 @@ pub(crate) fn start(
 impl Stream {
     async fn run(mut self, pause: Duration, mut over: watch::Receiver<bool>) {
         let mut calls = JoinSet::new();
-        // Streams do not call all at the same moment.
+        // Stagger the streams so that they do not all call at once.
         let mut due = Instant::now() + self.random.between(Duration::ZERO, pause);
         loop {
             let ended = tokio::time::timeout_at(due.into(), over.wait_for(|over| *over));
@@ -191,7 +191,7 @@ impl Stream {
             }
             due += pause;
         }
-        // A call that has begun is ended: it has a time-out.
+        // Wait for the calls in flight; each has a timeout.
         calls.join_all().await;
     }
 
@@ -201,7 +201,7 @@ impl Stream {
         let kinds = self.shown.len() * Side::BOTH.len();
         let turn = self.turn;
         self.turn += 1;
-        // Each node comes to each kind of key.
+        // Rotate so that every node gets every kind of key.
         let node = nodes[(turn + turn / kinds) % nodes.len()];
         let (key, value) = match act {
             Act::Read => (self.key_to_read(turn), None),
@@ -220,7 +220,7 @@ impl Stream {
         (call, key)
     }
 
-    /// A key of each side and store in turn: within a few calls all are looked at.
+    /// Cycles through the keys of each side and store, so that a few calls cover all of them.
     fn key_to_read(&mut self, turn: usize) -> Key {
         Key::Own {
             probe: self.shown[turn % self.shown.len()],
@@ -233,7 +233,7 @@ impl Stream {
         let probe = self.probe;
         if self.random.percent(SHARED_PERCENT) {
             let rounds = Moment::after(ROUND).0;
-            // All that warms up is one round.
+            // The whole warm-up counts as one round.
             let round = usize::try_from(self.load.now().0.div_euclid(rounds) + 1).unwrap_or(0);
             return Key::Shared { probe, round };
         }

@@ -1,10 +1,10 @@
-//! The availability lab: the same clients on both sides of one cut, at every level at once.
+//! Measures availability during a partition, with the same load on both sides at every level.
 //!
-//! [`compare`] is one run: whole for a while, cut in two, whole again. Each level has its own
-//! stream of calls on each side ([`probe`]), and each call is a [`sample`]. What they come to is
-//! plain code over these values: `staleness` (what was lost, how old a read was), `statistics`
-//! (the numbers), `page` (the pictures). Stores are behind `target`; nothing else knows which one
-//! it is. Correctness through arbitrary faults is not looked at here: that is `quorate jepsen run`.
+//! [`compare`] performs one run in three phases: healthy, partitioned (the "cut"), and healed. Each
+//! level has its own stream of calls on each side ([`probe`]), and each call yields a [`sample`]. The
+//! analysis is pure code over the samples: `staleness` (lost writes and stale reads), `statistics`
+//! (metrics) and `page` (charts). The `target` trait hides which store is under test. Correctness under
+//! arbitrary faults is tested by `quorate jepsen run` instead.
 
 mod etcd;
 mod files;

@@ -1,4 +1,4 @@
-//! What a comparison is to do, checked before anything is started.
+//! The options of a comparison, validated before anything starts.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -11,43 +11,43 @@ use crate::error::LabError;
 use crate::hosts::HostsKind;
 use crate::plan::NODES_MAX;
 
-/// Longest phase of a comparison.
+/// Maximum duration of a phase.
 const PHASE_MAX: Duration = Duration::from_secs(3600);
-/// Shortest time in which something can be seen.
+/// Minimum duration of a phase that still gives useful results.
 const PHASE_MIN: Duration = Duration::from_secs(1);
-/// Shortest and longest time that a call may take.
+/// The minimum and maximum call timeout.
 const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
 const RATE_MAX: f64 = 20_000.0;
-/// The program's name where it is looked for.
+/// The name of etcd's binary in PATH.
 const ETCD: &str = "etcd";
 const ETCD_HINT: &str = "name the program with --etcd-binary FILE or ETCD=FILE, or have it in PATH: \
      your system's package (on Debian etcd-server), a release of etcd, or \
      `tests/side-by-side/run etcd`, which builds one from Go modules";
 
-/// Which store is looked at.
+/// The store under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetKind {
     /// Quorate, at all its levels.
     Quorate,
-    /// etcd, for the operations that it has.
+    /// etcd, with the operations that it supports.
     Etcd,
 }
 
-/// How the nodes are cut in two.
+/// The shape of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutShape {
-    /// Two sides that are as large as each other, or nearly.
+    /// Two sides of equal or nearly equal size.
     Halves,
-    /// The leader apart from all others.
+    /// The leader is isolated from all other nodes.
     Leader,
 }
 
-/// On which side the leader is when it is cut.
+/// The side that the leader is on when the partition starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderSide {
-    /// With the majority, which goes on.
+    /// The majority side, which keeps serving.
     Majority,
-    /// With the minority: the others have to elect one first.
+    /// The minority side, so the majority must first elect a new leader.
     Minority,
 }
 
@@ -70,7 +70,7 @@ impl TargetKind {
 }
 
 impl CutShape {
-    /// As it is typed.
+    /// Its name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Halves => "halves",
@@ -80,7 +80,7 @@ impl CutShape {
 }
 
 impl LeaderSide {
-    /// As it is typed.
+    /// Its name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Majority => "majority",
@@ -122,68 +122,68 @@ impl FromStr for LeaderSide {
     }
 }
 
-/// What can be asked for.
+/// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct CompareOptions {
-    /// Which store.
+    /// The store under test.
     pub target: TargetKind,
-    /// etcd's program; none: it is looked for.
+    /// The path of etcd's binary; `None` searches PATH.
     pub etcd_binary: Option<PathBuf>,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Replicas of the keys; none: 3 of Quorate, all of etcd.
+    /// The replication factor; `None` means 3 for Quorate and all nodes for etcd.
     pub replication: Option<u8>,
-    /// How they are cut in two.
+    /// The shape of the partition.
     pub cut: CutShape,
-    /// Where the leader is then.
+    /// The side that the leader is on.
     pub leader: LeaderSide,
-    /// How long all is whole before.
+    /// How long the load runs before the partition.
     pub before: Duration,
-    /// How long it is cut.
+    /// How long the partition lasts.
     pub cut_time: Duration,
-    /// How long calls go on after the heal.
+    /// How long the load continues after the heal.
     pub after: Duration,
-    /// Calls a second, all levels and both sides together.
+    /// Total calls per second, across all levels and both sides.
     pub rate_per_second: f64,
-    /// How long a call may take.
+    /// The timeout of each call.
     pub timeout: Duration,
-    /// Which choices are made.
+    /// The RNG seed.
     pub seed: u64,
-    /// Where nodes live; none: namespaces where they can be had, else proxies.
+    /// How nodes are hosted; `None` uses namespaces if available, otherwise proxies.
     pub hosts: Option<HostsKind>,
-    /// Folder of all that the run leaves.
+    /// The run's output directory.
     pub dir: PathBuf,
-    /// The program whose `server` command is a node.
+    /// The binary whose `server` command runs a node.
     pub program: PathBuf,
-    /// Keep the nodes' data also where all went well.
+    /// Keep the nodes' data even if the run passes.
     pub keep_data: bool,
-    /// Results of earlier comparisons that the report is to show beside this one's.
+    /// Result files of earlier comparisons to include in the report.
     pub beside: Vec<PathBuf>,
 }
 
-/// A comparison that can be done.
+/// A validated comparison.
 #[derive(Clone, Debug)]
 pub struct ComparePlan {
     pub(crate) options: CompareOptions,
     pub(crate) hosts: HostsKind,
     pub(crate) replication: u8,
-    /// The program of a node.
+    /// The binary that nodes run.
     pub(crate) program: PathBuf,
-    /// Earlier comparisons.
+    /// Earlier comparisons to include in the report.
     pub(crate) beside: Vec<Comparison>,
 }
 
 impl ComparePlan {
-    /// The earlier comparisons that its report shows too.
+    /// The earlier comparisons to include in the report.
     pub fn beside(&self) -> &[Comparison] {
         &self.beside
     }
 
-    /// Checks what can be checked before anything is started.
+    /// Validates the options without starting anything.
     ///
     /// # Errors
     ///
-    /// [`LabError::Refused`] names what does not fit.
+    /// [`LabError::Refused`] describes the invalid option.
     pub async fn new(options: CompareOptions) -> Result<Self, LabError> {
         let nodes = options.nodes;
         if !(3..=NODES_MAX).contains(&nodes) {
@@ -246,12 +246,12 @@ impl ComparePlan {
         })
     }
 
-    /// How long it is before, cut and after, all together.
+    /// The total duration of the three phases.
     pub fn load_time(&self) -> Duration {
         self.options.before + self.options.cut_time + self.options.after
     }
 
-    /// The command that does the same again.
+    /// The command line that repeats this comparison.
     pub(crate) fn command(&self) -> String {
         let options = &self.options;
         format!(
@@ -282,7 +282,7 @@ fn within(flag: &str, time: Duration, least: Duration, most: Duration) -> Result
     Err(LabError::refused(what, ""))
 }
 
-/// What an earlier comparison came to.
+/// Loads the results of an earlier comparison.
 fn earlier(path: &Path) -> Result<Comparison, LabError> {
     let text = std::fs::read_to_string(path).map_err(|error| LabError::file(path, error))?;
     Comparison::parse(&text).map_err(|problem| {
@@ -295,7 +295,7 @@ fn etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
     match hosts {
         HostsKind::Netns => Ok(()),
         HostsKind::Proxy => {
-            // A relay for each pair would be another address of the same member for each peer.
+            // With one proxy per pair, each peer would need a different address for the same member.
             let what = "members of etcd are known by one address each, so relays cannot be put between them";
             let hint = "it takes --hosts netns: Linux, root, `ip` (iproute2) and `nft` (nftables)";
             Err(LabError::refused(what, hint))
@@ -303,7 +303,7 @@ fn etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
     }
 }
 
-/// The program that was named, or the first in PATH.
+/// Returns the given etcd binary, or the first one in PATH.
 fn etcd_program(named: Option<&Path>) -> Result<PathBuf, LabError> {
     if let Some(path) = named {
         let path = std::path::absolute(path).map_err(|error| LabError::file(path, error))?;

@@ -1,10 +1,10 @@
-//! A level that is watched: one stream of calls on each side.
+//! A probe is a level under measurement, with one stream of calls on each side.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a stream does.
+/// Whether a stream reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Act {
@@ -21,23 +21,23 @@ impl fmt::Display for Act {
     }
 }
 
-/// What is promised of a read's age; what breaks it is told.
+/// A read level's staleness guarantee. Violations are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgePromise {
-    /// Nothing.
+    /// No guarantee.
     None,
-    /// Nothing that the log had acknowledged is missing.
+    /// Reads see every acknowledged strong write.
     Fresh,
-    /// Nothing that it had acknowledged longer ago than this, in milliseconds, is missing.
+    /// Reads see every strong write acknowledged more than `age_ms` milliseconds earlier.
     Bounded { age_ms: u64 },
 }
 
-/// Whose writes a read looks at.
+/// The store whose writes a read is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plane {
-    /// Those that a majority decides.
+    /// Writes that a majority commits.
     Strong,
-    /// Those that any node takes.
+    /// Writes that any node accepts.
     Eventual,
 }
 
@@ -45,11 +45,11 @@ pub(crate) enum Plane {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Probe {
     pub(crate) act: Act,
-    /// The level as it is written.
+    /// The level in its text form.
     pub(crate) level: String,
-    /// Of reads.
+    /// For reads: the staleness guarantee.
     pub(crate) promise: AgePromise,
-    /// Of writes: reads look at what this stream writes, as the state of this store.
+    /// For writes: if set, reads use this stream's keys to measure staleness against this store.
     pub(crate) shows: Option<Plane>,
 }
 

@@ -1,4 +1,4 @@
-//! Quorate under comparison: which levels, and how each is asked for.
+//! Quorate as a comparison target: the levels to measure, and how to call each.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -26,16 +26,16 @@ use crate::run::make_keyspace;
 use crate::workload::KEYSPACE;
 
 const BOUND_MS: u64 = 5_000;
-/// The last reads have all the time they need.
+/// A generous timeout for the final reads.
 const LAST_MAX: Duration = Duration::from_secs(30);
 const METRICS_MAX: Duration = Duration::from_secs(5);
-/// What nodes count of what they move to come together, by its name in the results.
+/// The metrics that count repair traffic, each with its name in the results.
 const REPAIRS: [(&str, &str); 2] = [
     ("repair of differences", "quorate_repair_bytes_total"),
     ("hand-over of hints", "quorate_hint_bytes_handed_over_total"),
 ];
 
-/// Reads, and what each promises of age.
+/// The read levels and their staleness guarantees.
 const READS: [(&str, AgePromise); 8] = [
     ("linearizable", AgePromise::Fresh),
     ("bounded:5s", AgePromise::Bounded { age_ms: BOUND_MS }),
@@ -47,7 +47,7 @@ const READS: [(&str, AgePromise); 8] = [
     ("linearizable@200ms > eventual:one", AgePromise::None),
 ];
 
-/// Writes, and whether reads look at them.
+/// The write levels, and the store that each represents if reads use its keys.
 const WRITES: [(&str, Option<Plane>); 7] = [
     ("linearizable", Some(Plane::Strong)),
     ("eventual:one", Some(Plane::Eventual)),
@@ -58,21 +58,21 @@ const WRITES: [(&str, Option<Plane>); 7] = [
     ("linearizable@200ms > eventual:one", None),
 ];
 
-/// A cluster that runs.
+/// A running Quorate cluster.
 pub(crate) struct Quorate {
     cluster: Cluster,
     probes: Vec<Probe>,
     ladders: Vec<Ladder>,
-    /// By node: those that are measured, and those of the last reads, which have their time.
+    /// One client per node for measured calls. `readers` have a longer timeout, for the final reads.
     clients: Vec<Client>,
     readers: Vec<Client>,
     metrics: Vec<Http>,
-    /// Sessions of each side that are not in use: a session does one thing at a time.
+    /// Each side's idle session tokens. A session makes one call at a time.
     sessions: [Mutex<Vec<Bytes>>; 2],
     replication: usize,
 }
 
-/// How the nodes are reached.
+/// The clients for each node.
 struct Ways {
     clients: Vec<Client>,
     readers: Vec<Client>,
@@ -80,7 +80,7 @@ struct Ways {
 }
 
 impl Quorate {
-    /// Starts the nodes, and makes the keyspace.
+    /// Starts the nodes and creates the keyspace.
     pub(crate) async fn start(plan: &ComparePlan) -> Result<Self, LabError> {
         let options = &plan.options;
         let cluster =
@@ -190,7 +190,7 @@ impl Quorate {
     }
 }
 
-/// What a failed call was: told, or not answered in time.
+/// Classifies a failed call as rejected or unanswered.
 fn failed(error: &ClientError) -> Answer {
     let came_to = match error {
         ClientError::Lost(_) => End::Silent,
@@ -204,7 +204,7 @@ fn failed(error: &ClientError) -> Answer {
     Answer::failed(came_to, may_apply, problem(error))
 }
 
-/// The samples of one counter in a page of metrics, whatever their labels, together.
+/// Sums a counter's samples across all labels in a metrics page.
 fn counted(page: &str, name: &str) -> u64 {
     let of_name = |line: &&str| {
         let rest = line.strip_prefix(name);
@@ -291,7 +291,7 @@ impl Target for Quorate {
     async fn repaired(&self) -> BTreeMap<String, u64> {
         let mut bytes: BTreeMap<String, u64> = BTreeMap::new();
         for node in &self.metrics {
-            // A node that does not tell has been told of by its calls.
+            // Ignore a node that does not respond: its failed calls already show that.
             let page = tokio::time::timeout(METRICS_MAX, node.get("/metrics")).await;
             let page = page.ok().and_then(Result::ok).unwrap_or_default();
             for (what, counter) in REPAIRS {

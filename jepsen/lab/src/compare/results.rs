@@ -1,5 +1,5 @@
-//! What a comparison came to, as plain values: `results.json` is this, and the report is drawn of
-//! nothing else.
+//! The results of a comparison as plain data. They are serialized as `results.json`, and are the
+//! report's only input.
 
 use std::collections::BTreeMap;
 
@@ -8,110 +8,109 @@ use serde::{Deserialize, Serialize};
 use super::probe::Act;
 use crate::results::Outcome;
 
-/// The form of `results.json`; another one is not read.
+/// The format version of `results.json`. Other versions are rejected.
 pub(crate) const FORMAT: u32 = 1;
 
-/// All that is known of a comparison.
+/// The complete results of a comparison.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Comparison {
     pub(crate) format: u32,
     pub(crate) outcome: String,
-    /// What is wrong with the store.
+    /// The guarantees that the store violated.
     pub(crate) breaches: Vec<String>,
-    /// Why the run does not tell.
+    /// The reasons why the run is inconclusive.
     pub(crate) doubts: Vec<String>,
     pub(crate) setup: Setup,
     pub(crate) cut: CutTold,
-    /// Levels, reads first; each with the majority's side, then the minority's.
+    /// One row per level, reads first. Each has the majority side, then the minority side.
     pub(crate) rows: Vec<Row>,
     pub(crate) ledger: LedgerTold,
     pub(crate) repair: Repair,
-    /// After the heal: how long until all nodes served by themselves and held the same; none: it
-    /// was not waited for, or did not come.
+    /// How long the nodes took to serve and converge after the load ended; `None` if they did not, or
+    /// the run did not wait.
     pub(crate) recovered_ms: Option<f64>,
 }
 
-/// What was run.
+/// The configuration of the run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Setup {
-    /// The store, with its version where it has one.
+    /// The store's name, with its version if known.
     pub(crate) target: String,
     pub(crate) nodes: usize,
     pub(crate) replication: usize,
     pub(crate) hosts: String,
     pub(crate) seed: u64,
     pub(crate) rate_per_second: f64,
-    /// A call that is not answered within this has failed.
+    /// A call without a response within this time counts as failed.
     pub(crate) timeout_ms: u64,
-    /// What the numbers must be read with.
+    /// Caveats for interpreting the numbers.
     pub(crate) remarks: Vec<String>,
-    /// The command that does the same again.
+    /// The command line that repeats the run.
     pub(crate) command: String,
     pub(crate) took_ms: u64,
 }
 
-/// The cut, and the time around it, in milliseconds since what counts began.
+/// The partition. Times are in milliseconds since the start of measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CutTold {
     pub(crate) begin_ms: f64,
     pub(crate) end_ms: f64,
     pub(crate) whole_ms: f64,
-    /// Nodes of the side with the majority, then of the other.
+    /// The nodes of the majority side, then those of the minority side.
     pub(crate) sides: [Vec<usize>; 2],
     pub(crate) primaries: Vec<usize>,
-    /// Who led when it was cut.
+    /// The leader when the partition started.
     pub(crate) leader: Option<usize>,
-    /// How it is known to have happened.
+    /// Evidence that the partition took effect.
     pub(crate) proof: Option<String>,
 }
 
-/// One level.
+/// The results of one level.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) act: Act,
     pub(crate) level: String,
-    /// Rungs of its ladder.
+    /// The number of rungs in its ladder.
     pub(crate) rungs: usize,
     pub(crate) sides: [Part; 2],
-    /// Of writes.
+    /// Set for write levels only.
     pub(crate) written: Option<WrittenTold>,
 }
 
-/// What became of one level's writes.
+/// The outcome of one level's writes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WrittenTold {
     pub(crate) acknowledged: usize,
     pub(crate) lost: usize,
     /// Keys that both sides wrote.
     pub(crate) contended_keys: usize,
-    /// Of these, those that had several values in the end.
+    /// The contended keys that had several values at the end.
     pub(crate) conflicts: usize,
 }
 
-/// One level on one side.
+/// The results of one level on one side.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Part {
-    /// Before, during and after the cut.
+    /// Before, during and after the partition.
     pub(crate) phases: [Phase; 3],
-    /// From the cut, from the heal, to the end of the first call that began after it and was
-    /// served; none: there was none.
+    /// The time from the start of the partition (and, below, from the heal) until the first call
+    /// started after it was served; `None` if none was.
     pub(crate) first_after_cut_ms: Option<f64>,
     pub(crate) first_after_heal_ms: Option<f64>,
-    /// The longest stretch of the cut in which no call was served.
+    /// The longest interval during the partition in which no call was served.
     pub(crate) silence_ms: f64,
-    /// Of reads, in all phases: behind writes that a majority decides, and behind those that any
-    /// node takes.
+    /// For reads, over all phases: staleness against strong writes, then against eventual writes.
     pub(crate) behind: [Option<BehindTold>; 2],
-    /// What was the matter with calls that were not served.
+    /// The number of unserved calls by error.
     pub(crate) problems: BTreeMap<String, u64>,
     pub(crate) course: Course,
 }
 
-/// What calls of one phase came to. Latencies are those of calls that were served.
+/// The call statistics of one phase. Latencies cover served calls only.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Phase {
     pub(crate) calls: u64,
-    /// By rung of the ladder.
+    /// The number of served calls per ladder rung.
     pub(crate) done: Vec<u64>,
     pub(crate) refused: u64,
     pub(crate) silent: u64,
@@ -120,57 +119,57 @@ pub(crate) struct Phase {
 }
 
 impl Phase {
-    /// The share of calls that were served; none if there were none.
+    /// The share of calls that were served; `None` if there were no calls.
     pub(crate) fn served(&self) -> Option<f64> {
         let done: u64 = self.done.iter().sum();
         (self.calls > 0).then(|| done as f64 / self.calls as f64)
     }
 }
 
-/// How far reads were behind.
+/// Staleness statistics for reads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BehindTold {
     pub(crate) reads: u64,
-    /// Reads that were behind at all.
+    /// The number of reads that missed at least one write.
     pub(crate) stale: u64,
     pub(crate) p50_ms: f64,
     pub(crate) max_ms: f64,
     pub(crate) max_versions: usize,
 }
 
-/// Calls over time, by slices of when they began.
+/// A time series of calls, bucketed by start time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Course {
     pub(crate) slice_ms: u64,
-    /// Served on the first rung, and on lower ones.
+    /// Calls served on the first rung. `lower` counts those served on lower rungs.
     pub(crate) done: Vec<u32>,
     pub(crate) lower: Vec<u32>,
     pub(crate) refused: Vec<u32>,
     pub(crate) silent: Vec<u32>,
-    /// Of those that were served.
+    /// Latencies of the served calls.
     pub(crate) p50_ms: Vec<Option<f64>>,
     pub(crate) max_ms: Vec<Option<f64>>,
-    /// The oldest read, behind strong writes and behind eventual ones.
+    /// The maximum staleness against strong writes, then against eventual writes.
     pub(crate) behind_ms: [Vec<Option<f64>>; 2],
 }
 
-/// What was written, and what of it was found in the end.
+/// Totals of the writes and of the final reads that verify them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LedgerTold {
     pub(crate) acknowledged: usize,
     pub(crate) lost: usize,
-    /// Values that were read though nobody wrote them.
+    /// Values that were read but never written.
     pub(crate) from_nowhere: usize,
-    /// Keys that were read in the end, and reads of them.
+    /// The number of keys that got final reads. `last_reads` counts the reads.
     pub(crate) keys: usize,
     pub(crate) last_reads: usize,
     pub(crate) conflicts: usize,
 }
 
-/// What it took to bring both sides together.
+/// The traffic needed to reconcile the two sides.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Repair {
-    /// Bytes by what moved them, from the beginning to the end; empty: the store does not tell.
+    /// Bytes per repair mechanism since the partition started; empty if the store does not report them.
     pub(crate) bytes: BTreeMap<String, u64>,
 }
 
@@ -181,7 +180,7 @@ impl Repair {
 }
 
 impl Comparison {
-    /// What it says of the store.
+    /// The overall outcome of the comparison.
     pub fn outcome(&self) -> Outcome {
         match (self.breaches.is_empty(), self.doubts.is_empty()) {
             (false, _) => Outcome::Broken,
@@ -190,7 +189,7 @@ impl Comparison {
         }
     }
 
-    /// The cut in a few words: how many nodes are on each side, and where the leader is.
+    /// A short description of the partition: the size of each side, and the leader's side.
     pub(crate) fn cut_name(&self) -> String {
         let [majority, minority] = &self.cut.sides;
         let leader = match self.cut.leader {
@@ -201,31 +200,31 @@ impl Comparison {
         format!("{} | {} nodes, {leader}", majority.len(), minority.len())
     }
 
-    /// Store and cut: what tells it from others on a page.
+    /// The store and partition, which identify this comparison on a shared page.
     pub fn name(&self) -> String {
         format!("{}: {}", self.setup.target, self.cut_name())
     }
 
-    /// What is wrong with the store.
+    /// The guarantees that the store violated.
     pub fn breaches(&self) -> &[String] {
         &self.breaches
     }
 
-    /// Why the run does not tell.
+    /// The reasons why the run is inconclusive.
     pub fn doubts(&self) -> &[String] {
         &self.doubts
     }
 
-    /// For programs: `results.json`.
+    /// The contents of `results.json`.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::to_value(self).expect("all of it are plain values with texts as names")
     }
 
-    /// What `results.json` holds.
+    /// Parses the contents of `results.json`.
     ///
     /// # Errors
     ///
-    /// In words: it is not JSON, or not of this form.
+    /// Returns a message if the text is not valid JSON or has a different format.
     pub fn parse(text: &str) -> Result<Self, String> {
         let comparison: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         match comparison.format {

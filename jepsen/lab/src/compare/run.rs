@@ -1,4 +1,4 @@
-//! One comparison, from the first process to the report.
+//! Runs one comparison, from starting the nodes to writing the report.
 
 use std::future::Future;
 use std::pin::pin;
@@ -24,37 +24,37 @@ use crate::random::Random;
 use crate::results::Outcome;
 use crate::run::{RESULTS, fresh_folder, leave_files};
 
-/// The calls, one a line.
+/// The file that lists each call on one line.
 const SAMPLES: &str = "samples.jsonl";
-/// Connections are made and caches filled before it counts.
+/// Time to open connections and fill caches before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Last reads under way.
+/// Maximum concurrent final reads.
 const LAST_AT_ONCE: usize = 32;
 
-/// What is going on, for whoever waits.
+/// The current stage, for progress reporting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Processes start.
+    /// The nodes are starting.
     Starting,
-    /// Calls are made, and all is whole.
+    /// The load runs on a healthy cluster.
     Before,
-    /// The sides are cut apart.
+    /// The cluster is partitioned.
     Cut,
-    /// They are together again.
+    /// The partition is healed, and the load continues.
     After,
-    /// All come to rest.
+    /// The lab waits for the nodes to converge.
     Recovering,
-    /// What is there is read.
+    /// The final reads are running.
     Reading,
 }
 
-/// Runs a plan until its time is up or `stop` ends, and says what it came to. Leaves a folder with
-/// `samples.jsonl`, `results.json`, `report.html` and the nodes' logs; the nodes' data as well, if
-/// all is not well.
+/// Runs a plan until it finishes or `stop` completes, and returns the results. Writes `samples.jsonl`,
+/// `results.json`, `report.html` and the nodes' logs to the output directory. The nodes' data is kept
+/// if the run does not pass.
 ///
 /// # Errors
 ///
-/// [`LabError`] where the lab itself fails; nothing of it is left running.
+/// Returns [`LabError`] if the lab itself fails. No process is left running.
 pub async fn compare(
     plan: ComparePlan,
     tell: impl Fn(Stage),
@@ -79,21 +79,21 @@ pub async fn compare(
     Ok(comparison)
 }
 
-/// What there is once the work is done.
+/// The raw data collected during a run.
 struct Worked {
     standing: Standing,
     sides: Sides,
     samples: Vec<Sample>,
     cut: Span,
-    /// When calls were no longer made.
+    /// When the load stopped.
     over: Moment,
-    /// What the cut held up.
+    /// How many packets, connections or stream chunks the partition blocked.
     held: u64,
     repair: Repair,
-    /// None: it was interrupted before.
+    /// `None` if the run was interrupted first.
     recovered: Option<Result<Duration, Vec<String>>>,
     last: Vec<LastRead>,
-    /// Last reads that failed.
+    /// The errors of failed final reads.
     unread: Vec<String>,
 }
 
@@ -114,7 +114,7 @@ async fn work(
     let streams = load::start(&load, options.rate_per_second, options.seed, &over);
     tell(Stage::Before);
     let mut worked = Worked {
-        // Who leads may have changed since, and is told as it was when it was cut.
+        // The leader may change; it is looked up again just before the partition.
         standing,
         sides,
         samples: Vec::new(),
@@ -170,7 +170,7 @@ async fn work(
     Ok(worked)
 }
 
-/// Cuts the sides apart, waits, and heals. What counts as cut lies wholly within.
+/// Partitions the cluster, waits, and heals it. The recorded interval lies within the real partition.
 async fn through_the_cut(
     plan: &ComparePlan,
     load: &Load,
@@ -181,7 +181,7 @@ async fn through_the_cut(
     if let Ok(Standing { leader, .. }) = target.standing().await {
         worked.standing.leader = leader;
     }
-    // What there is of it already; the difference is told in the end.
+    // Save the counters as a baseline; the results report the difference.
     worked.repair.bytes = target.repaired().await;
     let before = target.hosts().held().await?;
     target.cut(&worked.sides).await?;
@@ -196,7 +196,7 @@ async fn through_the_cut(
     target.heal().await
 }
 
-/// Reads every key at a node of each side, and once as it was decided.
+/// Reads every key locally at one node on each side, and once linearizably.
 async fn last_reads(target: &dyn Target, worked: &mut Worked) {
     let ledger = Ledger::of(&worked.samples);
     let ways = [
@@ -295,7 +295,7 @@ fn cut_told(worked: &Worked) -> CutTold {
     }
 }
 
-/// What is wrong with the store.
+/// Lists the guarantees that the store violated.
 fn breaches(run: &Run<'_>, ledger: &LedgerTold, worked: &Worked) -> Vec<String> {
     let mut breaches = Vec::new();
     if ledger.lost > 0 {
@@ -312,7 +312,7 @@ fn breaches(run: &Run<'_>, ledger: &LedgerTold, worked: &Worked) -> Vec<String> 
     breaches
 }
 
-/// Why the run does not tell.
+/// Lists the reasons why the run is inconclusive.
 fn doubts(worked: &Worked) -> Vec<String> {
     let mut doubts = Vec::new();
     match &worked.recovered {

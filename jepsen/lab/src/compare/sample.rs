@@ -1,42 +1,41 @@
-//! One call as it was made and answered: what all numbers and pictures are made of.
+//! The record of one call and its response. All metrics and charts are derived from these samples.
 
 use std::fmt;
 use std::time::Duration;
 
-/// A moment of the run, in microseconds since what counts began; before that, while all warm up,
-/// below zero.
+/// A time in microseconds since the start of measurement. It is negative during the warm-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Moment(pub(crate) i64);
 
 impl Moment {
-    /// Later than all others.
+    /// Later than every other moment.
     pub(crate) const NEVER: Self = Self(i64::MAX);
 
-    /// So long after the beginning.
+    /// The moment that is `time` after the start of measurement.
     pub(crate) fn after(time: Duration) -> Self {
         Self(i64::try_from(time.as_micros()).unwrap_or(i64::MAX))
     }
 
-    /// From an earlier moment to this one; zero from a later one.
+    /// The time since `earlier`, or zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         let micros = self.0.saturating_sub(earlier.0).max(0);
         Duration::from_micros(micros.unsigned_abs())
     }
 }
 
-/// The sides of the cut.
+/// A side of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Side {
-    /// That which has a majority of what decides.
+    /// The side with a majority of the voters.
     Majority,
-    /// The other one.
+    /// The side without a majority.
     Minority,
 }
 
 impl Side {
     pub(crate) const BOTH: [Self; 2] = [Self::Majority, Self::Minority];
 
-    /// As people read it.
+    /// The display name.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Majority => "majority",
@@ -44,7 +43,7 @@ impl Side {
         }
     }
 
-    /// Its place among both.
+    /// Its index in per-side arrays.
     pub(crate) const fn place(self) -> usize {
         match self {
             Self::Majority => 0,
@@ -56,18 +55,18 @@ impl Side {
 /// A key of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
-    /// Written by one stream of one side alone: how far reads are behind is seen on these.
+    /// Written by a single stream on one side. Used to measure staleness.
     Own {
         probe: usize,
         side: Side,
         number: usize,
     },
-    /// Written by one level's streams of both sides, in one round of time: conflicts are made here.
+    /// Written by one level's streams on both sides during one round. Used to create conflicts.
     Shared { probe: usize, round: usize },
 }
 
 impl Key {
-    /// The stream that writes it.
+    /// The index of the probe that writes it.
     pub(crate) const fn probe(self) -> usize {
         match self {
             Self::Own { probe, .. } | Self::Shared { probe, .. } => probe,
@@ -88,19 +87,19 @@ impl fmt::Display for Key {
     }
 }
 
-/// What became of a call.
+/// The outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     /// Served, at this rung of its ladder.
     Done { rung: u32 },
-    /// The store said that it cannot be served now.
+    /// The store rejected the call.
     Refused,
-    /// There was no answer in time.
+    /// The call got no response in time.
     Silent,
 }
 
 impl End {
-    /// As it is written down.
+    /// Its name in the samples file.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Done { .. } => "done",
@@ -121,22 +120,22 @@ impl End {
 /// One call.
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
-    /// Its stream's level, by place.
+    /// The index of its probe.
     pub(crate) probe: usize,
     pub(crate) side: Side,
-    /// Whom the client spoke to.
+    /// The node that the client called.
     pub(crate) node: usize,
     pub(crate) key: Key,
     pub(crate) begin: Moment,
     pub(crate) end: Moment,
     pub(crate) came_to: End,
-    /// Of a write that was not served: whether it may take effect for all that.
+    /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
-    /// What a write wrote.
+    /// For a write: the value written.
     pub(crate) written: Option<i64>,
-    /// What a read read: all values that stood there.
+    /// For a read: all values returned.
     pub(crate) read: Vec<i64>,
-    /// What was the matter, where it was not served.
+    /// The error, if the call was not served.
     pub(crate) problem: Option<String>,
 }
 
@@ -146,7 +145,7 @@ impl Sample {
     }
 }
 
-/// From one moment to another.
+/// A half-open time interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) begin: Moment,

@@ -1,4 +1,4 @@
-//! Who stands on which side of the cut, as plain values.
+//! Assigns nodes to the sides of the partition. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +8,14 @@ use crate::error::LabError;
 use crate::hosts::Cut;
 use crate::random::Random;
 
-/// Who decides, when the sides are chosen.
+/// The cluster's membership and leader when the sides are chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Standing {
     /// All nodes.
     pub(crate) nodes: Vec<usize>,
-    /// Those whose majority decides.
+    /// The nodes that vote.
     pub(crate) primaries: Vec<usize>,
-    /// The one of them that leads, as far as is known.
+    /// The leader, if known.
     pub(crate) leader: Option<usize>,
 }
 
@@ -34,7 +34,7 @@ impl Sides {
         }
     }
 
-    /// Nobody of one side hears anybody of the other.
+    /// All links between the two sides, in both directions.
     pub(crate) fn cuts(&self) -> BTreeSet<Cut> {
         let pairs = self.majority.iter().flat_map(|one| {
             let others = self.minority.iter();
@@ -45,8 +45,8 @@ impl Sides {
     }
 }
 
-/// Chooses the sides: the smaller one has as many primaries as do not make a majority, and nodes
-/// beside them where there are any.
+/// Chooses the sides. The minority side gets as many primaries as possible without having a majority,
+/// and is filled up with non-primaries if there are any.
 ///
 /// # Errors
 ///
@@ -65,7 +65,7 @@ pub(crate) fn choose(
     let wants_leader = shape == CutShape::Leader || leader_side == LeaderSide::Minority;
     let minority_most = primaries.len().saturating_sub(1) / 2;
     let mut order = random.shuffled(primaries.clone());
-    // The first ones come to the minority.
+    // The first nodes in this order go to the minority side.
     order.sort_by_key(|node| (Some(*node) == standing.leader) != wants_leader);
     let beside = standing.nodes.iter().copied();
     let beside: Vec<usize> = beside.filter(|node| !primaries.contains(node)).collect();

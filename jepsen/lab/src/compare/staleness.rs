@@ -1,8 +1,8 @@
-//! What was acknowledged, key by key: how far a read was behind it, and what the last reads miss.
+//! Tracks acknowledged writes per key, to measure stale reads and find lost writes.
 //!
-//! Only the order of time is used, and only where it is sure: a write is older than another one if
-//! it had ended before the other began. One whose end nobody knows is older than none. So what is
-//! called old or lost here was really so; in doubt it is not.
+//! It uses only definite real-time order: a write is older than another if it ended before the other
+//! began, and a write with an unknown outcome is older than none. The results are therefore
+//! conservative: anything reported as stale or lost really was.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,16 +15,16 @@ struct Written {
     value: i64,
     side: Side,
     begin: Moment,
-    /// When it was acknowledged; [`Moment::NEVER`]: it was not.
+    /// When it was acknowledged, or [`Moment::NEVER`].
     end: Moment,
 }
 
-/// How far a read was behind.
+/// The staleness of one read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Behind {
-    /// Acknowledged writes that it surely missed.
+    /// The number of acknowledged writes that it definitely missed.
     pub(crate) versions: usize,
-    /// How long ago the first of them had been acknowledged.
+    /// The time since the first of them was acknowledged.
     pub(crate) age: Duration,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Behind {
 pub(crate) struct Ledger(BTreeMap<Key, Vec<Written>>);
 
 impl Ledger {
-    /// The ledger of all calls.
+    /// Builds the ledger from all samples.
     pub(crate) fn of(samples: &[Sample]) -> Self {
         let mut ledger = Self::default();
         for sample in samples {
@@ -59,27 +59,27 @@ impl Ledger {
         self.0.get(&key).map_or(&[], Vec::as_slice)
     }
 
-    /// All keys that may hold something.
+    /// All keys that may have a value.
     pub(crate) fn keys(&self) -> Vec<Key> {
         self.0.keys().copied().collect()
     }
 
-    /// The writes of a key that a read found.
+    /// The writes of a key whose values a read returned.
     fn found<'a>(&'a self, key: Key, values: &'a [i64]) -> impl Iterator<Item = &'a Written> {
         let all = self.of_key(key).iter();
         all.filter(|written| values.contains(&written.value))
     }
 
-    /// Values that nobody wrote, or that were refused as without effect.
+    /// Counts values that were never written, or whose write was rejected without effect.
     pub(crate) fn written_by_nobody(&self, key: Key, values: &[i64]) -> usize {
         let known: BTreeSet<i64> = self.of_key(key).iter().map(|one| one.value).collect();
         let unknown = values.iter().filter(|value| !known.contains(value));
         unknown.count()
     }
 
-    /// How far a read that began at this moment was behind what had been acknowledged by then.
+    /// The staleness of a read that started at `begin`, relative to the writes acknowledged by then.
     pub(crate) fn behind(&self, key: Key, values: &[i64], begin: Moment) -> Behind {
-        // The youngest end of what it found: what began after that is younger than all of it.
+        // Writes that began after the latest end of the returned writes are newer than all of them.
         let ends = self.found(key, values).map(|written| written.end);
         let newest = ends.max().unwrap_or(Moment(i64::MIN));
         let missed = self.of_key(key).iter();
@@ -100,9 +100,9 @@ impl Ledger {
         acknowledged.filter(|one| one.end < Moment::NEVER).count()
     }
 
-    /// Acknowledged writes of a key that are neither among the last values, nor can have been
-    /// replaced by one that is: by a younger one whose writer may have heard of them. Across the
-    /// cut nobody hears of anything.
+    /// The acknowledged writes of a key that are not among the final values and cannot have been
+    /// replaced by one. Only a later write that may have seen a write can replace it, which is
+    /// impossible across the partition.
     pub(crate) fn lost(&self, key: Key, last: &[i64], cut: Option<Span>) -> Vec<i64> {
         let there: Vec<&Written> = self.found(key, last).collect();
         let acknowledged = self.of_key(key).iter();
@@ -111,7 +111,7 @@ impl Ledger {
         lost.map(|one| one.value).collect()
     }
 
-    /// Whether both sides had a write of the key acknowledged.
+    /// Whether the key has acknowledged writes from both sides.
     pub(crate) fn is_contended(&self, key: Key) -> bool {
         let acknowledged = self.of_key(key).iter();
         let sides = acknowledged.filter(|one| one.end < Moment::NEVER);
@@ -161,7 +161,7 @@ mod tests {
             write(1, Side::Majority, 0, Some(10)),
             write(2, Side::Majority, 20, Some(30)),
             write(3, Side::Majority, 40, Some(50)),
-            // Nobody knows when it took effect.
+            // This write's outcome is unknown.
             write(4, Side::Majority, 5, None),
         ]);
         let check = |values: &[i64], begin, versions, micros| {
@@ -189,13 +189,13 @@ mod tests {
         ]);
         let lost = |last: &[i64]| ledger.lost(KEY, last, Some(CUT));
         assert_eq!(lost(&[2, 3]), [0; 0]);
-        // The other side cannot have known of it.
+        // The other side cannot have seen it.
         assert_eq!(lost(&[3]), [1, 2]);
         assert_eq!(lost(&[2]), [3]);
-        // Older than what was acknowledged after it.
+        // Write 1 cannot replace write 2, which came after it.
         assert_eq!(lost(&[1, 3]), [2]);
         assert_eq!(lost(&[]), [1, 2, 3]);
-        // Without a cut whoever is youngest may have seen all.
+        // Without a partition, the latest write may have seen all others.
         assert_eq!(ledger.lost(KEY, &[3], None), [0; 0]);
     }
 

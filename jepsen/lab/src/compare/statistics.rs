@@ -1,4 +1,4 @@
-//! From samples to numbers: phases, percentiles, first successes, ages, slices of time.
+//! Computes metrics from samples: phases, percentiles, time to first success, staleness and time series.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use super::results::{BehindTold, Course, Part, Phase, Row, WrittenTold};
 use super::sample::{End, Key, Moment, Sample, Side, Span};
 use super::staleness::{Behind, Ledger};
 
-/// One slice of a course.
+/// The bucket width of a time series.
 const SLICE_MS: u64 = 500;
-/// Age is measured from outside: a read and an acknowledgement that cross on their way are no breach.
+/// Tolerance for staleness, which clients measure: a read and an acknowledgement may cross in flight.
 const AGE_SLACK: Duration = Duration::from_millis(50);
 
-/// A call that is under way at the heal and takes longer than this has waited for it.
+/// A call that is in flight at the heal and takes longer than this is assumed to have waited for it.
 const PROMPT: Duration = Duration::from_millis(50);
 
-/// The values of a key that one last read found.
+/// The values that one final read returned for a key.
 pub(crate) struct LastRead {
     pub(crate) key: Key,
     pub(crate) values: Vec<i64>,
 }
 
-/// All that is counted of a run.
+/// The inputs for a run's statistics.
 pub(crate) struct Run<'a> {
     pub(crate) probes: &'a [Probe],
     pub(crate) rungs: Vec<usize>,
     pub(crate) samples: &'a [Sample],
     pub(crate) ledger: &'a Ledger,
     pub(crate) cut: Span,
-    /// From when on calls count, to when they were made.
+    /// The measured interval: from the end of the warm-up to the end of the load.
     pub(crate) whole: Span,
     pub(crate) last: &'a [LastRead],
 }
 
-/// A read, and how far it was behind.
+/// A read and its staleness.
 struct Aged<'a> {
     sample: &'a Sample,
     plane: Plane,
@@ -44,12 +44,12 @@ struct Aged<'a> {
 }
 
 fn ms(time: Duration) -> f64 {
-    // To a microsecond.
+    // Round to a microsecond.
     (time.as_secs_f64() * 1e6).round() / 1e3
 }
 
 impl Run<'_> {
-    /// All levels.
+    /// Computes one row per level.
     pub(crate) fn rows(&self) -> Vec<Row> {
         let row = |(probe, told): (usize, &Probe)| Row {
             act: told.act,
@@ -61,8 +61,9 @@ impl Run<'_> {
         self.probes.iter().enumerate().map(row).collect()
     }
 
-    /// A call belongs to the phase in which it began; one that was under way when it was cut, to
-    /// the cut. What is served after the heal never counts as served in the cut.
+    /// A call belongs to the phase in which it started, except that one in flight when the partition
+    /// starts belongs to the partition. A call served after the heal never counts as served during the
+    /// partition.
     fn phase_of(&self, sample: &Sample) -> usize {
         match sample {
             sample if sample.end < self.cut.begin => 0,
@@ -72,11 +73,11 @@ impl Run<'_> {
         }
     }
 
-    /// A call that was made in the cut and has waited for its end counts as not answered.
+    /// Counts a call as unanswered if it started during the partition and waited for the heal.
     fn as_counted(&self, sample: &Sample) -> Sample {
         let mut counted = sample.clone();
         let spans_heal = sample.begin < self.cut.end && self.cut.end < sample.end;
-        // A lower rung has waited for the higher ones, and not for the heal.
+        // A call served on a lower rung waited for the higher rungs, not for the heal.
         if spans_heal && sample.came_to.rung() == Some(0) && sample.end.since(sample.begin) > PROMPT
         {
             counted.came_to = End::Silent;
@@ -204,14 +205,14 @@ impl Run<'_> {
         told
     }
 
-    /// Acknowledged writes of a key that any of the last reads lacks.
+    /// The most acknowledged writes of a key that any one final read has lost.
     fn lost(&self, key: Key) -> usize {
         let reads = self.last.iter().filter(|read| read.key == key);
         let lost = reads.map(|read| self.ledger.lost(key, &read.values, Some(self.cut)).len());
         lost.max().unwrap_or(0)
     }
 
-    /// Values that any read found though nobody wrote them.
+    /// Counts values that were read but never written.
     pub(crate) fn written_by_nobody(&self) -> usize {
         let reads = self.samples.iter();
         let during = reads.map(|one| self.ledger.written_by_nobody(one.key, &one.read));
@@ -220,7 +221,7 @@ impl Run<'_> {
         during.chain(last).sum()
     }
 
-    /// Reads that were older than their level lets them be, in words.
+    /// Describes the reads that were staler than their level allows.
     pub(crate) fn broken_promises(&self) -> Vec<String> {
         let mut broken = Vec::new();
         for (place, probe) in self.probes.iter().enumerate() {
@@ -272,7 +273,7 @@ fn phase<'a>(samples: impl Iterator<Item = &'a Sample>, rungs: usize) -> Phase {
     phase
 }
 
-/// The longest stretch without a call that was served, as they ended.
+/// The longest interval within `span` in which no call completed successfully.
 fn silence(samples: &[&Sample], span: Span) -> Duration {
     let done = samples.iter().filter(|sample| sample.is_done());
     let ends = done.map(|sample| sample.end);
@@ -374,7 +375,7 @@ mod tests {
         let minority = Side::Minority;
         let (rows, broken) = rows(
             &[
-                // While all warm up: it does not count.
+                // This call is in the warm-up, so it does not count.
                 call(0, minority, -100, 50, DONE),
                 call(0, minority, 100, 10, DONE),
                 call(0, minority, 990, 100, End::Silent),
@@ -449,7 +450,7 @@ mod tests {
         let both = told(&[last(&[1, 2]), last(&[1, 2])]);
         assert_eq!((both.acknowledged, both.lost), (2, 0));
         assert_eq!((both.contended_keys, both.conflicts), (1, 1));
-        // One of the reads lacks one.
+        // One of the final reads lacks a value.
         let one = told(&[last(&[1, 2]), last(&[2])]);
         assert_eq!(one.lost, 1);
     }

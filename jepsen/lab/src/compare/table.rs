@@ -1,10 +1,10 @@
-//! The table for the terminal, as cells.
+//! Builds the cells of the table that is printed to the terminal.
 
 use super::probe::Act;
 use super::results::{BehindTold, Comparison, Part, Phase, Row, WrittenTold};
 use super::sample::Side;
 
-/// What stands above the columns.
+/// The table's column headings.
 pub const HEADS: [&str; 14] = [
     "call",
     "level",
@@ -32,7 +32,7 @@ account for; CONFLICTS: keys that hold several values in the end, of those that 
 
 const NONE: &str = "-";
 
-/// A time for people, in three digits at most.
+/// Formats a duration with at most three digits.
 pub(crate) fn time(ms: f64) -> String {
     match ms {
         ms if ms < 0.05 => "0".to_owned(),
@@ -43,7 +43,7 @@ pub(crate) fn time(ms: f64) -> String {
     }
 }
 
-/// A share for people: all and nothing are told from nearly all and nearly nothing.
+/// Formats a share as a percentage. Only exactly none or all is shown as 0 % or 100 %.
 pub(crate) fn percent(share: Option<f64>) -> String {
     match share {
         None => NONE.to_owned(),
@@ -66,7 +66,7 @@ impl Comparison {
             .collect()
     }
 
-    /// What stands below the table.
+    /// The summary printed below the table.
     pub fn summary(&self) -> String {
         let (setup, cut, ledger) = (&self.setup, &self.cut, &self.ledger);
         let nodes = |side: Side| {
@@ -114,7 +114,7 @@ impl Comparison {
 fn cells(row: &Row, side: Side) -> Vec<String> {
     let part = &row.sides[side.place()];
     let [before, cut, _] = &part.phases;
-    // Of both sides together, so told once.
+    // These totals cover both sides, so show them only once.
     let written = row.written.as_ref();
     let written = written.filter(|_| side == Side::Majority);
     let conflicts = |told: &WrittenTold| format!("{} of {}", told.conflicts, told.contended_keys);
@@ -136,7 +136,7 @@ fn cells(row: &Row, side: Side) -> Vec<String> {
     ]
 }
 
-/// Of strong writes, and of eventual ones.
+/// Formats a staleness metric against strong writes, then against eventual writes.
 fn behind(act: Act, part: &Part, what: impl Fn(&BehindTold) -> String) -> String {
     let told: Vec<String> = part.behind.iter().flatten().map(what).collect();
     match act {
@@ -146,7 +146,7 @@ fn behind(act: Act, part: &Part, what: impl Fn(&BehindTold) -> String) -> String
     }
 }
 
-/// All calls of a phase in a few words.
+/// A short summary of a phase's calls.
 pub(crate) fn words(phase: &Phase) -> String {
     let served = percent(phase.served());
     let mut words = format!("{served} of {} calls served", phase.calls);

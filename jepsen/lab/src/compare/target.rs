@@ -1,4 +1,4 @@
-//! The seam to a store: what is asked of it, and what the lab does to its nodes.
+//! The interface to a store under comparison: its operations, and control of its nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::hosts::Hosts;
 
 /// One call.
 pub(crate) struct Call {
-    /// The level's place among [`Target::probes`].
+    /// The level's index in [`Target::probes`].
     pub(crate) probe: usize,
     pub(crate) side: Side,
-    /// Whom to ask.
+    /// The node to call.
     pub(crate) node: usize,
     pub(crate) key: String,
-    /// What to write; none: a read.
+    /// The value to write, or `None` for a read.
     pub(crate) value: Option<i64>,
 }
 
-/// What came of a call.
+/// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) came_to: End,
-    /// Of a write that was not served: whether it may take effect for all that.
+    /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
-    /// What a read found.
+    /// The values that a read returned.
     pub(crate) values: Vec<i64>,
-    /// What was the matter, without what differs from call to call.
+    /// The error, without details that vary between calls.
     pub(crate) problem: Option<String>,
 }
 
@@ -55,19 +55,19 @@ impl Answer {
     }
 }
 
-/// How the last reads are made.
+/// The consistency level of a final read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LastLevel {
-    /// What the node itself has.
+    /// The node's local state.
     Local,
-    /// What a majority has decided.
+    /// The committed state, read linearizably.
     Decided,
 }
 
-/// A store that runs.
+/// A running store.
 #[async_trait]
 pub(crate) trait Target: Send + Sync {
-    /// The store, with its version where it has one.
+    /// The store's name, with its version if known.
     fn name(&self) -> String;
 
     /// Its levels, reads first.
@@ -76,34 +76,33 @@ pub(crate) trait Target: Send + Sync {
     /// How many rungs a level's ladder has.
     fn rungs(&self, probe: usize) -> usize;
 
-    /// What the numbers must be read with.
+    /// Caveats for interpreting the numbers.
     fn remarks(&self) -> Vec<String>;
 
     fn hosts(&self) -> &dyn Hosts;
 
-    /// Who decides now.
+    /// The current voters and leader.
     async fn standing(&self) -> Result<Standing, LabError>;
 
-    /// One attempt, and no more.
+    /// Executes a call with a single attempt.
     async fn perform(&self, call: &Call) -> Answer;
 
-    /// All values of a key, once all is whole; or why they cannot be had.
+    /// Reads all values of a key after the cluster has recovered.
     async fn last(&self, node: usize, key: &str, level: LastLevel) -> Result<Vec<i64>, String>;
 
-    /// Bytes that were moved between nodes to bring them together, so far, by what moved them;
-    /// empty where the store does not tell.
+    /// Total bytes transferred so far per repair mechanism; empty if the store does not report them.
     async fn repaired(&self) -> BTreeMap<String, u64>;
 
-    /// Makes all whole.
+    /// Removes all faults.
     async fn heal(&self) -> Result<(), LabError>;
 
-    /// Waits until all nodes serve by themselves and hold the same, and says how long that took.
+    /// Waits until all nodes serve requests and have converged, and returns the time that took.
     async fn recover(&self) -> Result<Duration, Vec<String>>;
 
-    /// Ends all processes, and takes the hosts away.
+    /// Kills all processes and tears down the hosts.
     async fn close(&self);
 
-    /// Cuts the sides apart.
+    /// Partitions the two sides from each other.
     async fn cut(&self, sides: &Sides) -> Result<(), LabError> {
         self.hosts().cut(&sides.cuts()).await
     }

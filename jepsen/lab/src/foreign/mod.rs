@@ -1,7 +1,7 @@
-//! A store that is not ours: how its nodes are started, and how it is spoken to.
+//! Support for third-party stores: starting their nodes and calling them.
 //!
-//! Both are commands of a shell. A node's command runs where the node lives; a client's command is
-//! a program that speaks JSON lines (`program`). What they need to know is in their environment.
+//! Both use shell commands, configured through environment variables. The node command runs on the
+//! node's host. The client command is a program that exchanges JSON lines (see `program`).
 
 mod program;
 
@@ -11,26 +11,26 @@ use crate::error::LabError;
 
 pub(crate) use program::{Answer, Program};
 
-/// The commands of a store.
+/// The shell commands that run a third-party store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignStore {
     /// Starts a node, which serves until it is killed.
     pub node: String,
-    /// Starts a client, which makes one call after the other.
+    /// Starts a client, which makes one call at a time.
     pub client: String,
 }
 
-/// What a node's command is told, beside what all of them are.
+/// The configuration passed to a node's command.
 pub(crate) struct NodeWords {
     pub(crate) node: usize,
     pub(crate) nodes: usize,
-    /// Where it serves clients.
+    /// The address to listen on for clients.
     pub(crate) listen: String,
-    /// Where it serves other nodes.
+    /// The address to listen on for peers.
     pub(crate) peer_listen: String,
-    /// Where it reaches each other node.
+    /// The address at which this node reaches each peer.
     pub(crate) peers: Vec<String>,
-    /// Where it may keep what it keeps.
+    /// The node's data directory.
     pub(crate) dir: String,
 }
 
@@ -48,14 +48,13 @@ impl NodeWords {
     }
 }
 
-/// The arguments of `sh` that run a command as the very process that was started: so it is the
-/// command that is killed and paused, not a shell around it.
+/// The arguments for `sh` that `exec` a command, so that signals reach the command and not a wrapping shell.
 pub(crate) fn shell(command: &str) -> [String; 2] {
     ["-c".to_owned(), format!("exec {command}")]
 }
 
 impl ForeignStore {
-    /// A client that calls at one of the nodes, and knows them all.
+    /// Starts a client that calls the node at `home` and is given all endpoints.
     pub(crate) fn program(&self, home: &str, endpoints: &[String]) -> Result<Program, LabError> {
         let mut command = Command::new("sh");
         command

@@ -1,5 +1,5 @@
-//! A client as a program: a call is a line of JSON on its standard input, what came of it a line
-//! on its standard output.
+//! A client subprocess. It reads each call as a JSON line on standard input and writes the result as a
+//! line on standard output.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::error::LabError;
 
-/// A program that has not answered within this is ended, and its call's outcome is unknown.
+/// The response timeout. After it the program is killed, and the call's outcome is unknown.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// A program that has just been started is given more: interpreters take their time.
+/// A longer timeout for the first response, because interpreters start slowly.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// What came of a call.
+/// The result of a call.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Answer {
-    /// It is done; with what.
+    /// The call succeeded with this value.
     Ok(Json),
-    /// It was not done, and will not be; why, where it says so.
+    /// The call did not take effect and never will. Includes the error, if the client gave one.
     Fail(Option<String>),
-    /// Nobody knows.
+    /// The outcome is unknown.
     Info(String),
 }
 
-/// A program that runs.
+/// A running client process.
 pub(crate) struct Program {
     // Killed when it is dropped.
     _child: Child,
@@ -59,7 +59,7 @@ impl Program {
         })
     }
 
-    /// Makes one call. The second is false if the program is of no use any more.
+    /// Makes one call. The returned flag is false if the process can no longer be used.
     pub(crate) async fn call(&mut self, f: &str, key: i64, value: &Json) -> (Answer, bool) {
         let mut line = json!({"f": f, "key": key, "value": value}).to_string();
         line.push('\n');
@@ -88,7 +88,7 @@ impl Program {
     }
 }
 
-/// What a line says; none: nothing that is known.
+/// Parses a response line. Returns `None` if it is not valid.
 fn answer(line: &str) -> Option<Answer> {
     let said: Json = serde_json::from_str(line).ok()?;
     let error = said.get("error").map(|error| match error {

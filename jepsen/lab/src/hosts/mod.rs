@@ -1,8 +1,8 @@
-//! Where nodes live, and how what they say to each other is cut.
+//! Hosts for nodes, and the network faults between them.
 //!
-//! Two kinds: *netns*, a network namespace for each node on Linux as root, where the kernel drops
-//! packets; and *proxy*, relays in this process on the loopback interface, for any system and any
-//! user. Starting and killing processes is `node`'s business, and the same for both.
+//! There are two kinds. *netns* gives each node a network namespace and lets the kernel drop packets;
+//! it needs Linux and root. *proxy* runs TCP proxies in this process on the loopback interface, and
+//! works on any system without privileges. For both, `node` starts and kills the processes.
 
 mod netns;
 mod proxy;
@@ -21,32 +21,32 @@ use crate::nemesis::Nemesis;
 
 pub use netns::preflight;
 
-/// What one node says no longer reaches another.
+/// A directed link between two nodes, usually one to block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cut {
-    /// Who speaks.
+    /// The sending node.
     pub from: usize,
-    /// Who does not hear it.
+    /// The receiving node.
     pub to: usize,
 }
 
-/// How a way from one node to another is bad, short of being cut.
+/// The degradation of a link that is not fully blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Strain {
-    /// All that is said arrives so much later.
+    /// The fixed delay added to all traffic.
     pub delay: Duration,
-    /// And by up to so much later again, in the same order.
+    /// The maximum additional random delay. Order is preserved.
     pub jitter: Duration,
-    /// No more than this gets through; none: there is no bound.
+    /// The bandwidth limit; `None` means unlimited.
     pub bytes_per_second: Option<u64>,
-    /// So many of a hundred packets are dropped.
+    /// The percentage of packets to drop.
     pub loss_percent: u8,
-    /// Connections are reset.
+    /// Whether connections are reset.
     pub resets: bool,
 }
 
 impl Strain {
-    /// Both at once.
+    /// Combines two degradations.
     pub(crate) fn and(self, other: Self) -> Self {
         let both = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
         Self {
@@ -59,15 +59,15 @@ impl Strain {
     }
 }
 
-/// The strained ways; all others are as good as the machine.
+/// The degraded links. All other links are unaffected.
 pub type Strains = BTreeMap<Cut, Strain>;
 
-/// At which of a node's two ports other nodes reach it.
+/// Which of a node's two ports its peers connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Meet {
-    /// Where clients do.
+    /// The client port.
     WithClients,
-    /// At the second one, which is HTTP's with Quorate.
+    /// The second port, which Quorate uses for HTTP.
     Apart,
 }
 
@@ -76,44 +76,42 @@ pub(crate) enum Meet {
 pub enum HostsKind {
     /// Network namespaces.
     Netns,
-    /// Relays on loopback.
+    /// TCP proxies on the loopback interface.
     Proxy,
 }
 
-/// Nodes are numbered from 1, as the cluster's ids are.
+/// The hosts of a run. Nodes are numbered from 1, like the cluster's node IDs.
 #[async_trait]
 pub trait Hosts: Send + Sync {
-    /// Where a node is told to serve gRPC.
+    /// The address on which a node serves gRPC.
     fn listen(&self, node: usize) -> SocketAddr;
 
-    /// Where a node is told to serve HTTP; or other nodes, if it is none of ours.
+    /// The address on which a node serves HTTP or, for a third-party store, its peers.
     fn http(&self, node: usize) -> SocketAddr;
 
-    /// Where a node dials another one, if not where that listens.
+    /// The address that `from` dials to reach `to`, if it differs from the listen address.
     fn detour(&self, from: usize, to: usize) -> Option<SocketAddr>;
 
-    /// A command that runs a program where the node lives.
+    /// Builds a command that runs a program on the node's host.
     fn command(&self, node: usize, program: &Path) -> Command;
 
-    /// Cuts exactly these from now on; everything else is whole. What clients say is never cut.
+    /// Blocks exactly these links and unblocks all others. Client traffic is never blocked.
     async fn cut(&self, cuts: &BTreeSet<Cut>) -> Result<(), LabError>;
 
-    /// How often something was held up by cuts since the beginning: packets, or connections and
-    /// pieces of streams.
+    /// The total number of packets, or connections and stream chunks, blocked so far.
     async fn held(&self) -> Result<u64, LabError>;
 
-    /// Strains exactly these ways from now on. What this kind of hosts cannot do was refused before.
+    /// Degrades exactly these links. Plan validation has already rejected unsupported faults.
     async fn strain(&self, strains: &Strains) -> Result<(), LabError>;
 
-    /// How often something was strained since the beginning: packets, pieces of streams, or
-    /// connections.
+    /// The total number of packets, stream chunks or connections degraded so far.
     async fn strained(&self) -> Result<u64, LabError>;
 
-    /// Bytes that were sent and have not been taken by their receiver's system: with what was cut
-    /// before they come when the sender's tries again, seconds after all is whole.
+    /// Bytes sent but not yet acknowledged by the receiver's kernel. Data blocked by a partition
+    /// arrives only when the sender retransmits it, which can be seconds after the heal.
     async fn on_their_way(&self) -> Result<u64, LabError>;
 
-    /// Takes everything away that was made for this run.
+    /// Removes everything that was created for this run.
     async fn close(&self);
 }
 
@@ -129,7 +127,7 @@ impl HostsKind {
         }
     }
 
-    /// Where it is of use, and what it can do.
+    /// Describes its requirements and the faults that it supports.
     pub const fn about(self) -> &'static str {
         match self {
             Self::Netns => {
@@ -145,10 +143,10 @@ impl HostsKind {
         }
     }
 
-    /// Whether it can do what a nemesis takes.
+    /// Whether this kind of host supports a nemesis.
     pub(crate) const fn can(self, nemesis: Nemesis) -> bool {
         match self {
-            // The kernels that this runs on have no queue that waits.
+            // The target kernels have no queueing discipline that delays packets.
             Self::Netns => !matches!(nemesis, Nemesis::Delay),
             Self::Proxy => !matches!(nemesis, Nemesis::Loss),
         }
@@ -170,7 +168,7 @@ impl HostsKind {
         ))
     }
 
-    /// The kind that was asked for, if it can be had here and can do it all; else the best that can.
+    /// Validates the requested kind or, if there is none, picks the best one that supports all nemeses.
     pub(crate) async fn choose(asked: Option<Self>, nemeses: &[Nemesis]) -> Result<Self, LabError> {
         match asked {
             Some(Self::Proxy) => Self::Proxy.check(nemeses).map(|()| Self::Proxy),
@@ -194,7 +192,7 @@ impl HostsKind {
         }
     }
 
-    /// Makes hosts for so many nodes, which meet at one of their two ports.
+    /// Creates hosts for `nodes` nodes, whose peers connect to the port selected by `meet`.
     pub(crate) async fn open(self, nodes: usize, meet: Meet) -> Result<Arc<dyn Hosts>, LabError> {
         Ok(match self {
             Self::Netns => Arc::new(netns::Netns::open(nodes).await?),

@@ -1,7 +1,7 @@
-//! A network namespace for each node, all on one bridge; the kernel drops what is cut.
+//! Gives each node a network namespace, all on one bridge. The kernel drops packets on blocked links.
 //!
-//! Everything carries this process's id in its name. What a run that died has left is known by an
-//! id that no process has any more, and removed by the next run; nothing else is touched.
+//! Every name includes this process's ID. The next run removes the leftovers of a dead run, which it
+//! recognizes by an ID that no longer exists. It touches nothing else.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Formatter};
@@ -20,15 +20,15 @@ use crate::error::LabError;
 
 const NAMESPACE_MARK: &str = "quorate-lab-";
 const LINK_MARK: &str = "qlab";
-/// Ports in each namespace, where nobody else listens.
+/// Fixed ports, which are always free inside a namespace.
 const GRPC_PORT: u16 = 7450;
 const HTTP_PORT: u16 = 7451;
-/// The last byte of the bridge's own address, which clients speak from.
+/// The last byte of the bridge's address, which is the clients' source address.
 const BRIDGE_HOST: u8 = 254;
-/// Networks of 256 addresses that are tried before it is given up.
+/// Maximum number of /24 networks to try.
 const NETWORKS_TRIED_MAX: u32 = 64;
 const TABLE: &str = "inet quorate_lab";
-/// Held while namespaces are made.
+/// Held while namespaces are created.
 static OPENING: Mutex<()> = Mutex::const_new(());
 
 /// The namespaces of one run.
@@ -36,15 +36,15 @@ pub(super) struct Netns {
     mark: Mark,
     nodes: usize,
     network: [u8; 3],
-    /// The cuts that are in force.
+    /// The links that are currently blocked.
     cuts: Mutex<BTreeSet<Cut>>,
     strains: Mutex<Strains>,
-    /// Packets dropped by rules that are gone.
+    /// Packets dropped by rules that have since been removed.
     dropped: AtomicU64,
     strained: AtomicU64,
 }
 
-/// The two kinds of rules, each in a chain of its own, so that each counts for itself.
+/// The two kinds of rules. Each has its own chain, so that their counters are separate.
 #[derive(Clone, Copy)]
 enum Chain {
     Cut,
@@ -60,16 +60,16 @@ impl Chain {
     }
 }
 
-/// A limit lets as much through at once as comes within this, milliseconds.
+/// The burst size of a bandwidth limit, in milliseconds of traffic.
 const BURST_MS: u64 = 250;
-/// The smallest that still lets a whole packet through.
+/// The minimum burst size, which still lets a whole packet through.
 const BURST_MIN_BYTES: u64 = 4 << 10;
 
-/// Whether namespaces can be had here.
+/// Checks whether this machine supports network namespaces.
 ///
 /// # Errors
 ///
-/// What is missing, in words.
+/// Returns a description of the missing requirement.
 pub async fn preflight() -> Result<(), String> {
     if !cfg!(target_os = "linux") {
         return Err("this system is not Linux".to_owned());
@@ -92,7 +92,7 @@ pub async fn preflight() -> Result<(), String> {
             .map(|_| ())
             .map_err(|error| told("packet filters", &error)),
     };
-    // If it was not made there is nothing to delete.
+    // This fails harmlessly if the namespace was not created.
     let _ = ip(&["netns", "del", &name]).await;
     result
 }
@@ -110,7 +110,7 @@ fn base_rules() -> String {
     format!("table {TABLE} {{\n{chains}}}\n")
 }
 
-/// What the names of one cluster's namespaces and links go on with: links have 15 characters at most.
+/// The unique part of a cluster's namespace and link names. Link names are limited to 15 characters.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     process: u32,
@@ -134,9 +134,9 @@ impl Display for Mark {
 }
 
 impl Netns {
-    /// Makes a namespace for each of so many nodes.
+    /// Creates a namespace for each node.
     pub(super) async fn open(nodes: usize) -> Result<Self, LabError> {
-        // Two that are opened at once would find the same network free.
+        // Two concurrent calls would pick the same free network.
         let _one_at_a_time = OPENING.lock().await;
         remove_leftovers().await;
         let mark = Mark::next();
@@ -202,7 +202,7 @@ impl Netns {
         self.address(u8::try_from(node).expect("a run has a few nodes"))
     }
 
-    /// Packets that the rules of a chain in a namespace have struck.
+    /// Counts the packets that matched the rules of a chain in a node's namespace.
     async fn struck_at(&self, node: usize, chain: Chain) -> Result<u64, LabError> {
         let list = ["nft", "list", "chain", "inet", "quorate_lab", chain.name()];
         let text = in_namespace(&self.namespace(node), &list, "").await?;
@@ -211,7 +211,8 @@ impl Netns {
         Ok(counted.filter_map(|pair| pair[1].parse::<u64>().ok()).sum())
     }
 
-    /// Has a chain of a namespace hold exactly these, each an address and what befalls its packets.
+    /// Replaces the rules of a chain in a namespace. Each rule is a source node and a verdict for its
+    /// packets.
     async fn rule(
         &self,
         to: usize,
@@ -230,7 +231,7 @@ impl Netns {
     }
 }
 
-/// What befalls the packets of a strained way; delays are not for this kind of hosts.
+/// The nftables verdicts for a degraded link. This kind of host does not support delays.
 fn verdicts(from: usize, strain: &Strain) -> Vec<(usize, String)> {
     let mut verdicts = Vec::new();
     if strain.resets {
@@ -278,7 +279,7 @@ impl Hosts for Netns {
 
     fn command(&self, node: usize, program: &Path) -> Command {
         let mut command = Command::new("ip");
-        // It replaces itself by the program: the process id is the node's.
+        // `ip` execs the program, so the process ID is the node's.
         command.args(["netns", "exec", &self.namespace(node)]);
         command.arg(program);
         command
@@ -292,7 +293,7 @@ impl Hosts for Netns {
                 continue;
             }
             if !before.is_empty() {
-                // The counters go with the rules.
+                // Flushing the rules also discards their counters.
                 let dropped = self.struck_at(to, Chain::Cut).await?;
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
@@ -362,9 +363,9 @@ impl Hosts for Netns {
     }
 
     async fn close(&self) {
-        // What is not there need not go; what does not go now, the next run removes.
+        // Ignore errors: the object may not exist, and the next run removes any leftovers.
         for node in 1..=self.nodes {
-            // A namespace goes later than its name; its link would stay as long.
+            // Delete the link explicitly, because a namespace and its link outlive the namespace's name.
             let _ = ip(&["link", "del", &self.link(node)]).await;
             let _ = ip(&["netns", "del", &self.namespace(node)]).await;
         }
@@ -372,16 +373,16 @@ impl Hosts for Netns {
     }
 }
 
-/// What a line of the kernel's table of TCP sockets says of bytes sent and not acknowledged
-/// (proc(5), `tx_queue`). Listening sockets have none.
+/// Parses the unacknowledged bytes (`tx_queue`, see proc(5)) from a line of the kernel's TCP socket
+/// table. Listening sockets have none.
 fn unacknowledged(line: &str) -> Option<u64> {
     let queues = line.split_whitespace().nth(4)?;
     u64::from_str_radix(queues.split_once(':')?.0, 16).ok()
 }
 
-/// Takes away what carries the mark of a process that is gone.
+/// Removes the namespaces and bridges of processes that no longer exist.
 async fn remove_leftovers() {
-    // Without a list there is nothing to be found; building will say what is wrong.
+    // If listing fails, skip the cleanup; the setup that follows will report the error.
     let names = ip(&["netns", "list"]).await.unwrap_or_default();
     for name in names.lines().filter_map(|line| line.split(' ').next()) {
         if let Some(rest) = name.strip_prefix(NAMESPACE_MARK)
@@ -401,13 +402,13 @@ async fn remove_leftovers() {
     }
 }
 
-/// Whether the process id that a name goes on with is nobody's.
+/// Whether the process whose ID starts `rest` no longer exists.
 fn is_gone(rest: &str) -> bool {
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
     !digits.is_empty() && !Path::new("/proc").join(digits).exists()
 }
 
-/// A network that no address of this machine lies in.
+/// Finds a /24 network that contains none of this machine's addresses.
 async fn free_network(mark: u32) -> Result<[u8; 3], LabError> {
     let taken = ip(&["-4", "-o", "addr", "show"]).await?;
     let candidates = (0..NETWORKS_TRIED_MAX).map(|step| {
@@ -433,7 +434,7 @@ async fn in_namespace(name: &str, command: &[&str], input: &str) -> Result<Strin
     run("ip", &arguments, input).await
 }
 
-/// Runs a program to its end, and gives what it printed.
+/// Runs a program to completion and returns its standard output.
 async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, LabError> {
     let failed = |problem: String| LabError::Command {
         command: format!("{program} {}", arguments.join(" ")),
@@ -448,7 +449,7 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, L
         .spawn()
         .map_err(|error| failed(error.to_string()))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that does not read it says why in its own words.
+        // If the program does not read its input, its own error output explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await;

@@ -1,8 +1,8 @@
-//! A relay in this process for each ordered pair of nodes, on the loopback interface.
+//! An in-process TCP proxy ("relay") on the loopback interface for each ordered pair of nodes.
 //!
-//! A relay that is cut passes nothing on: streams stall, new connections hang, as they would where
-//! packets are lost. What was held up goes on its way after the cut, if its ends still wait for it.
-//! A relay can also be late, narrow, or reset what it carries.
+//! A blocked relay forwards nothing: streams stall and new connections hang, as they would with packet
+//! loss. Buffered data is delivered after the heal if both ends are still connected. A relay can also
+//! add delay, limit bandwidth or reset connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,13 +26,13 @@ use crate::ports::free_addresses;
 use crate::random::Random;
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Pieces of a stream that are on their way at one time.
+/// Maximum chunks of a stream in flight at once.
 const PIECES_MAX: usize = 256;
 
-/// Whether what is said in one direction gets through.
+/// Whether traffic in one direction is forwarded.
 type Gate = watch::Sender<bool>;
 
-/// The relay that one node dials another one at.
+/// The relay that one node dials to reach another.
 struct Relay {
     address: SocketAddr,
     accepting: AbortHandle,
@@ -50,7 +50,7 @@ pub(super) struct Proxies {
 }
 
 impl Proxies {
-    /// Finds ports for so many nodes, and starts the relays between them.
+    /// Allocates ports for the nodes and starts the relays between them.
     pub(super) async fn open(nodes: usize, meet: Meet) -> Result<Self, LabError> {
         let addresses = free_addresses(2 * nodes).map_err(LabError::Listen)?;
         let nodes: Vec<[SocketAddr; 2]> = addresses
@@ -143,7 +143,7 @@ impl Hosts for Proxies {
         Ok(self.held.load(Ordering::Relaxed))
     }
 
-    /// On the loopback interface nothing is lost and sent again.
+    /// Always zero, because the loopback interface does not lose or retransmit packets.
     async fn on_their_way(&self) -> Result<u64, LabError> {
         Ok(0)
     }
@@ -164,7 +164,7 @@ impl Hosts for Proxies {
     async fn close(&self) {}
 }
 
-/// What a relay knows of the way to its node.
+/// A relay's target address and the state of both directions.
 #[derive(Clone)]
 struct Way {
     target: SocketAddr,
@@ -172,7 +172,7 @@ struct Way {
     back: Lane,
 }
 
-/// One direction of a way.
+/// The fault state of one direction of a link.
 #[derive(Clone)]
 struct Lane {
     gate: watch::Receiver<bool>,
@@ -187,18 +187,18 @@ async fn accept(listener: TcpListener, way: Way) {
     }
 }
 
-/// Carries one connection until either end closes it, or it is reset.
+/// Forwards one connection until either end closes it or it is reset.
 async fn carry(mut dialler: TcpStream, way: Way) {
     let (mut there, mut back) = (way.there, way.back);
-    // A connection takes packets both ways to be made.
+    // A TCP handshake needs both directions.
     if !(there.pass().await && back.pass().await) {
         return;
     }
-    // Dropping the dialler's socket tells it that the node is away.
+    // Dropping the dialer's socket tells it that the node is down.
     let Ok(mut node) = TcpStream::connect(way.target).await else {
         return;
     };
-    // Without it small messages wait for company, which is only slow.
+    // Disable Nagle's algorithm, which would only add latency.
     let _ = (dialler.set_nodelay(true), node.set_nodelay(true));
     let (mut resets_there, mut resets_back) = (there.clone(), back.clone());
     let (dialler_reads, dialler_writes) = dialler.split();
@@ -210,13 +210,13 @@ async fn carry(mut dialler: TcpStream, way: Way) {
         () = resets_back.reset() => true,
     };
     if is_reset {
-        // Closed at once, both ends are told by a reset; if it fails they are told politely.
+        // Zero linger makes the close send a reset to both ends. If it fails, they get a normal close.
         let _ = (dialler.set_zero_linger(), node.set_zero_linger());
     }
 }
 
 impl Lane {
-    /// Waits until the gate is open; false if it never will be again.
+    /// Waits until the gate is open. Returns false if it will never open again.
     async fn pass(&mut self) -> bool {
         if !*self.gate.borrow() {
             self.held.fetch_add(1, Ordering::Relaxed);
@@ -227,7 +227,7 @@ impl Lane {
     /// Waits until connections are to be reset.
     async fn reset(&mut self) {
         if self.strain.wait_for(|strain| strain.resets).await.is_err() {
-            // The relays are gone: who carries on sees it by the gate.
+            // The relays were dropped; the forwarding tasks detect that through the gate.
             std::future::pending::<()>().await;
         }
         self.strained.fetch_add(1, Ordering::Relaxed);
@@ -237,13 +237,13 @@ impl Lane {
         *self.strain.borrow()
     }
 
-    /// Carries one direction: pieces are read as they come, and written when they are due.
+    /// Forwards one direction: reads chunks as they arrive, and writes each when it is due.
     async fn copy(&mut self, from: impl AsyncRead + Unpin, to: impl AsyncWrite + Unpin) {
         let (sender, receiver) = mpsc::channel(PIECES_MAX);
         let reader = self.clone();
         tokio::select! {
             () = self.write(to, receiver) => {}
-            // The writer ends when it has written what was read, not before.
+            // Let the writer drain all chunks after the reader has finished.
             () = async { reader.read(from, sender).await; std::future::pending().await } => {}
         }
     }
@@ -262,7 +262,7 @@ impl Lane {
             if !late.is_zero() {
                 self.strained.fetch_add(1, Ordering::Relaxed);
             }
-            // Streams keep their order.
+            // Preserve the stream's order.
             due = due.max(Instant::now() + late);
             if pieces.send((due, buffer[..read].to_vec())).await.is_err() {
                 return;
@@ -276,7 +276,7 @@ impl Lane {
         mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
     ) {
         while let Some((due, piece)) = pieces.recv().await {
-            // A timer takes up to a millisecond even where it is due.
+            // Avoid the timer if possible: even an expired one takes up to a millisecond.
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
@@ -289,7 +289,7 @@ impl Lane {
                 return;
             }
         }
-        // The end of a stream is a packet, too.
+        // Closing a stream also needs a packet, so wait for the gate.
         self.pass().await;
     }
 }
@@ -362,7 +362,7 @@ mod tests {
         assert!(begin.elapsed() >= SHORT);
         assert!(got.is_sorted(), "{got:?}");
         assert!(proxies.strained().await.unwrap() > 0);
-        // The other way is as before.
+        // The other direction is unaffected.
         let begin = Instant::now();
         met.write_all(b"c").await.unwrap();
         dialled.read_exact(&mut [0]).await.unwrap();

@@ -1,9 +1,9 @@
-//! Bits that flip in the files of a node that does not run. It must say data loss, or serve what
-//! is right; said so, another node takes its place, as an operator would have it.
+//! Flips bits in the files of a stopped node. The node must report data loss or serve correct data.
+//! After data loss it is replaced by a spare, as an operator would do.
 //!
-//! The node is stopped in order first, so that its log is sealed: after a kill the last batch that
-//! is damaged cannot be told from one that was never whole, in any log. One node of a run has
-//! damage at a time, since two might hold the only copies of a write.
+//! The node is stopped gracefully first, which seals its WAL. After a kill, no log can distinguish a
+//! corrupt last batch from a torn write. Only one node is corrupted at a time, because two might hold
+//! the only copies of a write.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use super::disturb::{Actor, CUT};
 use crate::error::LabError;
 use crate::random::Random;
 
-/// Flips of one fault.
+/// Maximum bits flipped per fault.
 const FLIPS_MAX: usize = 3;
-/// Where nobody has written yet, nothing can be damaged: so many files are tried.
+/// Maximum files to try, since files without written data cannot be corrupted.
 const TRIES_MAX: usize = 50;
-/// A node that has neither ended nor served after this is not waited for: it may be cut off.
+/// Maximum time to wait for the node to exit or serve. It may be partitioned and do neither.
 const SAYS_MAX: Duration = Duration::from_secs(8);
 
 impl Actor {
@@ -60,10 +60,10 @@ impl Actor {
     }
 }
 
-/// How a node that has lost data ends.
+/// The exit code of a node that has lost data.
 pub(crate) const DATA_LOSS: i32 = 7;
 
-/// Flips a bit of a byte that somebody has written, and says where.
+/// Flips one bit in a random nonzero byte of a file, and describes its location.
 fn flip(dir: &Path, random: &mut Random) -> Option<String> {
     let files: Vec<PathBuf> = files(dir);
     for _ in 0..TRIES_MAX.min(files.len() * 4) {
@@ -94,7 +94,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
             }
         }
     }
-    // Folders list in any order; the seed decides.
+    // Directory order is arbitrary; sort so that the seed determines the choice.
     files.sort();
     files
 }

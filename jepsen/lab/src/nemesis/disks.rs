@@ -1,23 +1,24 @@
-//! Disks that lose their power, are slow, full, or fail: by orders to the servers' disks.
+//! Disk faults: power loss, slow syncs, full disks and sync errors, injected through the servers' fault
+//! files.
 
 use std::time::{Duration, Instant};
 
 use super::disturb::{Actor, CUT, DOWN};
 use crate::error::LabError;
 
-/// How much longer syncs take, milliseconds.
+/// The range of the delay added to syncs, in milliseconds.
 const SLOWER_MIN_MS: usize = 50;
 const SLOWER_MAX_MS: usize = 400;
-/// Before a power cut, so that there is something to lose.
+/// The sync delay before a power cut, so that there is unsynced data to lose.
 const CUT_SLOWER_MIN_MS: usize = 10;
 const CUT_SLOWER_MAX_MS: usize = 80;
-/// How much of a hundred reaches the disk before any sync.
+/// Possible percentages of unsynced data that reach the disk anyway.
 const WRITE_BACK_PERCENT: [u64; 4] = [0, 0, 30, 90];
-/// The power goes after some time like this,
+/// The range of the minimum wait before a power cut.
 const BEFORE_CUT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(900));
-/// and then as soon as each node has something to lose, or after this.
+/// Maximum additional wait for every affected node to have unsynced data.
 const HELD_MAX: Duration = Duration::from_millis(1500);
-/// A node whose disk has failed ends by itself within this after the first failure.
+/// Maximum time for a node to exit after its disk first fails.
 const ENDS_MAX: Duration = Duration::from_secs(6);
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
@@ -31,7 +32,7 @@ pub(super) enum Failing {
 }
 
 impl Actor {
-    /// Kills nodes while they have written what is not synced: that is then gone, or some of it.
+    /// Kills nodes while they have unsynced writes, which are then lost entirely or in part.
     pub(super) async fn power_cut(&mut self, struck: Vec<usize>) -> Result<(), LabError> {
         let what = format!("nodes {struck:?}");
         let begin = self.begin(&what);
@@ -90,8 +91,8 @@ impl Actor {
         Ok(())
     }
 
-    /// A node whose disk fails must end by itself: it no longer knows what is on it. With the
-    /// disk well again it is started again.
+    /// Makes a node's disk fail. The node must exit, because the disk's contents are now uncertain. It
+    /// is then restarted with a healthy disk.
     pub(super) async fn failing_disk(&mut self, how: Failing) -> Result<(), LabError> {
         let id = self.any()[0];
         let (orders, what) = match how {
@@ -112,7 +113,7 @@ impl Actor {
         let mut first_strike = None;
         let ended = loop {
             let mut node = cluster.node(id).await;
-            // Another nemesis may have killed it, and started it again, meanwhile.
+            // Another nemesis may have killed and restarted it meanwhile.
             if !node.is_running() || node.starts != starts {
                 break node.exit;
             }
@@ -138,7 +139,8 @@ impl Actor {
             }
             None => format!("{strikes} calls of the disk failed"),
         });
-        // A full disk may only have refused what can wait, as room for later; a failed sync cannot.
+        // A full disk may have rejected only optional writes, such as preallocation. A failed sync is
+        // always fatal.
         let is_late = first_strike.is_some_and(|at| at.elapsed() > ENDS_MAX);
         let breach = (how == Failing::Sync && runs_on && is_late)
             .then(|| format!("node {id} runs on although its syncs failed"));

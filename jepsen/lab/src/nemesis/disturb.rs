@@ -1,4 +1,4 @@
-//! A nemesis at work: quiet, then a fault, then whole again, until the time is up.
+//! The loop of a nemesis: wait, inject a fault, heal it, and repeat until the run ends.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::random::Random;
 use crate::record::Recorder;
 use crate::regions::region_of;
 
-/// Between two faults.
+/// The pause between two faults.
 const QUIET: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(2000));
-/// Long enough for elections, suspicions and time-outs to happen.
+/// The duration of a partition: long enough to trigger elections, failure detection and timeouts.
 pub(super) const CUT: (Duration, Duration) =
     (Duration::from_millis(1500), Duration::from_millis(4000));
 pub(super) const DOWN: (Duration, Duration) =
@@ -25,40 +25,40 @@ pub(super) const DOWN: (Duration, Duration) =
 const STILL: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(3000));
 const FLAP: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
 const FLAPS: usize = 12;
-/// How wrong clocks are made, either way.
+/// The maximum clock offset, in either direction.
 const OFFSET_MAX_MS: usize = 2000;
-/// Less might be the way of the messages that tell of it.
+/// The minimum observed offset that counts as evidence. A smaller one could be message latency.
 const OFFSET_SEEN_MIN_MS: i64 = 100;
 const STROBE: (Duration, Duration) = (Duration::from_millis(30), Duration::from_millis(150));
 const STROBES: usize = 25;
 
-/// What a nemesis works with.
+/// The state shared by all nemeses.
 pub(crate) struct Scene {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) keyspace: String,
-    /// It is not merged into fewer ranges.
+    /// The keyspace is never merged into fewer ranges than this.
     pub(crate) ranges_min: usize,
     pub(crate) faults: Mutex<Vec<Fault>>,
-    /// True once all is to be whole.
+    /// Becomes true when the nemeses must heal their faults and stop.
     pub(crate) over: watch::Receiver<bool>,
 }
 
-/// One nemesis of several.
+/// One running nemesis.
 pub(super) struct Actor {
     pub(super) scene: Arc<Scene>,
     pub(super) nemesis: Nemesis,
-    /// Its place among the others.
+    /// Its index among the run's nemeses.
     pub(super) number: usize,
     pub(super) random: Random,
     pub(super) over: watch::Receiver<bool>,
 }
 
-/// Makes faults until the scene is over; each is undone before the next, and the last one, too.
+/// Injects faults until the run ends. Each fault is healed before the next one, and before returning.
 ///
 /// # Errors
 ///
-/// The lab cannot do what it is told.
+/// The lab failed to inject or heal a fault.
 pub(crate) async fn disturb(
     scene: Arc<Scene>,
     nemesis: Nemesis,
@@ -79,7 +79,7 @@ pub(crate) async fn disturb(
 }
 
 impl Actor {
-    /// Waits some time between these two; false if it is over before.
+    /// Sleeps for a random time in the given range. Returns false if the run ends first.
     pub(super) async fn waited(&mut self, (least, most): (Duration, Duration)) -> bool {
         let time = self.random.between(least, most);
         let over = self.over.wait_for(|over| *over);
@@ -182,18 +182,18 @@ impl Actor {
         self.scene.cluster.ids()
     }
 
-    /// The leader, or any node while there is none.
+    /// The leader, or a random node if there is none.
     async fn leader(&mut self) -> usize {
         let leader = self.scene.cluster.leader(&self.scene.keyspace).await;
         leader.unwrap_or_else(|| *self.random.pick(&self.scene.cluster.ids()))
     }
 
-    /// One node, whichever.
+    /// One random node.
     pub(super) fn any(&mut self) -> Vec<usize> {
         vec![*self.random.pick(&self.scene.cluster.ids())]
     }
 
-    /// Fewer nodes than half of them, at least one.
+    /// A random minority of the nodes, at least one.
     pub(super) fn few(&mut self) -> Vec<usize> {
         let ids = self.ids();
         let few = 1 + self.random.below(((ids.len() - 1) / 2).max(1));
@@ -273,7 +273,7 @@ impl Actor {
         let mut still = 0;
         for id in &struck {
             let mut node = cluster.node(*id).await;
-            // Systems without /proc do not say.
+            // Systems without /proc cannot confirm the pause.
             still += usize::from(node.stands_still() || !cfg!(target_os = "linux"));
             node.resume()?;
         }
@@ -335,7 +335,7 @@ impl Actor {
         Ok(())
     }
 
-    /// The leader hands its ranges over, and goes on.
+    /// Makes the leader transfer its ranges' leadership, and leaves it running.
     async fn transfer_leader(&mut self) -> Result<(), LabError> {
         let leader = self.leader().await;
         let what = format!("node {leader}");
@@ -349,7 +349,7 @@ impl Actor {
         Ok(())
     }
 
-    /// A replica moves to a node that has none, and the fault ends when it has.
+    /// Moves a replica to a node that has none. The fault ends when the move completes.
     async fn move_replica(&mut self) -> Result<(), LabError> {
         let cluster = self.scene.cluster.clone();
         let choice = (self.random.below(usize::MAX), self.random.below(usize::MAX));
@@ -365,7 +365,7 @@ impl Actor {
             () = cluster.move_replica(planned, &mut progress) => {}
             _ = over => {}
         }
-        // A move that the cluster took on is a fault, also where the time is up before its end.
+        // An accepted move counts as a fault even if the run ends before it completes.
         let proof = (!progress.is_empty()).then_some(progress);
         self.end(begin, what, proof);
         Ok(())
@@ -383,7 +383,7 @@ impl Actor {
         self.end_with(begin, what, proof, None);
     }
 
-    /// The end of a fault in which the store may have done what it must not.
+    /// Records the end of a fault, with any violation that the store committed during it.
     pub(super) fn end_with(
         &self,
         begin: Duration,

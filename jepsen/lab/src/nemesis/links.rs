@@ -1,4 +1,4 @@
-//! Ways between nodes that are bad, short of being cut: late, narrow, lossy, or reset.
+//! Degraded links between nodes: delay, limited bandwidth, packet loss and connection resets.
 
 use std::time::Duration;
 
@@ -6,20 +6,20 @@ use super::disturb::{Actor, CUT};
 use crate::error::LabError;
 use crate::hosts::{Cut, Strain, Strains};
 
-/// How late things are at most; as much again by chance.
+/// The maximum fixed delay. Jitter can add as much again.
 const DELAY_MAX_MILLISECONDS: usize = 250;
 const DELAY_MIN_MILLISECONDS: usize = 20;
-/// How much gets through, bytes a second.
+/// The range of the bandwidth limit, in bytes per second.
 const NARROW_MIN_BYTES: usize = 2 << 10;
 const NARROW_MAX_BYTES: usize = 16 << 10;
-/// Packets lost of a hundred.
+/// The range of the packet loss, in percent.
 const LOSS_MIN_PERCENT: usize = 5;
 const LOSS_MAX_PERCENT: usize = 40;
-/// Resets within one fault, and the time between two.
+/// The number of resets per fault, and the time between them.
 const RESETS: usize = 4;
 const BETWEEN_RESETS: (Duration, Duration) =
     (Duration::from_millis(50), Duration::from_millis(700));
-/// A reset lasts so long: connections that are made meanwhile are reset as well.
+/// The duration of a reset. Connections opened during it are reset too.
 const RESET: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
 
 impl Actor {
@@ -56,7 +56,7 @@ impl Actor {
             .await
     }
 
-    /// Which ways: all, or those of one node, or those towards it.
+    /// Picks the links to degrade: all links, all links of one node, or the links to one node.
     fn ways(&mut self) -> (Vec<Cut>, String) {
         let ids = self.ids();
         let node = *self.random.pick(&ids);

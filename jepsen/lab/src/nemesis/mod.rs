@@ -1,8 +1,8 @@
-//! What is done to the nodes, by name; each fault says how it is known to have happened.
+//! The nemeses, which inject faults. Each fault records evidence that it took effect.
 //!
-//! Several nemeses work side by side, each by its own rhythm. `partition` says who no longer hears
-//! whom, as plain values; `disturb` does it, and undoes it, with `links` for ways that are bad,
-//! `disks` for disks that are, and `bits` for what rots on them.
+//! Several nemeses can run concurrently, each on its own schedule. `partition` computes which links to
+//! block. `disturb` injects and heals faults, using `links` for degraded links, `disks` for disk
+//! faults, and `bits` for corruption.
 
 mod bits;
 mod disks;
@@ -24,26 +24,26 @@ pub(crate) use bits::DATA_LOSS;
 pub(crate) use disturb::{Scene, disturb};
 pub(crate) use upgrade::finish as finish_upgrade;
 
-/// One kind of trouble.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nemesis {
-    /// The nodes in two halves.
+    /// Partitions the nodes into two halves.
     Halves,
-    /// A minority apart from the rest.
+    /// Partitions a minority from the rest.
     Minority,
-    /// Each node hears a majority, no two the same one.
+    /// Each node reaches a majority, but no two nodes reach the same one.
     MajorityRing,
-    /// Two halves, and one node that hears both.
+    /// Partitions the nodes into two halves, with one node that reaches both.
     Bridge,
-    /// One node that is heard by nobody, but hears all; or the other way round.
+    /// One node can receive but not send, or the reverse.
     OneWay,
-    /// The leader apart from all others; clients reach it.
+    /// Partitions the leader from all other nodes. Clients still reach it.
     IsolateLeader,
-    /// One region apart from the others.
+    /// Partitions one region from the others.
     IsolateRegion,
-    /// Halves that come and go several times a second.
+    /// A partition into halves that starts and heals several times a second.
     Flapping,
-    /// kill -9 of any node.
+    /// kill -9 of a random node.
     KillOne,
     /// kill -9 of the leader.
     KillLeader,
@@ -51,45 +51,45 @@ pub enum Nemesis {
     KillMajority,
     /// kill -9 of all nodes at once.
     KillAll,
-    /// SIGSTOP of any node.
+    /// SIGSTOP of a random node.
     PauseOne,
     /// SIGSTOP of the leader, longer than an election takes.
     PauseLeader,
     /// SIGSTOP of all nodes.
     PauseAll,
-    /// One node after the other asked to stop, and started again.
+    /// Stops and restarts the nodes gracefully, one at a time.
     RollingRestart,
-    /// A minority's clocks wrong by up to two seconds, either way.
+    /// Offsets a minority's clocks by up to two seconds, in either direction.
     ClockSkew,
-    /// One node's clock that jumps to and fro many times a second.
+    /// Makes one node's clock jump back and forth many times a second.
     ClockStrobe,
-    /// Power cut of any node: killed, and what it had not synced is gone.
+    /// Power loss on a random node: it is killed and loses its unsynced writes.
     PowerCut,
-    /// Power cut of all nodes at once.
+    /// Power loss on all nodes at once.
     PowerCutAll,
-    /// A minority's syncs take long.
+    /// Slows down syncs on a minority of the nodes.
     DiskSlow,
     /// One node's disk is full.
     DiskFull,
-    /// One node's syncs fail, and what they were to write is gone.
+    /// One node's syncs fail, and their data is lost.
     SyncError,
-    /// Bits flipped in the files of a node that does not run.
+    /// Flips bits in the files of a stopped node.
     BitFlip,
-    /// The leader is told to hand its ranges to others.
+    /// Asks the leader to transfer leadership of its ranges.
     TransferLeader,
     /// Replicas of a range move to other nodes.
     Move,
-    /// Ranges are cut in two, and joined again.
+    /// Splits and merges ranges.
     Split,
-    /// A node is emptied, and may have ranges again afterwards.
+    /// Drains a node, then cancels the drain.
     Drain,
     /// New nodes join.
     Join,
-    /// One node after another runs a newer program, and some go back.
+    /// A rolling upgrade to a newer binary, with some rollbacks.
     Upgrade,
-    /// What nodes say to each other arrives late.
+    /// Delays traffic between nodes.
     Delay,
-    /// Little gets through between nodes.
+    /// Limits the bandwidth between nodes.
     SlowLink,
     /// Packets between nodes are lost at random.
     Loss,
@@ -98,7 +98,7 @@ pub enum Nemesis {
 }
 
 impl Nemesis {
-    /// All of them.
+    /// All nemeses.
     pub const ALL: [Self; 34] = [
         Self::Halves,
         Self::Minority,
@@ -176,7 +176,7 @@ impl Nemesis {
         }
     }
 
-    /// Whether nodes need a disk that takes orders for it.
+    /// Whether it needs disk fault injection in the nodes.
     pub(crate) const fn is_of_disks(self) -> bool {
         matches!(
             self,
@@ -184,7 +184,7 @@ impl Nemesis {
         )
     }
 
-    /// Whether it can be done to processes that the lab knows nothing of but how to start them.
+    /// Whether it works on third-party stores, of which the lab knows only the start command.
     pub(crate) const fn is_for_any_store(self) -> bool {
         match self {
             Self::IsolateLeader
@@ -224,14 +224,14 @@ impl Nemesis {
         }
     }
 
-    /// Whether so many nodes are enough for it.
+    /// Checks that the cluster has enough nodes for this nemesis.
     ///
     /// # Errors
     ///
-    /// [`LabError::Refused`] says how many it takes.
+    /// [`LabError::Refused`] gives the required number.
     pub(crate) fn check(self, nodes: usize) -> Result<(), LabError> {
         let least = match self {
-            // One more than the replicas of a range, usually.
+            // One more than the usual replication factor.
             Self::MajorityRing | Self::Drain | Self::Move => 4,
             Self::Bridge
             | Self::IsolateRegion
@@ -288,18 +288,18 @@ impl FromStr for Nemesis {
     }
 }
 
-/// One fault that was made and undone.
+/// A fault that was injected and healed.
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
     pub(crate) nemesis: Nemesis,
-    /// Since the recording began.
+    /// Relative to the start of the history.
     pub(crate) begin: Duration,
     pub(crate) end: Duration,
-    /// To whom.
+    /// The affected nodes or links.
     pub(crate) what: String,
-    /// How it is known to have happened; none: it is not known.
+    /// Evidence that the fault took effect; `None` if it is unconfirmed.
     pub(crate) proof: Option<String>,
-    /// What the store did in it that it must not do.
+    /// A violation that the store committed during the fault.
     pub(crate) breach: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Nodes that join, and nodes that are drained, while clients work.
+//! Adds and drains nodes under load.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +6,11 @@ use super::disturb::Actor;
 use crate::cluster::{ASK_MAX, LOOK_PAUSE};
 use crate::error::LabError;
 
-/// A drain that takes longer is called off, and a node that takes longer joins unwatched.
+/// Maximum time to wait. After it a drain is canceled, and a join continues unobserved.
 const CHANGE_MAX: Duration = Duration::from_secs(15);
 
 impl Actor {
-    /// Empties any node, and calls that off in the end.
+    /// Drains a random node, then cancels the drain.
     pub(super) async fn drain(&mut self) -> Result<(), LabError> {
         let cluster = self.scene.cluster.clone();
         let node = self.random.shuffled(cluster.ids())[0] as u64;
@@ -39,7 +39,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Starts a spare as one more node, while there is one.
+    /// Adds a spare to the cluster, if one is left.
     pub(super) async fn join(&mut self) -> Result<(), LabError> {
         let cluster = self.scene.cluster.clone();
         let Some(node) = cluster.take_spare() else {

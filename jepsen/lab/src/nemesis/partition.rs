@@ -1,13 +1,13 @@
-//! Who no longer hears whom, as plain values.
+//! Computes the links to block for each kind of partition. Does no I/O.
 //!
-//! After Jepsen's grudges: halves, a ring in which each node sees a majority, a bridge.
+//! Modeled on Jepsen's grudges: halves, a ring in which each node sees a majority, and a bridge.
 
 use std::collections::BTreeSet;
 
 use crate::hosts::Cut;
 use crate::random::Random;
 
-/// Cuts of a partition, and what it is in words.
+/// A partition's blocked links and its description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Partition {
     pub(super) cuts: BTreeSet<Cut>,
@@ -18,7 +18,7 @@ fn both_ways(a: usize, b: usize) -> [Cut; 2] {
     [Cut { from: a, to: b }, Cut { from: b, to: a }]
 }
 
-/// Nobody of one side hears anybody of the other.
+/// All links between the two sides, in both directions.
 fn between(one: &[usize], other: &[usize]) -> BTreeSet<Cut> {
     let pairs = one.iter().flat_map(|a| other.iter().map(|b| (*a, *b)));
     pairs.flat_map(|(a, b)| both_ways(a, b)).collect()
@@ -31,7 +31,7 @@ fn words(nodes: &[usize]) -> String {
     words.join(" ")
 }
 
-/// Two sides, the first of so many nodes.
+/// Splits the nodes randomly into two sides, the first with `first` nodes.
 pub(super) fn sides(nodes: Vec<usize>, first: usize, random: &mut Random) -> Partition {
     let nodes = random.shuffled(nodes);
     let (one, other) = nodes.split_at(first);
@@ -41,7 +41,7 @@ pub(super) fn sides(nodes: Vec<usize>, first: usize, random: &mut Random) -> Par
     }
 }
 
-/// Some nodes apart from all others.
+/// Isolates the nodes that match `is_apart` from all others.
 pub(super) fn apart(nodes: &[usize], is_apart: impl Fn(usize) -> bool) -> Partition {
     let (some, others): (Vec<usize>, Vec<usize>) = nodes.iter().partition(|id| is_apart(**id));
     Partition {
@@ -50,12 +50,12 @@ pub(super) fn apart(nodes: &[usize], is_apart: impl Fn(usize) -> bool) -> Partit
     }
 }
 
-/// One node apart from all others.
+/// Isolates one node from all others.
 pub(super) fn alone(nodes: &[usize], node: usize) -> Partition {
     apart(nodes, |id| id == node)
 }
 
-/// Each node hears its neighbours on a ring, a majority with itself; no two hear the same ones.
+/// Arranges the nodes in a ring. Each reaches its neighbours, with which it forms a different majority.
 pub(super) fn majority_ring(nodes: Vec<usize>, random: &mut Random) -> Partition {
     let ring = random.shuffled(nodes);
     let count = ring.len();
@@ -74,7 +74,7 @@ pub(super) fn majority_ring(nodes: Vec<usize>, random: &mut Random) -> Partition
     Partition { cuts, what }
 }
 
-/// Two sides, and one node that hears both.
+/// Two sides, with one node that reaches both.
 pub(super) fn bridge(nodes: Vec<usize>, random: &mut Random) -> Partition {
     let nodes = random.shuffled(nodes);
     let (middle, rest) = nodes.split_at(1);
@@ -90,7 +90,7 @@ pub(super) fn bridge(nodes: Vec<usize>, random: &mut Random) -> Partition {
     }
 }
 
-/// One node is heard by nobody, or hears nobody.
+/// Blocks all outgoing or all incoming traffic of one node.
 pub(super) fn one_way(nodes: Vec<usize>, random: &mut Random) -> Partition {
     let node = *random.pick(&nodes);
     let others = nodes.into_iter().filter(|id| *id != node);

@@ -1,4 +1,4 @@
-//! Ranges that are cut in two and joined again while clients work.
+//! Splits and merges ranges under load.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use super::disturb::Actor;
 use crate::cluster::{ASK_MAX, Cluster, LOOK_PAUSE};
 use crate::error::LabError;
 
-/// One that takes longer is left to the cluster.
+/// Maximum time to wait for a split or merge. After it the cluster continues on its own.
 const CHANGE_MAX: Duration = Duration::from_secs(20);
-/// With so many ranges more than the least, none is cut.
+/// No range is split once there are this many more ranges than the minimum.
 const RANGES_MORE_MAX: usize = 7;
-/// Keys among which the next cut is chosen.
+/// The number of keys from which the next split point is chosen.
 const KEYS_MAX: u32 = 200;
 
-/// What is to be done at a key.
+/// A split or merge at a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Change {
     Split(Bytes),
@@ -34,7 +34,7 @@ impl std::fmt::Display for Change {
 }
 
 impl Actor {
-    /// A range of the keyspace is cut in two, or two become one; the fault ends when that is done.
+    /// Splits or merges ranges of the keyspace. The fault ends when the change completes.
     pub(super) async fn change_ranges(&mut self) -> Result<(), LabError> {
         let cluster = self.scene.cluster.clone();
         let choice = (self.random.below(2) == 0, self.random.below(usize::MAX));
@@ -53,7 +53,7 @@ impl Actor {
             () = cluster.change_range(&keyspace, &change, &mut progress) => {}
             _ = over => {}
         }
-        // What the cluster took on is a fault, also where the time is up before its end.
+        // An accepted change counts as a fault even if the run ends before it completes.
         let proof = (!progress.is_empty()).then_some(progress);
         self.end(begin, what, proof);
         Ok(())
@@ -61,7 +61,8 @@ impl Actor {
 }
 
 impl Cluster {
-    /// `choice`: whether to join, where there are several ranges, and any number. `None`: nothing now.
+    /// Picks a split or merge, or `None` if none is possible now. `choice` is whether to prefer a
+    /// merge, and a random number.
     async fn planned_change(
         &self,
         keyspace: &str,
@@ -90,7 +91,8 @@ impl Cluster {
         Some(Change::Split(key.key.clone()))
     }
 
-    /// Keeps in `progress` what the cluster last said. Empty: no node took it on.
+    /// Applies a change and stores the last reported status in `progress`, which stays empty if no node
+    /// accepted the change.
     async fn change_range(&self, keyspace: &str, change: &Change, progress: &mut String) {
         let begin = Instant::now();
         while begin.elapsed() < CHANGE_MAX {

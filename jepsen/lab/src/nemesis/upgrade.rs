@@ -1,5 +1,5 @@
-//! A cluster that is upgraded under load: one node after the other runs the new program, some go back to
-//! the one from before, and at last the upgrade is finished.
+//! A rolling upgrade under load. Nodes switch to the new binary one at a time, some roll back, and
+//! finally the upgrade is finished.
 
 use std::time::{Duration, Instant};
 
@@ -7,15 +7,15 @@ use super::disturb::Actor;
 use crate::cluster::{Cluster, LOOK_PAUSE};
 use crate::error::LabError;
 
-/// An operator waits for a node before the next one is taken.
+/// Maximum time to wait for a node to serve before moving on, as an operator would.
 const SERVES_MAX: Duration = Duration::from_secs(15);
-/// All nodes answer within this, and the cluster uses what they know, or something is wrong.
+/// Maximum time for all nodes to respond and for the cluster version to be raised.
 const FINISH_MAX: Duration = Duration::from_secs(20);
-/// Of so many steps one goes back.
+/// On average, one in this many steps is a rollback.
 const BACK_EVERY: usize = 4;
 
 impl Actor {
-    /// One node runs the other program, or the upgrade is finished.
+    /// Switches one node to the other binary, or finishes the upgrade.
     pub(super) async fn upgrade(&mut self) -> Result<(), LabError> {
         let cluster = self.scene.cluster.clone();
         if cluster.is_upgraded() {
@@ -24,7 +24,7 @@ impl Actor {
         let old = cluster.versions().old();
         let is_new = |id: &usize| !old.contains(id);
         let new: Vec<usize> = self.ids().into_iter().filter(is_new).collect();
-        // Before it is finished, at least one has gone back.
+        // Roll back at least one node before finishing.
         let is_due = old.is_empty() && !cluster.versions().one_went_back();
         let goes_back = is_due || (!new.is_empty() && self.random.below(BACK_EVERY) == 0);
         if old.is_empty() && !goes_back {
@@ -50,23 +50,23 @@ impl Actor {
     }
 }
 
-/// Stops a node in order, and starts the other program on its folder.
+/// Stops a node gracefully and starts the other binary on its data directory.
 async fn run_other(cluster: &Cluster, id: usize) -> Result<Option<String>, LabError> {
     let before = cluster.node(id).await.stop().await?;
     cluster.versions().change(id);
     cluster.start_node(id).await?;
     let after = cluster.node(id).await.process_id();
-    // One that does not serve for other faults is told by the end of the run.
+    // Other faults may keep it from serving; the recovery check reports that if it persists.
     let _ = cluster.serves(id, SERVES_MAX).await;
     let process = before.zip(after).filter(|(before, after)| before != after);
     Ok(process.map(|(before, after)| format!("process {before} → {after}")))
 }
 
-/// Has all nodes run the new program, and the cluster use all that it brings.
+/// Switches all nodes to the new binary and finishes the upgrade, which enables its features.
 ///
 /// # Errors
 ///
-/// What the cluster says against it.
+/// Returns the error if a node cannot be restarted or the cluster refuses to finish.
 pub(crate) async fn finish(cluster: &Cluster) -> Result<String, String> {
     for id in cluster.versions().old() {
         let run = run_other(cluster, id).await;
@@ -84,7 +84,7 @@ pub(crate) async fn finish(cluster: &Cluster) -> Result<String, String> {
             Err(error) if begin.elapsed() > FINISH_MAX => {
                 return Err(format!("the upgrade is not finished: {error}"));
             }
-            // A node that has just started has not been heard by all.
+            // The other nodes may not have heard from a restarted node yet.
             Err(_) => tokio::time::sleep(LOOK_PAUSE).await,
         }
     }

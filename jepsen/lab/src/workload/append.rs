@@ -1,5 +1,5 @@
-//! Transactions over lists: some appends, some reads. A transaction reads all its
-//! keys, then writes under the condition that none of them has changed.
+//! Transactions that append to lists and read them. Each one reads all its keys, then writes on the
+//! condition that none of them has changed.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use super::keys::{Keys, name};
 use crate::caller::{Ask, Caller, Told};
 
 const STRAYS_PERCENT: usize = 15;
-/// Most steps of one transaction.
+/// Maximum steps in a transaction.
 const STEPS_MAX: usize = 4;
 
-/// The workload.
+/// The `append` workload.
 pub(super) struct Append {
     keys: Keys,
 }
@@ -44,13 +44,13 @@ impl Step {
     }
 }
 
-/// The list that a value is.
+/// Parses a value as a list.
 fn list(value: &[u8]) -> Vec<i64> {
-    // What cannot be read is told as an element that nobody appended.
+    // Report a corrupt value as an element that was never appended.
     serde_json::from_slice(value).unwrap_or_else(|_| vec![i64::MIN])
 }
 
-/// The keys of a transaction as they are in one state, with what each must still be.
+/// Reads the keys atomically. Returns each list with the entry that the write's condition compares.
 async fn state(
     client: &Client,
     keys: &[i64],
@@ -69,7 +69,7 @@ async fn state(
     Ok(keys.iter().copied().zip(entries).collect())
 }
 
-/// Runs the steps on a state that is still to hold; the steps as they are recorded, if it did.
+/// Runs the steps as an optimistic transaction. On success, returns the steps to record.
 async fn transact(
     client: &Client,
     steps: &[Step],
@@ -80,7 +80,7 @@ async fn transact(
     keys.dedup();
     let found = match state(client, &keys).await {
         Ok(found) => found,
-        // Nothing was written yet, whatever became of the reading.
+        // Nothing has been written yet, so a failed read has no effect.
         Err(_) => return Ok(Told::Refused),
     };
     let mut lists: BTreeMap<i64, Vec<i64>> = found

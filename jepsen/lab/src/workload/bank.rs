@@ -1,5 +1,5 @@
-//! Accounts: transfers under the condition that neither balance has changed, and reads
-//! of all at one time. The sum stays.
+//! Bank accounts: transfers that are conditional on both balances being unchanged, and atomic reads of
+//! all accounts. The total must stay constant.
 
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Expect, Operation, Txn, WriteOptions};
@@ -12,16 +12,16 @@ use crate::cluster::LOOK_PAUSE;
 
 const STRAYS_PERCENT: usize = 15;
 const ACCOUNTS_MIN: usize = 5;
-/// How often it is looked whether a first cut is done.
+/// Maximum polls for an initial split to complete.
 const LOOKS_MAX: usize = 100;
 const BALANCE_FIRST: i64 = 100;
 const AMOUNT_MAX: usize = 20;
 
-/// The workload.
+/// The `bank` workload.
 pub(super) struct Bank {
-    /// Into so many its keyspace is cut first.
+    /// The number of ranges that the keyspace is split into at the start.
     pub(super) ranges: usize,
-    /// False: each account is changed by itself, as ranges would without reservations.
+    /// If false, each account is updated separately, as it would be without cross-range locks.
     pub(super) is_atomic: bool,
 }
 
@@ -63,7 +63,7 @@ async fn transfer(
     let read = Txn::default()
         .then(Operation::get(account(from)))
         .then(Operation::get(account(to)));
-    // Nothing was written yet, whatever became of the reading.
+    // Nothing has been written yet, so a failed read has no effect.
     let Ok(done) = client.txn(read, WriteOptions::default()).await else {
         return Ok(Told::Refused);
     };
@@ -111,7 +111,7 @@ impl Workload for Bank {
         let admin = client.admin();
         for border in (1..self.ranges).map(|range| account(2 * range)) {
             for _ in 0..LOOKS_MAX {
-                // It is refused while the range moves.
+                // A split is rejected while the range is moving.
                 let cut = admin
                     .split_range(client.keyspace_name(), border.clone())
                     .await;

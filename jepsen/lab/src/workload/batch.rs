@@ -1,5 +1,5 @@
-//! Batches of one range: each reads some keys, and writes what it has read. A batch of one range is
-//! one entry of its log, so what it does is done at one time, or not at all.
+//! Single-range batches that read several keys and may then write them. Such a batch is one log entry,
+//! so it is atomic.
 
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Operation};
@@ -11,10 +11,10 @@ use super::keys::{Keys, name};
 use crate::caller::{Ask, Caller, Told, number};
 
 const STRAYS_PERCENT: usize = 15;
-/// Most keys of one batch.
+/// Maximum keys in a batch.
 const KEYS_MAX: usize = 3;
 
-/// The workload.
+/// The `batch` workload.
 pub(super) struct Batch {
     keys: Keys,
 }
@@ -27,7 +27,7 @@ impl Default for Batch {
     }
 }
 
-/// Runs a batch of keys, each with the value that it is to get, and tells it as a transaction.
+/// Reads each key and writes its new value, if it has one, in one batch. Records it as a transaction.
 async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Told<()>, ClientError> {
     let mut operations = Vec::new();
     for (key, value) in keys {

@@ -1,6 +1,6 @@
-//! Reads of a bounded age, at any node. Each caller writes a key of its own, with numbers that rise,
-//! and reads everybody's: so the number that is read is the version, and what it lacks had been
-//! acknowledged a known time before.
+//! Bounded-staleness reads at any node. Each caller writes increasing numbers to its own key and reads
+//! all callers' keys. The value read is therefore the version, and each missed write has a known
+//! acknowledgement time.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use super::Workload;
 use super::keys::{Versions, name};
 use crate::caller::{Ask, Caller, Told, number};
 
-/// Calls that go to another node than the caller's own, percent.
+/// The percentage of calls that go to a random node instead of the caller's home node.
 const STRAYS_PERCENT: usize = 60;
 const AGE_USUAL: Duration = Duration::from_millis(1_200);
 
-/// The workload.
+/// The `bounded` workload.
 pub(super) struct Bounded {
     age: Duration,
-    /// By key, the last number that was tried. A key belongs to one process.
+    /// The last version attempted for each key. Only one process writes a key.
     versions: Versions,
 }
 

@@ -1,5 +1,5 @@
-//! A counter. Strongly, reads lie within their bounds at all times; eventually, only the last ones
-//! are asked, once all is whole: then each acknowledged increment counts once.
+//! A counter. At the linearizable level, every read must be within its bounds. At eventual levels only
+//! the final reads after recovery are checked: each acknowledged increment must count once.
 
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, ReadOptions, TypedValue, WriteOptions};
@@ -14,7 +14,7 @@ const STRAYS_PERCENT: usize = 15;
 const KEY: &str = "counter";
 const AMOUNT_MAX: usize = 9;
 
-/// The workload.
+/// The `counter` workload.
 pub(super) struct Counter {
     level: Level,
 }

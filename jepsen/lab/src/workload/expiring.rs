@@ -1,9 +1,9 @@
-//! Values that expire, each replaced at once by one that does not: what replaced them stays, and
-//! replicas agree on what went.
+//! Writes values with a TTL and immediately overwrites them with values that have none. The new values
+//! must persist, and replicas must agree on which values expired.
 //!
-//! Each caller has keys of its own, with numbers that rise. It reads a key only while its last value
-//! is one that stays: a read that finds less has lost it. What expires is seen by nobody; that all
-//! replicas remove it alike is what the recovery looks at.
+//! Each caller writes increasing numbers to its own keys. It reads a key only while the last value has
+//! no TTL, so a lower result means that the value was lost. Clients never observe expiry; the recovery
+//! check verifies that all replicas removed the same values.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,23 +19,23 @@ use super::Workload;
 use super::keys::name;
 use crate::caller::{Ask, Caller, Told, number};
 
-/// Calls that go to another node than the caller's own, percent.
+/// The percentage of calls that go to a random node instead of the caller's home node.
 const STRAYS_PERCENT: usize = 30;
-/// Keys of one caller that are in use at a time.
+/// The number of keys that each caller uses at a time.
 const KEYS: usize = 4;
-/// A process has keys of its own, so many apart from another's.
+/// The distance between the key numbers of consecutive processes.
 const KEYS_APART: i64 = 16;
-/// Lives of what expires.
+/// The range of TTLs.
 const TTL_LEAST: Duration = Duration::from_millis(100);
 const TTL_MOST: Duration = Duration::from_millis(900);
 
-/// The workload.
+/// The `expiring` workload.
 #[derive(Default)]
 pub(super) struct Expiring {
     last: Mutex<BTreeMap<i64, Last>>,
 }
 
-/// The last number of a key that was tried, and whether the key's value is known to stay.
+/// A key's last attempted version, and whether its value is known to have no TTL.
 #[derive(Clone, Copy, Default)]
 struct Last {
     version: i64,
@@ -110,7 +110,7 @@ impl Workload for Expiring {
     async fn step(&self, caller: &mut Caller) {
         let key = Self::key(caller);
         match caller.random.below(100) {
-            // It goes by itself.
+            // Let this value expire.
             0..15 => {
                 let ttl = caller.random.between(TTL_LEAST, TTL_MOST);
                 self.write(caller, key, Some(ttl)).await;

@@ -1,6 +1,6 @@
-//! An eventual write at a quorum of primaries, then fenced reads of the key at other nodes: each
-//! sees it. A key is written once, so with fences it is a linearizable register; without, the reads
-//! that come before the log has taken the write in miss it, which the control shows.
+//! An eventual write to a quorum of primaries, followed by fenced reads at other nodes, which must all
+//! see it. Each key is written once, so with fences it is a linearizable register. The negative control
+//! omits the fences, so reads miss the write until the log absorbs it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -14,9 +14,9 @@ use super::Workload;
 use super::keys::name;
 use crate::caller::{Ask, Caller, Told, number};
 
-/// Reads of a key, by its writer, after its write.
+/// How many times the writer reads a key after writing it.
 const READS: usize = 2;
-/// Keys back from the newest one that are read by others.
+/// How many of the newest keys other callers read.
 const RECENT_KEYS: i64 = 6;
 const WRITE: Level = Level::Eventual {
     copies: Copies::Quorum,
@@ -24,7 +24,7 @@ const WRITE: Level = Level::Eventual {
     ack: Ack::Disk,
 };
 
-/// The workload.
+/// The `fence` workload.
 pub(super) struct Fence {
     fenced: bool,
     newest: AtomicI64,
@@ -80,7 +80,7 @@ impl Fence {
 
 #[async_trait]
 impl Workload for Fence {
-    /// A second copy of a write would be a second write.
+    /// No retries: a retry could become a second write.
     fn retries(&self) -> bool {
         false
     }

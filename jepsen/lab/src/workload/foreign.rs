@@ -1,5 +1,5 @@
-//! Registers of a store that is not ours, through programs that speak JSON lines: read, write,
-//! compare-and-set.
+//! Read, write and compare-and-set on the registers of a third-party store, through client programs
+//! that exchange JSON lines.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use super::keys::Keys;
 use crate::caller::{Ask, Caller, Came, Seen};
 use crate::foreign::{Answer, ForeignStore, Program};
 
-/// The workload.
+/// The `register` workload for third-party stores.
 pub(super) struct Foreign {
     store: ForeignStore,
     keys: Keys,
-    /// By caller; each makes one call at a time.
+    /// One client process per caller. Each makes one call at a time.
     programs: Mutex<HashMap<usize, Arc<Mutex<Option<Program>>>>>,
 }
 
@@ -55,7 +55,7 @@ impl Foreign {
                 *program = None;
             }
             match answer {
-                // Only reads answer more than was asked.
+                // Only reads return a new value; other calls record their argument.
                 Answer::Ok(read) if f == "read" => Came::Done(read.clone(), read),
                 Answer::Ok(_) => Came::Done(value.clone(), value),
                 Answer::Fail(None) => Came::Refused,
@@ -82,7 +82,7 @@ impl Workload for Foreign {
             }
             (_, _) => {
                 let read = self.call(caller, "read", key, Json::Null).await;
-                // What is absent is not compared with: not every store has a word for it.
+                // Never compare against an absent key, because not every store supports that.
                 if let Some(value) = read.and_then(|value| value.as_i64()) {
                     let (values, context) = (vec![value], Default::default());
                     caller.seen.insert(key, Seen { values, context });

@@ -1,8 +1,8 @@
-//! Keys that are written, and read through an index of their values.
+//! Writes keys and reads them through an index on their values.
 //!
-//! At `linearizable` they are registers, and at each level that has snapshots the index has to show what a
-//! scan of the same snapshot does. At an eventual level they have siblings: the last reads are by the index,
-//! and a value that a quorum has replaced is not found by a quorum.
+//! At `linearizable` the keys are registers, and at each level with snapshots the index must match a
+//! scan of the same snapshot. At an eventual level the keys have siblings: the final reads use the
+//! index, and a quorum query must not find a value that a quorum write has replaced.
 
 use std::sync::Mutex;
 
@@ -24,7 +24,7 @@ use crate::caller::{Ask, Caller, Told, number};
 const INDEX: &str = "by-value";
 const STRAYS_PERCENT: usize = 30;
 const SNAPSHOT_LEVELS: [&str; 3] = ["linearizable", "bounded:1s", "stale"];
-/// Any two of them meet.
+/// A strict quorum, so that any two quorums intersect.
 const QUORUM: Level = Level::Eventual {
     copies: Copies::Quorum,
     strict: true,
@@ -32,11 +32,11 @@ const QUORUM: Level = Level::Eventual {
 };
 const BREACHES_MAX: usize = 10;
 
-/// The workload.
+/// The `index` workload.
 pub(super) struct Index {
     keys: Keys,
     level: Level,
-    /// The control: a caller keeps entries of its own, and writes each after its value.
+    /// The negative control: callers maintain their own index entries, and write each after its value.
     is_late: bool,
     breaches: Mutex<Vec<String>>,
 }
@@ -52,7 +52,7 @@ fn own_entry(key: i64) -> String {
     format!("entry-{key}")
 }
 
-/// The values under which the index has a key.
+/// The values under which the index lists a key.
 async fn values_of(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, ClientError> {
     let mut options = QueryOptions::new(INDEX, Vec::new());
     options.scan.start = name(key).into();
@@ -101,7 +101,7 @@ impl Index {
             Ok(Told::Done(json!(value), ()))
         });
         if written.await.is_some() && self.is_late {
-            // Where it fails, the entry stays behind: that is what such an index does.
+            // If this fails, the entry stays stale, which is typical of such an index.
             let _ = put(own_entry(key).into()).await;
         }
     }
@@ -131,7 +131,7 @@ impl Index {
         read.await;
     }
 
-    /// Holds all of the index against a scan of the same snapshot.
+    /// Compares the whole index with a scan of the same snapshot.
     async fn compare(&self, client: &Client, level: &str) -> Result<(), ClientError> {
         let mut read = reading(level.parse().expect("it is a level"));
         let mut options = QueryOptions::new(INDEX, Vec::new());
@@ -166,7 +166,7 @@ impl Index {
         Ok(())
     }
 
-    /// Replaces what was seen of a key, and looks for that in the index.
+    /// Replaces a key's last seen values, and checks that the index no longer has them.
     async fn replace(&self, caller: &mut Caller, key: i64) -> Result<(), ClientError> {
         let seen = caller.seen.get(&key).cloned().unwrap_or_default();
         let value = Some(self.keys.value());
@@ -194,14 +194,14 @@ impl Workload for Index {
         Ok(())
     }
 
-    /// A second copy of an eventual write would come back after the first was replaced.
+    /// No retries at eventual levels: a duplicate write could resurrect a replaced value.
     fn retries(&self) -> bool {
         !self.level.is_eventual()
     }
 
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        // A comparison that is not answered shows nothing; the recorded calls tell how well nodes serve.
+        // Ignore failed comparisons. They prove nothing, and the recorded calls already measure availability.
         match (self.level.is_eventual(), caller.random.below(100)) {
             (false, 0..45) => self.write_register(caller, key).await,
             (false, 45..95) => self.read(caller, "read", key, self.level).await,

@@ -1,4 +1,4 @@
-//! Keys and values of a run: a few keys at a time, left for new ones; each value once.
+//! Generates keys and unique values. Only a few keys are active at a time, and they are replaced regularly.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crate::random::Random;
 
-/// Keys in rotation.
+/// A rotating set of keys.
 pub(super) struct Keys {
     at_once: u64,
     calls_each: u64,
@@ -15,7 +15,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// So many keys at once, each for about so many calls.
+    /// Uses `at_once` keys at a time, each for about `calls_each` calls.
     pub(super) fn new(at_once: u64, calls_each: u64) -> Self {
         Self {
             at_once,
@@ -33,7 +33,7 @@ impl Keys {
         i64::try_from(key).expect("a run has fewer calls")
     }
 
-    /// All keys that were ever given.
+    /// All keys that may have been used so far.
     pub(super) fn used(&self) -> Vec<i64> {
         let calls = self.calls.load(Ordering::Relaxed);
         let generations = calls.div_ceil(self.at_once * self.calls_each);
@@ -41,18 +41,18 @@ impl Keys {
         (0..end).collect()
     }
 
-    /// A value that was not given before.
+    /// Returns a new, unique value.
     pub(super) fn value(&self) -> i64 {
         self.values.fetch_add(1, Ordering::Relaxed) + 1
     }
 }
 
-/// Numbers of keys that rise from 1, each key written by one process alone.
+/// Per-key version counters that start at 1. Only one process writes each key.
 #[derive(Default)]
 pub(super) struct Versions(Mutex<BTreeMap<i64, i64>>);
 
 impl Versions {
-    /// The key's next number.
+    /// Returns the key's next version.
     pub(super) fn next(&self, key: i64) -> i64 {
         let mut last = self.0.lock().expect("nobody panics while counting");
         let last = last.entry(key).or_default();
@@ -60,7 +60,7 @@ impl Versions {
         *last
     }
 
-    /// Any key that has one.
+    /// Returns a random key that has a version.
     pub(super) fn any(&self, random: &mut Random) -> Option<i64> {
         let last = self.0.lock().expect("nobody panics while counting");
         let keys: Vec<i64> = last.keys().copied().collect();

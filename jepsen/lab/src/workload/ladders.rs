@@ -1,6 +1,6 @@
-//! Writes by ladder, each of a new key, and reads by ladder: the strong rung if it can be had in
-//! time, else a weaker one. Each acknowledged write is there in the end, exactly once, also where
-//! its strong attempt was given up; and each receipt is true: the rung that it names was met.
+//! Writes new keys and reads them with ladders, which use the strong rung if it responds in time and a
+//! weaker one otherwise. Each acknowledged write must be present exactly once at the end, even if its
+//! strong attempt was abandoned. Each receipt must name a rung that was really met.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -18,12 +18,12 @@ use crate::caller::{Ask, Caller, Told, numbers};
 
 const WRITE: &str = "linearizable@200ms > eventual:quorum@150ms > eventual:one";
 const READ: &str = "linearizable@200ms > eventual:one";
-/// Keys back from the newest one that are read.
+/// How many of the newest keys are read.
 const RECENT_KEYS: usize = 30;
-/// More of them say the same.
+/// Maximum violations to record; more would be redundant.
 const BREACHES_MAX: usize = 20;
 
-/// The workload.
+/// The `ladders` workload.
 pub(super) struct Ladders {
     replication: usize,
     newest: AtomicI64,
@@ -79,7 +79,7 @@ impl Ladders {
             self.breach(format!("the receipt of the write of {key}: {wrong}"));
         }
         let is_strong = written.receipt.level == Some(Level::Linearizable);
-        // The log has given it a revision, or nobody has.
+        // A write has a revision if and only if it went through the log.
         if is_strong != (written.revision != Revision::default()) {
             let (level, revision) = (written.receipt.level, written.revision);
             self.breach(format!(
@@ -94,7 +94,7 @@ impl Ladders {
         }
     }
 
-    /// Not part of the recording, which is of whole sets: what it says is checked here.
+    /// Reads one key and checks the result here, because the history has only reads of the whole set.
     async fn read(&self, caller: &mut Caller) {
         let client = caller.client(50);
         let newest = self.newest.load(Ordering::Relaxed);
@@ -125,13 +125,13 @@ fn ladder(text: &str) -> Ladder {
     text.parse().expect("the ladders here are written as such")
 }
 
-/// What a receipt says of a ladder.
+/// A receipt's claims about a ladder.
 struct Said {
     level: Option<Level>,
     rung: u32,
-    /// How many nodes took part.
+    /// The number of replicas and stand-ins that took part.
     took_part: usize,
-    /// Why the rungs above were not met.
+    /// Whether the receipt explains why the higher rungs failed.
     says_why: bool,
 }
 
@@ -146,7 +146,7 @@ impl Said {
     }
 }
 
-/// Whether that can be so.
+/// Checks that a receipt's claims are consistent with the ladder.
 fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String> {
     let place = usize::try_from(said.rung).unwrap_or(usize::MAX);
     let Some(rung) = ladder.rungs().get(place) else {
@@ -180,7 +180,7 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
 
 #[async_trait]
 impl Workload for Ladders {
-    /// A second copy of a write would be a second write.
+    /// No retries: a retry could become a second write.
     fn retries(&self) -> bool {
         false
     }

@@ -1,8 +1,8 @@
-//! The client library's lock, a key that goes with its holder's lease, around a list in another key:
-//! the holder reads the list, and writes it back with one element more. Some holders are held up
-//! past their lease, as a process is that stands still: nobody keeps the lease meanwhile, the next
-//! holder works, and then they write what they had prepared. The fencing token is demanded by the
-//! write; the control leaves that out, and loses elements that were acknowledged.
+//! Tests the client library's lock, a key attached to its holder's lease. The lock protects a list in
+//! another key: the holder reads the list and writes it back with one more element. Some holders stall
+//! past their lease, like a paused process. The lease expires, the next holder proceeds, and the
+//! stalled holder then sends its write. The write checks the fencing token. The negative control omits
+//! that check, and loses acknowledged elements.
 
 use std::time::Duration;
 
@@ -18,18 +18,18 @@ use crate::caller::{Ask, Caller, Told};
 
 const STRAYS_PERCENT: usize = 15;
 const LOCK: &str = "lease-lock";
-/// The shortest that there is.
+/// The minimum lease TTL.
 const TTL: Duration = Duration::from_secs(1);
-/// How long one waits for the lock before it does something else.
+/// Maximum time to wait for the lock.
 const WAIT: Duration = Duration::from_millis(500);
 /// How long a holder takes between reading and writing.
 const THINKS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
-/// And how long one does that is held up: so many of a hundred. A lease that nobody keeps may stay
-/// up to two seconds longer than its time.
+/// How long a stalled holder takes, and the percentage that stall. A lease that is not renewed can
+/// outlive its TTL by up to two seconds.
 const HELD_UP: (Duration, Duration) = (Duration::from_millis(1_200), Duration::from_millis(3_000));
 const HELD_UP_PERCENT: usize = 10;
 
-/// The workload.
+/// The `lease-lock` workload.
 pub(super) struct LeaseLock {
     fenced: bool,
     keys: Keys,
@@ -43,7 +43,7 @@ impl LeaseLock {
         }
     }
 
-    /// Reads the list and writes it with one element more, as the holder of a lock.
+    /// Appends an element to the list with a read and a write, as the lock's holder.
     async fn add(
         &self,
         client: &Client,
@@ -51,7 +51,7 @@ impl LeaseLock {
         element: i64,
         thinks: Duration,
     ) -> Result<Told<()>, ClientError> {
-        // Nothing was written yet, whatever became of the reading.
+        // Nothing has been written yet, so a failed read has no effect.
         let Ok(got) = client.get(LIST).await else {
             return Ok(Told::Refused);
         };
@@ -78,7 +78,7 @@ impl Workload for LeaseLock {
             return read(caller, STRAYS_PERCENT).await;
         }
         let client = caller.client(STRAYS_PERCENT);
-        // Who does not get the lock does nothing that could be right or wrong.
+        // Without the lock, there is nothing to record.
         let Ok(Some(held)) = client.lock(LOCK, "a caller", TTL, WAIT).await else {
             return;
         };
@@ -91,7 +91,7 @@ impl Workload for LeaseLock {
         };
         let is_held_up = caller.random.percent(HELD_UP_PERCENT);
         let (kept, (least, most)) = if is_held_up {
-            // A process that stands still keeps no lease: it is left to its time.
+            // A paused process does not renew its lease, so let it expire.
             drop(held);
             (None, HELD_UP)
         } else {
@@ -101,7 +101,7 @@ impl Workload for LeaseLock {
         let add = self.add(&client, &fence, element, thinks);
         caller.call(ask, add).await;
         if let Some(held) = kept {
-            // If it is not free now, it is when its lease is over.
+            // If the unlock fails, the lock is released when its lease expires.
             let _ = held.unlock().await;
         }
     }

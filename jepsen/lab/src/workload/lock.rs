@@ -1,8 +1,7 @@
-//! A lock made of compare-and-set, with a lease that its clients keep by their own clock, around a
-//! list in another key of the same range: the holder reads the list, and writes it back with one
-//! element more. A holder that is held up past its lease does not know that it has lost the lock.
-//! Its fencing token, the lock's revision, is compared where the list is written; the control
-//! leaves that out, and loses elements that were acknowledged.
+//! A lock built on compare-and-set, with a lease that clients time with their own clock. It protects a
+//! list in another key: the holder reads the list and writes it back with one more element. A holder
+//! that stalls past its lease does not know that it has lost the lock, so the write checks a fencing
+//! token, the lock's revision. The negative control omits that check, and loses acknowledged elements.
 
 use std::time::{Duration, Instant};
 
@@ -21,17 +20,17 @@ use crate::caller::{Ask, Caller, Told};
 const STRAYS_PERCENT: usize = 15;
 const LOCK: &str = "lock";
 pub(super) const LIST: &str = "lock/list";
-/// Shorter than calls may hang.
+/// The lease duration, which is shorter than a call can hang.
 const LEASE: Duration = Duration::from_millis(400);
 /// How long a holder takes between reading and writing.
 const THINKS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
-/// And how long one does that is held up, as by the collection of its garbage: so many of a hundred.
+/// How long a stalled holder takes, as in a GC pause, and the percentage that stall.
 const HELD_UP: (Duration, Duration) = (Duration::from_millis(450), Duration::from_millis(1200));
 const HELD_UP_PERCENT: usize = 6;
-/// As the lock's value: until then nobody else may take it, milliseconds of the run; 0: it is free.
+/// The value of a free lock. Otherwise the value is the lease's end, in milliseconds since the run started.
 const FREE: u64 = 0;
 
-/// The workload.
+/// The `lock` workload.
 pub(super) struct Lock {
     fenced: bool,
     keys: Keys,
@@ -51,7 +50,7 @@ impl Lock {
         u64::try_from(self.begin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Takes the lock, if it is free or its lease is over; gives the token.
+    /// Acquires the lock if it is free or its lease has expired, and returns the fencing token.
     async fn acquire(&self, client: &Client) -> Result<Option<Revision>, ClientError> {
         let entry = client.get(LOCK).await?.entry;
         let until = entry.as_ref().map_or(FREE, until);
@@ -70,11 +69,11 @@ impl Lock {
     async fn release(client: &Client, token: Revision) {
         let expect = Expect::Revision(token);
         let set = client.compare_and_set(LOCK, expect, FREE.to_string(), usual());
-        // If it is not free now, it is when its lease is over.
+        // If the release fails, the lock becomes free when its lease expires.
         let _ = set.await;
     }
 
-    /// Reads the list and writes it with one element more, as the holder of a token.
+    /// Appends an element to the list with a read and a write, as the holder of `token`.
     async fn add(
         &self,
         client: &Client,
@@ -82,7 +81,7 @@ impl Lock {
         element: i64,
         thinks: Duration,
     ) -> Result<Told<()>, ClientError> {
-        // Nothing was written yet, whatever became of the reading.
+        // Nothing has been written yet, so a failed read has no effect.
         let Ok(got) = client.get(LIST).await else {
             return Ok(Told::Refused);
         };
@@ -105,7 +104,7 @@ impl Lock {
     }
 }
 
-/// Reads the list at some node.
+/// Reads and records the list.
 pub(super) async fn read(caller: &mut Caller, strays_percent: usize) {
     let client = caller.client(strays_percent);
     let ask = Ask {
@@ -131,7 +130,7 @@ fn until(entry: &Entry) -> u64 {
 }
 
 pub(super) fn list(entry: &Entry) -> Vec<i64> {
-    // What cannot be read is told as an element that nobody added.
+    // Report a corrupt value as an element that was never added.
     serde_json::from_slice(&entry.value).unwrap_or_else(|_| vec![i64::MIN])
 }
 
@@ -142,7 +141,7 @@ impl Workload for Lock {
             return read(caller, STRAYS_PERCENT).await;
         }
         let client = caller.client(STRAYS_PERCENT);
-        // Who does not get the lock does nothing that could be right or wrong.
+        // Without the lock, there is nothing to record.
         let Ok(Some(token)) = self.acquire(&client).await else {
             return;
         };
@@ -173,7 +172,7 @@ impl Workload for Lock {
     }
 }
 
-/// Nothing that was added is lost, and each read is as of a moment while it was under way.
+/// The `set-full` model with linearizable reads: no element may be lost, and no read may be stale.
 pub(super) fn set_without_stale_reads() -> (Model, Options) {
     let options = Options {
         consistency: Some("linearizable".to_owned()),

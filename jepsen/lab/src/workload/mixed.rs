@@ -1,5 +1,5 @@
-//! Strong and eventual callers on the same keys: strong calls are to be linearizable on one copy
-//! into which eventual writes are taken, whatever the eventual ones do meanwhile.
+//! Strong and eventual calls on the same keys. The strong calls must be linearizable on a single copy
+//! that absorbs eventual writes, regardless of concurrent eventual calls.
 
 use async_trait::async_trait;
 use quorate_client::ReadOptions;
@@ -11,7 +11,7 @@ use super::siblings::{read, write};
 use super::{Workload, for_reads};
 use crate::caller::Caller;
 
-/// The workload.
+/// The `mixed` workload.
 pub(super) struct Mixed {
     keys: Keys,
 }
@@ -24,12 +24,12 @@ impl Default for Mixed {
     }
 }
 
-/// Eventual writes that try the log first, percent.
+/// The percentage of eventual writes that try the log first.
 const LADDERS_PERCENT: usize = 25;
-/// How they do. Whichever rung is met, it is a write of the eventual store under one name.
+/// The ladder for those writes. On either rung, the result is one eventual write with one dot.
 const LADDER: &str = "linearizable@300ms > eventual:one";
 
-/// Levels of eventual writes: how many, and whether stand-ins count.
+/// The levels of eventual writes: the number of copies, and whether the quorum is strict.
 const WRITES: [(Copies, bool); 5] = [
     (Copies::One, false),
     (Copies::One, true),
@@ -56,7 +56,7 @@ fn reading(ladder: Ladder) -> ReadOptions {
 
 #[async_trait]
 impl Workload for Mixed {
-    /// A second copy of an eventual write would come back after the first was replaced.
+    /// No retries: a duplicate eventual write could resurrect a replaced value.
     fn retries(&self) -> bool {
         false
     }

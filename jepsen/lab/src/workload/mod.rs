@@ -1,8 +1,8 @@
-//! What clients do, and which model the recording is held against.
+//! Workloads: the clients' operations, and the model that their history is checked against.
 //!
-//! A workload makes one call at a time for whichever caller asks it ([`Workload::step`]), and once
-//! all is whole again the last reads ([`Workload::finish`]). Values are unique in a run. Keys are
-//! used for a while and then left for new ones, so that each history of a key stays short.
+//! A workload makes one call at a time for each caller ([`Workload::step`]), and the final reads after
+//! recovery ([`Workload::finish`]). Values are unique within a run. Keys are replaced regularly, so
+//! that each key's history stays short.
 
 mod append;
 mod bank;
@@ -42,7 +42,7 @@ use crate::plan::PlanOptions;
 /// The keyspace that clients work in.
 pub(crate) const KEYSPACE: &str = "lab";
 
-/// Kinds of work.
+/// The available workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkloadKind {
     /// Registers: read, write, compare-and-set.
@@ -51,52 +51,52 @@ pub enum WorkloadKind {
     Append,
     /// Batches that read and write several keys of one range.
     Batch,
-    /// Transfers between accounts, and reads of all.
+    /// Transfers between accounts, and reads of all accounts.
     Bank,
-    /// The same where no transaction holds both accounts: must be found out.
+    /// Negative control for `Bank`: updates the two accounts in separate transactions.
     BankControl,
-    /// Elements added, and reads of all.
+    /// Adds elements to a set and reads the whole set.
     Set,
     /// Increments, and reads of the sum.
     Counter,
-    /// Sessions that hop over nodes with their tokens.
+    /// Sessions that move between nodes and carry their tokens.
     Sessions,
-    /// The same without tokens: the control, which is to be found guilty.
+    /// Negative control for `Sessions`: omits the tokens.
     SessionsControl,
-    /// Writes, and reads of a bounded age at any node.
+    /// Writes, and bounded-staleness reads at any node.
     Bounded,
-    /// Values that expire, replaced by such that do not.
+    /// Values with a TTL, overwritten by values without one.
     Expiring,
-    /// Writes and deletes with contexts in the eventual store.
+    /// Writes and deletes with causal contexts in the eventual store.
     Siblings,
     /// Strong and eventual calls on the same keys.
     Mixed,
-    /// Eventual writes at a quorum of primaries, then fenced reads elsewhere.
+    /// Eventual writes to a quorum of primaries, then fenced reads at other nodes.
     Fence,
-    /// The same without fences: the control, which is to be found guilty.
+    /// Negative control for `Fence`: omits the fences.
     FenceControl,
-    /// Writes and reads by ladders, whose receipts must be true.
+    /// Writes and reads with ladders, whose receipts must be accurate.
     Ladders,
-    /// A lock with leases and fencing tokens around a list.
+    /// A list protected by a lock with leases and fencing tokens.
     Lock,
-    /// The same without tokens: the control, which is to be found guilty.
+    /// Negative control for `Lock`: omits the fencing tokens.
     LockControl,
-    /// The client library's lock, on a lease, and its fencing tokens around a list.
+    /// A list protected by the client library's lease-based lock and its fencing tokens.
     LeaseLock,
-    /// The same without tokens: the control, which is to be found guilty.
+    /// Negative control for `LeaseLock`: omits the fencing tokens.
     LeaseLockControl,
-    /// Puts and deletes, and watchers that are told of them.
+    /// Puts and deletes, and watchers that receive them.
     Watch,
-    /// The same by watchers that forget where they were: the control, which is to be found guilty.
+    /// Negative control for `Watch`: watchers resume without their positions.
     WatchControl,
     /// Keys that are read through an index of their values.
     Index,
-    /// The same with entries that callers write after their values: the control, which is to be found guilty.
+    /// Negative control for `Index`: callers write the index entries themselves, after the values.
     IndexControl,
 }
 
 impl WorkloadKind {
-    /// All of them.
+    /// All workloads.
     pub const ALL: [Self; 24] = [
         Self::Register,
         Self::Append,
@@ -154,7 +154,7 @@ impl WorkloadKind {
         }
     }
 
-    /// Whether it breaks the promise by intent, to show that a breach is seen.
+    /// Whether this is a negative control, which breaks a guarantee on purpose to show that it is detected.
     pub const fn is_control(self) -> bool {
         match self {
             Self::SessionsControl
@@ -184,7 +184,7 @@ impl WorkloadKind {
         }
     }
 
-    /// Which levels it can be asked at, in words.
+    /// Describes the levels that it supports.
     const fn levels(self) -> &'static str {
         match self {
             Self::Register
@@ -211,7 +211,7 @@ impl WorkloadKind {
         }
     }
 
-    /// The level of its eventual calls where none is asked for, and where losing one is an anomaly.
+    /// The default level of its eventual writes, for workloads in which losing one is an anomaly.
     pub(crate) const fn own_level(self) -> Option<Level> {
         match self {
             Self::Siblings | Self::Ladders => Some(Level::eventual(Copies::One)),
@@ -270,7 +270,7 @@ impl WorkloadKind {
         }
     }
 
-    /// The modes of keyspaces that it can work in, its own first.
+    /// The keyspace modes that it supports, with the default first.
     fn modes(self, level: Option<Level>) -> &'static [Mode] {
         let eventual = level.is_some_and(|level| level.is_eventual());
         match self {
@@ -283,7 +283,7 @@ impl WorkloadKind {
             | Self::Expiring
             | Self::Lock
             | Self::LockControl => &[Mode::Mixed, Mode::Strong],
-            // Leases are for keyspaces of this mode.
+            // Leases need a keyspace in this mode.
             Self::LeaseLock | Self::LeaseLockControl => &[Mode::Strong],
             Self::Watch | Self::WatchControl => &[Mode::Strong, Mode::Mixed],
             Self::Set | Self::Counter | Self::Index if eventual => &[Mode::Mixed, Mode::Eventual],
@@ -297,11 +297,11 @@ impl WorkloadKind {
         }
     }
 
-    /// Whether level and mode fit the workload.
+    /// Checks that the workload supports the level and mode.
     ///
     /// # Errors
     ///
-    /// [`LabError::Refused`] says which would.
+    /// [`LabError::Refused`] lists the supported ones.
     pub(crate) fn check(self, options: &PlanOptions) -> Result<(), LabError> {
         let level = level_of(options)?;
         if options.foreign.is_some() {
@@ -326,7 +326,7 @@ impl WorkloadKind {
         Ok(())
     }
 
-    /// A store that is not ours has registers, and neither levels nor modes.
+    /// Checks the options for a third-party store, which has only registers and no levels or modes.
     fn check_foreign(self, options: &PlanOptions) -> Result<(), LabError> {
         let refused = |what: &str, hint| {
             let what = format!("{what} with a store that is not Quorate");
@@ -352,12 +352,12 @@ impl WorkloadKind {
         }
     }
 
-    /// The keyspace that it works in.
+    /// The options of the workload's keyspace.
     pub(crate) fn keyspace(self, options: &PlanOptions) -> Result<KeyspaceOptions, LabError> {
         let level = level_of(options)?;
         let eventual = level.is_some_and(|level| level.is_eventual());
         let nodes = u8::try_from(options.nodes).expect("a run has a few nodes");
-        // Nodes outside the primaries are what stand-ins and forwarding take.
+        // Nodes that are not primaries are needed to exercise stand-ins and forwarding.
         let replication = options.replication.unwrap_or(nodes.min(3));
         let defaults = KeyspaceOptions::default();
         let divides = options.nemeses.contains(&Nemesis::Split);
@@ -405,9 +405,9 @@ impl WorkloadKind {
                 | Self::IndexControl => ConflictPolicy::Siblings,
             },
             partitioning: match self {
-                // Ranges that are spread by hash are as many as they are.
+                // Hash-partitioned keyspaces have a fixed number of ranges.
                 _ if divides => Partitioning::Ordered,
-                // Transactions go over many ranges where they can.
+                // Spread transactions over many ranges where possible.
                 Self::Append | Self::Bank | Self::BankControl | Self::Lock | Self::LockControl
                     if mode == Mode::Strong =>
                 {
@@ -443,7 +443,7 @@ impl WorkloadKind {
         })
     }
 
-    /// The work itself.
+    /// Creates the workload.
     pub(crate) fn make(self, options: &PlanOptions) -> Result<Arc<dyn Workload>, LabError> {
         let level = level_of(options)?;
         if let Some(store) = &options.foreign {
@@ -493,7 +493,7 @@ impl FromStr for WorkloadKind {
     }
 }
 
-/// The one level that was asked for; ladders have no model here.
+/// The requested level. Ladders are rejected, because no model covers them.
 fn level_of(options: &PlanOptions) -> Result<Option<Level>, LabError> {
     match options.level.as_ref().map(Ladder::rungs) {
         None => Ok(None),
@@ -505,35 +505,35 @@ fn level_of(options: &PlanOptions) -> Result<Option<Level>, LabError> {
     }
 }
 
-/// What clients do.
+/// The operations that clients run.
 #[async_trait]
 pub(crate) trait Workload: Send + Sync {
-    /// What is there before the first call.
+    /// Writes the initial data before the first call.
     async fn prepare(&self, _client: &Client) -> Result<(), ClientError> {
         Ok(())
     }
 
-    /// Whether attempts without an answer are made again: not where that makes a second write.
+    /// Whether to retry unanswered attempts. Must be false if a retry could duplicate a write.
     fn retries(&self) -> bool {
         true
     }
 
-    /// One call.
+    /// Makes one call.
     async fn step(&self, caller: &mut Caller);
 
-    /// The last reads of a caller at one node, once all is whole and has come to rest.
+    /// Makes one caller's final reads at its node, after the cluster has recovered.
     async fn finish(&self, _caller: &mut Caller) {}
 
-    /// What the store said that is not so, where the recording cannot tell.
+    /// Violations that the workload detected itself, because the history cannot show them.
     fn breaches(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// What the recording is held against.
+    /// The model and options that the history is checked against.
     fn model(&self) -> (Model, Options);
 }
 
-/// A level for writing, for reading: how writes are counted and kept is nothing to reads.
+/// Converts a write level to a read level by dropping `strict` and `memory`, which apply only to writes.
 fn for_reads(level: Level) -> Ladder {
     Ladder::from(match level {
         Level::Eventual { copies, .. } => Level::Eventual {

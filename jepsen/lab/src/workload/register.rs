@@ -1,4 +1,4 @@
-//! Registers, each linearizable by itself: read, write, compare-and-set.
+//! Independent linearizable registers: read, write and compare-and-set.
 
 use async_trait::async_trait;
 use quorate_client::{CasOutcome, Expect, ReadOptions, WriteOptions};
@@ -10,10 +10,10 @@ use super::Workload;
 use super::keys::{Keys, name};
 use crate::caller::{Ask, Caller, Seen, Told, number};
 
-/// Calls that go to another node than the caller's own, percent.
+/// The percentage of calls that go to a random node instead of the caller's home node.
 const STRAYS_PERCENT: usize = 15;
 
-/// The workload.
+/// The `register` workload.
 pub(super) struct Register {
     keys: Keys,
 }

@@ -1,7 +1,7 @@
-//! Sessions that hop over nodes with their tokens. Each caller writes keys of its own, with numbers
-//! that rise, and reads everybody's: so the number that is read is the version, whatever the level.
+//! Sessions that move between nodes and carry their tokens. Each caller writes increasing numbers to
+//! its own keys and reads all callers' keys, so at any level the value read is the version.
 //!
-//! Without tokens it is the control: the same hops, and nothing that holds them together.
+//! The negative control moves between nodes in the same way, but without tokens.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,17 +14,17 @@ use super::keys::{Versions, name};
 use super::{Workload, for_reads};
 use crate::caller::{Ask, Caller, Told, numbers};
 
-/// Calls that go to another node than the caller's own, percent.
+/// The percentage of calls that go to a random node instead of the caller's home node.
 const STRAYS_PERCENT: usize = 60;
-/// Calls to a caller's own keys, percent: what a session has written itself says most.
+/// The percentage of calls to a caller's own keys, which test the guarantees best.
 const OWN_PERCENT: usize = 80;
 
-/// The workload.
+/// The `sessions` workload.
 pub(super) struct Sessions {
-    /// An eventual level beside the strong ones.
+    /// An optional eventual level to mix with the strong ones.
     eventual: Option<Level>,
     tokens: bool,
-    /// By key, the last number that was tried. A key belongs to one process.
+    /// The last version attempted for each key. Only one process writes a key.
     versions: Versions,
 }
 
@@ -45,8 +45,8 @@ impl Sessions {
         }
     }
 
-    /// With tokens the level `session`, and what is read beside it; without, what they are to be
-    /// told from: any replica.
+    /// Picks a read level. Half the reads use the eventual level, if there is one. The rest use
+    /// `session` or, in the negative control, a level that any replica serves.
     fn read_ladder(&self, caller: &mut Caller) -> Ladder {
         match (self.eventual, self.tokens) {
             (Some(level), _) if caller.random.percent(50) => for_reads(level),
@@ -115,13 +115,13 @@ impl Sessions {
 
 #[async_trait]
 impl Workload for Sessions {
-    /// A second copy of a write would come after later ones.
+    /// No retries at eventual levels: a duplicate write could be ordered after later ones.
     fn retries(&self) -> bool {
         self.eventual.is_none()
     }
 
     async fn step(&self, caller: &mut Caller) {
-        // A new process has new keys: what an old one left open may still be written to its own.
+        // Each new process gets a new key, because the old process's pending write may still take effect.
         let own = caller.process();
         let anybodys = if caller.random.percent(OWN_PERCENT) {
             None

@@ -1,5 +1,5 @@
-//! Elements are added and never removed. Strongly, each is a key of its own and a read is a scan
-//! over all ranges; eventually, one key of a keyspace of sets holds them all.
+//! A grow-only set. At the linearizable level, each element is a separate key and a read scans all
+//! ranges. At eventual levels, one key with the CRDT set policy holds all elements.
 
 use async_trait::async_trait;
 use futures::TryStreamExt;
@@ -14,15 +14,15 @@ use crate::caller::{Ask, Caller, Told, number};
 
 const STRAYS_PERCENT: usize = 15;
 const PREFIX: &str = "element/";
-/// Rows of a page: few, so that scans have many.
+/// A small page size, so that scans have many pages.
 const PAGE_ROWS: u32 = 100;
-/// The one key of all elements.
+/// The key that holds all elements at eventual levels.
 const KEY: &str = "set";
 
-/// The workload.
+/// The `set` workload.
 pub(super) struct Set {
     keys: Keys,
-    /// The eventual level; none: strongly.
+    /// The eventual level, or `None` for linearizable.
     eventual: Option<Level>,
 }
 

@@ -1,5 +1,5 @@
-//! Writes and deletes in the eventual store, each with what its caller has seen: concurrent values
-//! stand side by side until somebody has seen them all.
+//! Writes and deletes in the eventual store, each with its caller's causal context. Concurrent values
+//! are kept as siblings until a write that has seen them all replaces them.
 
 use async_trait::async_trait;
 use quorate_client::{ReadOptions, WriteOptions};
@@ -13,7 +13,7 @@ use crate::caller::{Ask, Caller, Seen, Told, numbers};
 
 const STRAYS_PERCENT: usize = 30;
 
-/// The workload.
+/// The `siblings` workload.
 pub(super) struct Siblings {
     keys: Keys,
     level: Level,
@@ -28,7 +28,7 @@ impl Siblings {
     }
 }
 
-/// Reads all values of a key, and keeps what was seen for the next write.
+/// Reads all values of a key, and saves them and their context for the next write.
 pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOptions) {
     let client = caller.client(STRAYS_PERCENT);
     let ask = Ask {
@@ -48,7 +48,7 @@ pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOp
     }
 }
 
-/// Writes a value, or deletes, with what was last seen of the key. Says whether it is known to be done.
+/// Writes or deletes a key with the context of its last read. Returns whether it definitely succeeded.
 pub(super) async fn write(
     caller: &mut Caller,
     f: &str,
@@ -92,7 +92,7 @@ pub(super) async fn write(
 
 #[async_trait]
 impl Workload for Siblings {
-    /// A second copy of a write would come back after the first was replaced.
+    /// No retries: a duplicate write could resurrect a replaced value.
     fn retries(&self) -> bool {
         false
     }

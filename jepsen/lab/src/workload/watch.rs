@@ -1,9 +1,9 @@
-//! Puts and deletes of some callers, and what others are told of them who watch: through lost
-//! gateways, which the client library goes round, and by watches that are ended and begun again
-//! where they had come to. In the end every watcher is asked for all that was acknowledged, and at
-//! each node a new one for all that ever happened.
+//! Some callers put and delete keys while others watch them. Watches survive gateway failures through
+//! the client library's failover, and are also closed and resumed from their positions. At the end,
+//! every watcher must catch up with all acknowledged writes, and a new watcher at each node replays the
+//! full history.
 //!
-//! The watchers of the control begin again with what comes from then on.
+//! In the negative control, watchers resume from the present instead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -25,31 +25,31 @@ use super::keys::{Keys, name};
 use crate::caller::{Ask, Caller, Told, number, problem};
 
 const STRAYS_PERCENT: usize = 15;
-/// Of so many callers one watches.
+/// One in this many callers is a watcher.
 const CALLERS_PER_WATCHER: usize = 4;
 const PREFIX: &str = "key/";
 const KEYS_AT_ONCE: u64 = 12;
 const CALLS_EACH: u64 = 1000;
 const DELETES_PERCENT: usize = 25;
-/// Steps of a watcher that end its watch and begin another one there, percent.
+/// The percentage of a watcher's steps that close and resume its watch.
 const AGAIN_PERCENT: usize = 4;
 /// How long a watcher waits for events in one step.
 const STEP_MAX: Duration = Duration::from_millis(60);
-/// Once all is whole, all that was acknowledged is told within this.
+/// Maximum time after recovery for a watcher to receive all acknowledged writes.
 const LAST_MAX: Duration = Duration::from_secs(30);
-/// How often a watch says how far it has come.
+/// The interval between a watch's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// Numbers of watchers that begin once all is over lie from here on.
+/// The first ID of the watchers that start after the load has ended.
 const LATE_FIRST: usize = 1_000_000;
-/// Batches that wait for a watcher to take its step. More wait with the server.
+/// Maximum batches buffered for a watcher. Further ones wait on the server.
 const BATCHES_MAX: usize = 64;
 
-/// The workload.
+/// The `watch` workload.
 pub(super) struct Watch {
     remembers: bool,
     by_key: bool,
     keys: Keys,
-    /// What was there before the first call has this revision.
+    /// The revision of the write that precedes the first call.
     first: AtomicU64,
     /// The highest revision that was acknowledged.
     acknowledged: AtomicU64,
@@ -57,20 +57,20 @@ pub(super) struct Watch {
     breaches: Mutex<Vec<String>>,
 }
 
-/// One who watches; its number is its caller's.
+/// A watcher, which has the same number as its caller.
 struct Watcher {
     number: usize,
     client: Client,
-    /// The first revision that it wants; none: what comes from when it begins.
+    /// The revision to start from; `None` starts from the present.
     from: Option<Revision>,
     has_begun: bool,
-    /// None: it is to begin again.
+    /// The active watch; `None` if it must be started or resumed.
     following: Option<Following>,
     positions: Vec<WatchPosition>,
     complete: Revision,
 }
 
-/// A watch that is read.
+/// An active watch and the task that reads it.
 struct Following {
     batches: mpsc::Receiver<Batch>,
     reading: JoinHandle<()>,
@@ -126,7 +126,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Takes the next batch, if one comes by then: its events.
+    /// Returns the events of the next batch, if one arrives before `until`.
     async fn take(&mut self, until: Instant) -> Option<Result<Vec<WatchEvent>, ClientError>> {
         let batches = &mut self.following.as_mut()?.batches;
         let batch = tokio::time::timeout_at(until.into(), batches.recv()).await;
@@ -145,7 +145,7 @@ impl Watcher {
 }
 
 impl Watch {
-    /// `by_key`: ranges change while it works.
+    /// Set `by_key` if ranges split or merge during the run.
     pub(super) fn new(remembers: bool, by_key: bool) -> Self {
         Self {
             remembers,
@@ -158,8 +158,8 @@ impl Watch {
         }
     }
 
-    /// An event as it is recorded. Those of a range come in order; where ranges are cut and joined, those
-    /// of a key do, which then stands in the range's place.
+    /// Formats an event for the history. Events are ordered within a range. If ranges split and merge,
+    /// they are ordered only per key, so the key is recorded in place of the range.
     fn shown(&self, event: &WatchEvent) -> Json {
         let key = event.entry.key.strip_prefix(PREFIX.as_bytes()).map(number);
         let value = (event.kind == WatchKind::Put).then(|| number(&event.entry.value));
@@ -205,7 +205,7 @@ impl Watch {
         put.await;
     }
 
-    /// Before it is recorded: what stands in the recording is never above this.
+    /// Call this before recording the write, so that the history never has a higher acknowledged revision.
     fn acknowledge(&self, revision: Revision) {
         self.acknowledged.fetch_max(revision.0, Ordering::SeqCst);
     }
@@ -230,7 +230,7 @@ impl Watch {
         watchers.insert(watcher.number, watcher);
     }
 
-    /// Begins a watch, or again where it had come to; whether it has begun.
+    /// Starts or resumes a watch. Returns whether it is active.
     async fn begin(&self, caller: &mut Caller, watcher: &mut Watcher) -> bool {
         if watcher.following.is_some() {
             return true;
@@ -270,7 +270,7 @@ impl Watch {
         watcher.has_begun
     }
 
-    /// Records what a watcher is told within a step.
+    /// Records the events that a watcher receives in one step.
     async fn events(&self, caller: &mut Caller, watcher: &mut Watcher) {
         let ask = asked("events", watcher.number);
         let until = Instant::now() + STEP_MAX;
@@ -298,7 +298,7 @@ impl Watch {
         }
     }
 
-    /// Records what a watcher is told until it has been told all that is acknowledged.
+    /// Records a watcher's events until it has caught up with all acknowledged writes.
     async fn last_events(&self, caller: &mut Caller, watcher: &mut Watcher) {
         let until = Instant::now() + LAST_MAX;
         while !self.begin(caller, watcher).await && Instant::now() < until {
@@ -308,7 +308,7 @@ impl Watch {
         let mut late = None;
         caller
             .call(ask, async {
-                // What is acknowledged by now is in the recording before this call.
+                // This covers every write whose acknowledgement precedes this call in the history.
                 let goal = Revision(self.acknowledged.load(Ordering::SeqCst));
                 let mut told = VecDeque::new();
                 while watcher.complete < goal && late.is_none() {
@@ -369,7 +369,7 @@ impl Workload for Watch {
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        // Something that comes behind all that was done before.
+        // Write once more, so that there is a revision after all earlier writes.
         self.write(caller).await;
         let first = Some(Revision(self.first.load(Ordering::SeqCst)));
         let mut late = Watcher::new(LATE_FIRST + caller.number, caller.roaming_client(), first);

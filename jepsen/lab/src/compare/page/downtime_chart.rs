@@ -1,5 +1,5 @@
-//! How long no call was served: bars for the longest silence of the cut on each side, and a mark for
-//! the first call that was served after the heal.
+//! The downtime chart: a bar for each side's longest outage during the partition, and a marker for the
+//! first call served after the heal.
 
 use std::fmt::Write;
 
@@ -13,10 +13,10 @@ const WIDTH: f64 = 690.0;
 const BAR: f64 = 11.0;
 const ROW: f64 = 38.0;
 const TOP: f64 = 26.0;
-/// Shorter than this is shorter than calls are apart.
+/// The lower end of the scale. Shorter outages are below the interval between calls.
 const LEAST_MS: f64 = 10.0;
 
-/// The scale lies on its side: its places are taken from the left.
+/// The logarithmic scale, turned horizontal so that positions are measured from the left.
 fn across(stores: &[&Comparison]) -> Up {
     let rows = stores.iter().flat_map(|store| &store.rows);
     let parts = rows.flat_map(|row| &row.sides);
@@ -106,7 +106,7 @@ fn bar(svg: &mut String, part: &Part, side: Side, y: f64, scale: &Up) {
         side.name()
     );
     let mark = heal.map(|ms| LEFT + scale.at(ms));
-    // The number keeps clear of the mark.
+    // Keep the label from overlapping the marker.
     let end = LEFT + width;
     let label = match mark {
         Some(mark) if mark > end - 6.0 && mark < end + 62.0 => mark + 10.0,

@@ -1,5 +1,5 @@
-//! Availability as a grid: a row for each level, and before, during and after the cut on each side.
-//! Blue is served, orange is not; the number says how much.
+//! The availability grid: one row per level, with cells for each side before, during and after the
+//! partition. Blue means served and orange not served; each cell shows the percentage.
 
 use std::fmt::Write;
 
@@ -10,11 +10,11 @@ use super::scale::{Line, level_names, lines, store_name};
 
 const LEFT: f64 = 224.0;
 const CELL: (f64, f64) = (126.0, 36.0);
-/// Between phases.
+/// The gap between phases.
 const GAP: f64 = 14.0;
 const TOP: f64 = 52.0;
 const PHASES: [&str; 3] = ["before", "cut apart", "healed"];
-/// Colours are strong enough from here on for light text.
+/// The opacity from which a cell needs light text.
 const STRONG: f64 = 0.55;
 
 fn left_of(phase: usize, side: usize) -> f64 {

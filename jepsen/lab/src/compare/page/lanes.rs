@@ -1,5 +1,5 @@
-//! Every level over time, a lane for each: what came of its calls, how long they took, and how old
-//! what they read was; the majority's side on the left, the minority's on the right, the cut shaded.
+//! The timeline chart, with one lane per level: call outcomes, latency and read staleness. The majority
+//! side is on the left, the minority side on the right, and the partition is shaded.
 
 use std::fmt::Write;
 
@@ -14,10 +14,10 @@ use super::style::HATCH;
 
 const LEFT: f64 = 196.0;
 const PANEL: f64 = 372.0;
-/// Between both panels: room for what the scales say.
+/// The gap between the two panels, which holds the scale labels.
 const BETWEEN: f64 = 44.0;
 const TOP: f64 = 40.0;
-/// Of the shares, the latencies, the ages.
+/// The heights of the outcome, latency and staleness strips.
 const STRIPS: [f64; 3] = [30.0, 34.0, 34.0];
 const STRIP_GAP: f64 = 4.0;
 const LANE_GAP: f64 = 20.0;
@@ -25,7 +25,7 @@ const AXIS: f64 = 22.0;
 const LATENCY_LEAST_MS: f64 = 0.1;
 const AGE_LEAST_MS: f64 = 1.0;
 
-/// What all lanes share.
+/// The data and scales shared by all lanes.
 struct Lanes<'a> {
     comparison: &'a Comparison,
     latency_most_ms: f64,
@@ -193,7 +193,7 @@ impl Lanes<'_> {
         *svg += &format!("<g><title>{}</title>", escaped(&told));
         let mut y = top;
         for (number, height) in STRIPS.iter().enumerate().take(strips(row)) {
-            // Something to point at, where nothing is drawn.
+            // A transparent rectangle, so that the tooltip also works over empty areas.
             let _ = write!(
                 svg,
                 "<rect x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{height}\" fill-opacity=\"0\"/>",
@@ -237,7 +237,7 @@ impl Lanes<'_> {
         let slices = course.p50_ms.iter().zip(&course.max_ms).zip(&columns);
         for ((median, slowest), (x, next)) in slices {
             if let (Some(median), Some(slowest)) = (median, slowest) {
-                // At least a hair, where all took as long.
+                // Keep the band visible even if all latencies are equal.
                 let (low, high) = (up.at(*median), up.at(*slowest).min(up.at(*median) - 0.6));
                 let _ = write!(band, "M{x:.1} {low:.1}H{next:.1}V{high:.1}H{x:.1}Z");
             }
@@ -275,7 +275,7 @@ fn title(row: &Row, side: Side, part: &Part) -> String {
     )
 }
 
-/// Where each slice begins and ends.
+/// The left and right x coordinate of each time slice.
 fn columns(course: &Course, panel: Across) -> Vec<(f64, f64)> {
     let slice = course.slice_ms as f64;
     let slices = 0..course.done.len();
@@ -283,7 +283,7 @@ fn columns(course: &Course, panel: Across) -> Vec<(f64, f64)> {
     slices.map(|number| (at(number), at(number + 1))).collect()
 }
 
-/// Lines for the powers of ten, with the lowest and the highest named on the right.
+/// Draws grid lines at powers of ten, and labels the lowest and highest on the right.
 fn scale(svg: &mut String, panel: Across, up: Up) {
     let right = panel.left + panel.width;
     let ticks = up.ticks();
@@ -306,7 +306,7 @@ fn scale(svg: &mut String, panel: Across, up: Up) {
     }
 }
 
-/// A line through the middle of slices that have a value.
+/// Builds a path through the centers of the slices that have a value.
 fn line(values: &[Option<f64>], columns: &[(f64, f64)], up: Up) -> String {
     let mut path = String::new();
     let mut pen_is_down = false;
@@ -325,7 +325,7 @@ fn line(values: &[Option<f64>], columns: &[(f64, f64)], up: Up) -> String {
     path
 }
 
-/// What came of calls, from the bottom: served, on lower rungs, refused, not answered.
+/// Stacks call outcomes from the bottom up: served, served on a lower rung, rejected, no response.
 fn shares(svg: &mut String, course: &Course, panel: Across, y: f64, height: f64) {
     let kinds = [&course.done, &course.lower, &course.refused, &course.silent];
     let mut paths = [const { String::new() }; 4];
@@ -337,7 +337,7 @@ fn shares(svg: &mut String, course: &Course, panel: Across, y: f64, height: f64)
                 continue;
             }
             let top = bottom - height * f64::from(counts[slice]) / f64::from(total);
-            // A hair of the card's colour between columns would flicker: they touch.
+            // Columns touch, because thin gaps between them would flicker.
             let _ = write!(path, "M{x:.1} {bottom:.1}H{next:.1}V{top:.1}H{x:.1}Z");
             bottom = top;
         }

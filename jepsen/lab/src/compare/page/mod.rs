@@ -1,5 +1,5 @@
-//! The report: one page of HTML that needs nothing else to be looked at, drawn of the results
-//! alone. Pictures are SVG with the page's own colours, so that they follow light and dark.
+//! The report: a self-contained HTML page, rendered from the results alone. Charts are SVG and use the
+//! page's colours, so they follow the light or dark theme.
 
 mod downtime_chart;
 mod grid;
@@ -19,7 +19,7 @@ use super::results::Comparison;
 use super::table::time;
 use style::STYLE;
 
-/// The page of a comparison; other ones stand beside it in the pictures that hold several.
+/// Renders a comparison's page, which also shows the comparisons in `beside`.
 pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
     let stores: Vec<&Comparison> = std::iter::once(comparison).chain(beside).collect();
     let (setup, cut) = (&comparison.setup, &comparison.cut);
@@ -91,7 +91,7 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
     page + "</main></body></html>\n"
 }
 
-/// The pictures of the page as files for slides, by name. Those that hold one store are of the first.
+/// The charts as standalone SVG files, with their file names. Single-store charts show the first store.
 pub(super) fn pictures(stores: &[&Comparison]) -> [(&'static str, String); 4] {
     [
         ("availability.svg", grid::picture(stores)),
@@ -102,7 +102,7 @@ pub(super) fn pictures(stores: &[&Comparison]) -> [(&'static str, String); 4] {
     .map(|(name, section)| (name, alone(&section)))
 }
 
-/// The picture of a section, without its legend, and with the style in it.
+/// Extracts a section's chart as a standalone SVG, with embedded styles and no legend.
 fn alone(section: &str) -> String {
     let from = section
         .split_once("<div class=\"scroll\"><svg")

@@ -1,4 +1,4 @@
-//! The nodes on both sides of the cut.
+//! The diagram of the nodes on both sides of the partition.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 190.0;
 const RADIUS: f64 = 20.0;
 
-/// Where a node stands: on a ring around the middle of its side.
+/// A node's position on a ring around the center of its side.
 fn place(side: Side, number: usize, of: usize) -> (f64, f64) {
     let middle = match side {
         Side::Majority => 200.0,

@@ -1,4 +1,4 @@
-//! All numbers as tables.
+//! The report's tables.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use super::super::results::{BehindTold, Comparison, Part, Phase, Row};
 use super::super::sample::Side;
 use super::super::table::{percent, time};
 
-/// A column of words.
+/// The heading of a text column, which is left-aligned.
 const SAID: &str = "said";
 
 fn time_or_dash(ms: Option<f64>) -> String {
@@ -35,13 +35,13 @@ fn table(note: &str, heads: &[&str], rows: &str) -> String {
     )
 }
 
-/// Each rung of a ladder in a line of its own.
+/// Formats a level, with each rung of a ladder on its own line.
 fn level(row: &Row) -> String {
     let level = escaped(&row.level).replace(" &gt; ", "<br>&gt; ");
     format!("<code>{level}</code>")
 }
 
-/// The level in the row of its first side alone.
+/// Starts a table row. Only the first side's row shows the level.
 fn begin(row: &Row, side: Side) -> String {
     let (class, name) = match side {
         Side::Majority => (" class=\"first\"", format!("{} {}", row.act, level(row))),
@@ -206,7 +206,7 @@ fn problems(comparison: &Comparison) -> String {
             let said = problems.iter();
             let said = said.map(|(what, count)| format!("{} \u{00d7}{count}", escaped(what)));
             let said: Vec<String> = said.collect();
-            // Each side may be the only one that has something to say.
+            // Repeat the level in each row, because only one side may have errors.
             let _ = write!(
                 rows,
                 "<tr class=\"first\"><td class=\"left\">{} {}</td><td class=\"left\">{}</td>\

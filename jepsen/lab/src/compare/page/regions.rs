@@ -1,4 +1,4 @@
-//! The report of regions: for each call and region, a bar from the median to p99 in each phase.
+//! The multi-region report: for each call and region, a bar from the median to p99 in each phase.
 
 use quorate_jepsen::picture::escaped;
 
@@ -8,13 +8,13 @@ use crate::compare::regions::figures::{ByRegion, Figures, REGION_HEADS, REGION_L
 use crate::compare::regions::{HOME, Phase};
 use crate::regions::REGIONS;
 
-/// Pixels.
+/// Layout dimensions, in pixels.
 const NAMES_WIDTH: f64 = 250.0;
 const AXIS_WIDTH: f64 = 200.0;
 const COLUMN_WIDTH: f64 = 270.0;
 const HEAD_HEIGHT: f64 = 66.0;
 const ROW_HEIGHT: f64 = 38.0;
-/// The axis has four decades.
+/// Axis ticks, spanning four decades.
 const TICKS: [(f64, &str); 5] = [
     (0.1, ""),
     (1.0, "1 ms"),
@@ -22,14 +22,14 @@ const TICKS: [(f64, &str); 5] = [
     (100.0, "100 ms"),
     (1000.0, "1 s"),
 ];
-/// The phases that are drawn, from the top down, and their classes.
+/// The phases that are drawn, from top to bottom, with their CSS classes.
 const BARS: [(Phase, &str); 3] = [
     (Phase::Near, "lower"),
     (Phase::Far, "done"),
     (Phase::Cut, "refused"),
 ];
 
-/// The whole page.
+/// Renders the whole page.
 pub(in crate::compare) fn html(figures: &ByRegion) -> String {
     let outcome = figures.outcome().name();
     let line = |tag: &str, cells: &[String]| {
@@ -64,7 +64,7 @@ pub(in crate::compare) fn html(figures: &ByRegion) -> String {
     )
 }
 
-/// The picture as a file of its own.
+/// Renders the chart as a standalone SVG file.
 pub(in crate::compare) fn svg(figures: &ByRegion) -> String {
     alone(&picture(figures))
 }
@@ -121,7 +121,7 @@ fn picture(figures: &ByRegion) -> String {
     )
 }
 
-/// The key, the regions' names, and their axes.
+/// Draws the legend, the region names and their axes.
 fn heads(height: f64) -> String {
     let mut shapes = text(4.0, 14.0, "soft", "Dot: median. Bar: up to p99.");
     for (at, (phase, class)) in BARS.into_iter().enumerate() {

@@ -1,5 +1,4 @@
-//! Where values are drawn: time across, latencies and ages on a logarithmic scale, and the names of
-//! rows beside them.
+//! Chart layout: a linear time axis, a logarithmic scale for latency and staleness, and row labels.
 
 use std::fmt::Write;
 
@@ -7,7 +6,7 @@ use quorate_jepsen::picture::escaped;
 
 use super::super::results::{Comparison, Row};
 
-/// From a moment to a place, both in order.
+/// Maps time linearly to an x coordinate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Across {
     pub(super) left: f64,
@@ -20,7 +19,7 @@ impl Across {
         self.left + self.width * (ms / self.whole_ms.max(1.0)).clamp(0.0, 1.0)
     }
 
-    /// Seconds to be written below, not too many of them.
+    /// The seconds to label on the axis, at most about ten of them.
     pub(super) fn ticks(&self) -> Vec<u64> {
         let seconds = (self.whole_ms / 1e3).floor() as u64;
         let steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600];
@@ -30,7 +29,7 @@ impl Across {
     }
 }
 
-/// Logarithmic, from the bottom upwards; what is below the least stands at the bottom.
+/// A vertical logarithmic scale. Values below the minimum are drawn at the bottom.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Up {
     pub(super) bottom: f64,
@@ -46,7 +45,7 @@ impl Up {
         self.bottom - self.height * share
     }
 
-    /// Powers of ten within.
+    /// The powers of ten within the scale's range.
     pub(super) fn ticks(&self) -> Vec<f64> {
         let powers = (0..9).map(|power| 10_f64.powi(power - 1));
         powers
@@ -55,7 +54,7 @@ impl Up {
     }
 }
 
-/// A level beside its row, each rung of a ladder in a line of its own; around this height.
+/// Draws a row's level label, centered on `middle`, with one line per rung of a ladder.
 pub(super) fn level_names(row: &Row, middle: f64) -> String {
     let rungs: Vec<&str> = row.level.split(" > ").collect();
     let first = middle + 4.0 - 7.5 * (rungs.len() - 1) as f64;
@@ -78,18 +77,18 @@ pub(super) fn level_names(row: &Row, middle: f64) -> String {
     svg
 }
 
-/// What stands in a line of a picture with a line for each level.
+/// One row of a chart that has a row per level.
 pub(super) enum Line<'a> {
-    /// The name of a store, where there are several.
+    /// A store's name, shown if there are several stores.
     Store(String),
     Level(&'a Row),
 }
 
-/// Room between reads and writes, and between stores.
+/// The gap between reads and writes, and between stores.
 const GROUP_GAP: f64 = 14.0;
 const STORE_HEIGHT: f64 = 26.0;
 
-/// Where each line begins, from the top down, and where the last one ends.
+/// Returns each row with its y coordinate, and the bottom of the last row.
 pub(super) fn lines<'a>(
     stores: &[&'a Comparison],
     top: f64,
@@ -113,13 +112,13 @@ pub(super) fn lines<'a>(
     (lines, y)
 }
 
-/// A store's name above its levels.
+/// Draws a store's name above its levels.
 pub(super) fn store_name(name: &str, y: f64) -> String {
     let (y, name) = (y + 16.0, escaped(name));
     format!("<text x=\"0\" y=\"{y:.1}\" class=\"head\" font-size=\"14\">{name}</text>")
 }
 
-/// The next power of ten.
+/// Rounds up to a power of ten.
 pub(super) fn power_above(ms: f64) -> f64 {
     10_f64.powf(ms.max(1.0).log10().ceil())
 }

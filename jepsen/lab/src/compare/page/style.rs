@@ -1,5 +1,5 @@
-//! How the page looks. Colours are those of Okabe and Ito, which people tell apart whatever they see
-//! of red and green; what they mean is also said by place, hatching or dashes.
+//! The report's styles. They use Okabe and Ito's colour-blind-safe palette, and position, hatching or
+//! dashes repeat the meaning of each colour.
 
 /// The page's style sheet.
 pub(super) const STYLE: &str = "\
@@ -44,17 +44,17 @@ border-bottom:1px solid var(--line)}th.left,td.left{text-align:left}tbody tr.fir
 td{vertical-align:top}.scroll+p{margin-top:1.4em}tbody tr:hover td{background:var(--bg)}td.worst{color:var(--broken);font-weight:700}\
 @media print{section{break-inside:avoid}}";
 
-/// What fills calls that were not answered: a colour with lines through it.
+/// The hatched fill for calls that got no response.
 pub(super) const HATCH: &str = "<defs><pattern id=\"hatch\" width=\"5\" height=\"5\" \
     patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect width=\"5\" height=\"5\" \
     class=\"silent\"/><line x1=\"0\" y1=\"0\" x2=\"0\" y2=\"5\" class=\"hatch\"/></pattern></defs>";
 
-/// The part of the style sheet that pictures need.
+/// The part of the style sheet that charts need.
 pub(super) fn of_pictures() -> &'static str {
     &STYLE[STYLE.find("svg{").unwrap_or(0)..STYLE.find(".key{").unwrap_or(STYLE.len())]
 }
 
-/// Writes out the light colours: programs for slides know no variables.
+/// Replaces CSS variables with the light theme's colours, because presentation software ignores variables.
 pub(super) fn in_light_colours(text: String) -> String {
     let light = STYLE.split('}').next().unwrap_or_default().split(';');
     light

@@ -1,4 +1,4 @@
-//! What happened, in sentences that are made of the numbers.
+//! Generates the report's prose summary from the metrics.
 
 use std::fmt::Write;
 
@@ -9,12 +9,12 @@ use super::super::results::{Comparison, Part, Row};
 use super::super::sample::Side;
 use super::super::table::time;
 
-/// From this share on a level was there all the time.
+/// A level that served at least this share of calls counts as always available.
 const ALWAYS: f64 = 0.99;
-/// Up to this share it was away all the time, but for what was on its way.
+/// A level that served at most this share counts as unavailable. The margin allows for calls in flight.
 const NEVER: f64 = 0.02;
 
-/// A silence that is told of a level which went on; shorter ones are those between calls.
+/// The shortest outage to mention for an available level. Shorter gaps are just intervals between calls.
 const PAUSE_TOLD_MS: f64 = 500.0;
 
 fn level(row: &Row) -> String {
@@ -29,7 +29,7 @@ fn served_in_cut(row: &Row, side: Side) -> Option<f64> {
     part(row, side).phases[1].served()
 }
 
-/// Names with commas, and the last one with an `and`.
+/// Joins names with commas and a final `and`.
 fn list(names: &[String]) -> String {
     match names {
         [] => String::new(),
@@ -59,7 +59,7 @@ pub(super) fn told(comparison: &Comparison) -> String {
     html + "</ul>"
 }
 
-/// Which levels of one kind were there during the cut.
+/// Describes which read or write levels were available on one side during the partition.
 fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String> {
     let of_act = || comparison.rows.iter().filter(|row| row.act == act);
     let named = |wanted: &dyn Fn(f64) -> bool| {
@@ -100,7 +100,7 @@ fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String>
     ))
 }
 
-/// That a level which went on had been away for a while, where it had.
+/// Describes a brief outage of an otherwise available level, if it had one.
 fn pause(row: &Row, side: Side) -> String {
     match part(row, side).silence_ms {
         ms if ms >= PAUSE_TOLD_MS => format!(" (after {})", time(ms)),

@@ -1,5 +1,4 @@
-//! The page, made of results that are made up; what a browser makes of it is seen in
-//! `jepsen/lab/tests/browser.rs`.
+//! Tests the page with synthetic results. `jepsen/lab/tests/browser.rs` tests it in a browser.
 
 #![allow(clippy::unwrap_used)]
 
@@ -126,7 +125,7 @@ fn the_page_needs_nothing_else_and_escapes_what_is_not_its_own() {
 fn the_grid_says_of_each_level_and_side_how_much_was_served() {
     let page = html(&comparison(), &[]);
     let grid = section(&page, "grid");
-    // Two levels, two sides, three phases; the minority's side is away in the cut.
+    // Two levels, two sides, three phases; the minority side is unavailable during the partition.
     assert_eq!(grid.matches("class=\"good\"").count(), 10, "{grid}");
     assert_eq!(grid.matches("class=\"bad\"").count(), 2, "{grid}");
     assert!(
@@ -202,13 +201,13 @@ fn sentences_say_what_the_numbers_say() {
 fn lanes_draw_each_kind_of_end_in_its_own_way() {
     let page = html(&comparison(), &[]);
     let lanes = section(&page, "lanes");
-    // Each panel has all four, a median and a band, and is shaded where it was cut.
+    // Each panel has all four outcomes, a median and a band, and shades the partition.
     for (kind, count) in [
         ("class=\"lower\"/><path", 4),
         ("fill=\"url(#hatch)\"/><rect", 4),
         ("class=\"median\"", 4),
         ("class=\"edge\"", 4),
-        // Ages belong to reads; the swatch of the legend is one more.
+        // Only reads have a staleness line; the legend's swatch adds one more.
         ("class=\"strong\"", 3),
     ] {
         assert_eq!(lanes.matches(kind).count(), count, "{kind}: {lanes}");

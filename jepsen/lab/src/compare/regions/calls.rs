@@ -1,4 +1,4 @@
-//! A stream of calls for each level and region, at a pace that no answer slows down.
+//! An open-loop stream of calls for each level and region.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::random::Random;
 use crate::regions::{REGIONS, region_of};
 use crate::workload::KEYSPACE;
 
-/// The keyspace whose leader serves reads by a lease.
+/// The keyspace whose leader serves lease reads.
 pub(super) const LEASED: &str = "leased";
 pub(super) const READ_KEY: &str = "read";
 
@@ -60,7 +60,7 @@ pub(super) const PROBES: [Probe; 11] = [
 ];
 
 impl Probe {
-    /// As in `get linearizable, by lease`.
+    /// A display name, such as `get linearizable, by lease`.
     pub(super) fn name(self) -> String {
         let call = if self.is_write { "put" } else { "get" };
         let how = if self.is_leased { ", by lease" } else { "" };
@@ -71,13 +71,13 @@ impl Probe {
 /// One call, with one attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
-    /// Its place in [`PROBES`].
+    /// Its index in [`PROBES`].
     pub(super) probe: usize,
     pub(super) region: usize,
-    /// In which it began, and how long after that one's beginning; none: between two.
+    /// The phase in which it started and the time into that phase; `None` between phases.
     pub(super) began: Option<(Phase, Duration)>,
     pub(super) took: Duration,
-    /// The rung of the ladder that served; none: it failed.
+    /// The ladder rung that served it; `None` if it failed.
     pub(super) rung: Option<u32>,
     pub(super) key: String,
 }
@@ -103,9 +103,9 @@ pub(super) fn as_csv(calls: &[Call]) -> String {
 
 /// The clients of all regions.
 pub(super) struct Callers {
-    /// By region and node: one of the usual keyspace, one of [`LEASED`].
+    /// For each region and node, one client for the default lab keyspace and one for [`LEASED`].
     clients: [Vec<[Client; 2]>; REGIONS.len()],
-    /// What goes on, and since when. It is closed when no more calls are to be made.
+    /// The current phase and its start time. The channel closes when the load should stop.
     phase: watch::Receiver<Option<(Phase, Instant)>>,
 }
 

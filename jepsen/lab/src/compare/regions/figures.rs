@@ -1,4 +1,4 @@
-//! What the calls of the regions come to: latency and availability by level, region and phase.
+//! Computes latency and availability by level, region and phase.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::compare::table::{percent, time};
 use crate::regions::REGIONS;
 use crate::results::Outcome;
 
-/// What stands above the columns.
+/// The table's column headings.
 pub const REGION_HEADS: [&str; 11] = [
     "call",
     "region",
@@ -33,17 +33,17 @@ Round trips: eu to us 20 ms, us to asia 80 ms, eu to asia 150 ms. The leaders ar
 OCEANS, CUT: median of the calls that were served, and their P99. SERVED: their share in the cut. GOES ON: from the cut
 to the end of the first call that began after it and was served.";
 
-/// The calls of one phase.
+/// The statistics of one phase.
 #[derive(Clone, Debug, Serialize)]
 pub(in crate::compare) struct Figures {
     pub(in crate::compare) phase: &'static str,
     calls: usize,
     served: usize,
-    /// Of those, by a lower rung of a ladder.
+    /// The served calls that used a lower rung of a ladder.
     served_lower: usize,
     pub(in crate::compare) p50_ms: Option<f64>,
     pub(in crate::compare) p99_ms: Option<f64>,
-    /// From the phase's beginning to the first answer.
+    /// The time from the start of the phase to the first successful response.
     first_served_ms: Option<f64>,
 }
 
@@ -68,7 +68,7 @@ impl Figures {
         }
     }
 
-    /// The share of calls that were served, for people.
+    /// The share of calls that were served, formatted as a percentage.
     pub(in crate::compare) fn share(&self) -> String {
         percent((self.calls > 0).then(|| self.served as f64 / self.calls as f64))
     }
@@ -79,16 +79,16 @@ impl Figures {
 pub(in crate::compare) struct Row {
     pub(in crate::compare) call: String,
     region: &'static str,
-    /// As [`Phase::ALL`].
+    /// In the order of [`Phase::ALL`].
     pub(in crate::compare) phases: [Figures; 4],
 }
 
-/// What a comparison of regions came to.
+/// The results of a multi-region comparison.
 #[derive(Clone, Debug)]
 pub struct ByRegion {
-    /// By call, then by region.
+    /// Ordered by call, then by region.
     pub(in crate::compare) rows: Vec<Row>,
-    /// What kept the cluster from coming to rest.
+    /// The reasons why the cluster did not converge.
     problems: Vec<String>,
     acknowledged: usize,
     lost: usize,
@@ -118,14 +118,15 @@ impl ByRegion {
         }
     }
 
-    /// The longest that any level was silent in the regions that stayed; none: one never served again.
+    /// The longest time until any level was served again in the remaining regions; `None` if one never was.
     fn goes_on_ms(&self) -> Option<f64> {
         let stayed = self.rows.iter().filter(|row| row.region != REGIONS[HOME]);
         let mut firsts = stayed.map(|row| row.phases[Phase::Cut as usize].first_served_ms);
         firsts.try_fold(0.0, |longest: f64, first| Some(longest.max(first?)))
     }
 
-    /// Broken: a write is lost, or the cluster did not come to rest. Open: the others did not go on.
+    /// Broken if a write was lost or the cluster did not converge. Open (inconclusive) if no write was
+    /// acknowledged or the remaining regions did not resume every level.
     pub fn outcome(&self) -> Outcome {
         if self.lost > 0 || !self.problems.is_empty() {
             Outcome::Broken
@@ -136,7 +137,7 @@ impl ByRegion {
         }
     }
 
-    /// Cells under [`REGION_HEADS`].
+    /// The table's rows, with the columns of [`REGION_HEADS`].
     pub fn table(&self) -> Vec<Vec<String>> {
         let told = |ms: Option<f64>| ms.map_or("-".to_owned(), time);
         let cells = |row: &Row| {
@@ -161,7 +162,7 @@ impl ByRegion {
         self.rows.iter().map(cells).collect()
     }
 
-    /// The verdict, in a line and one more for each problem.
+    /// The verdict on one line, followed by one line per problem.
     pub fn summary(&self) -> String {
         let went_on = match self.goes_on_ms() {
             Some(ms) => format!("the others served every level after {}", time(ms)),
@@ -175,7 +176,7 @@ impl ByRegion {
         [&[first], &self.problems[..]].concat().join("\n")
     }
 
-    /// As `results.json` has it.
+    /// The contents of `results.json`.
     pub fn to_json(&self) -> Json {
         json!({
             "outcome": self.outcome().name(),

@@ -1,7 +1,7 @@
-//! The same calls in three regions: without oceans, with them, with the leaders' region cut off, and
-//! whole again.
+//! Runs the same calls in three regions, in four phases: without added latency, with inter-region
+//! latency ("oceans"), with the leaders' region partitioned, and healed.
 //!
-//! `calls` makes them, `figures` says what they come to, and `page::regions` draws that.
+//! `calls` generates the load, `figures` computes the statistics, and `page::regions` renders them.
 
 mod calls;
 pub(super) mod figures;
@@ -32,28 +32,28 @@ use crate::results::Outcome;
 use crate::run::{RESULTS, fresh_folder, leave_files, make_keyspace};
 use crate::workload::KEYSPACE;
 
-/// The region that the keyspaces want their leaders in, and that is cut off.
+/// The keyspaces' preferred leader region, which is also the one that is partitioned.
 pub(super) const HOME: usize = 0;
-/// Three in each region.
+/// Three nodes in each region.
 const NODES: usize = 9;
-/// Two in each of two regions, one in the third.
+/// Two replicas in each of two regions, and one in the third.
 const REPLICATION: u8 = 5;
-/// The calls, one a line.
+/// The file that lists each call on one line.
 const CALLS: &str = "calls.csv";
-/// Connections are made and distances measured before it counts.
+/// Warm-up time for nodes to connect and measure their round trips.
 const SETTLE: Duration = Duration::from_secs(4);
 const ASK_MAX: Duration = Duration::from_secs(30);
 
-/// A stretch of the run.
+/// A phase of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// All nodes are next to each other.
+    /// No latency is added between nodes.
     Near,
-    /// Regions are oceans apart.
+    /// Inter-region latency is added.
     Far,
-    /// And [`HOME`] hears no other.
+    /// In addition, [`HOME`] is partitioned from the other regions.
     Cut,
-    /// It is back, and catches up.
+    /// The partition is healed, and the region catches up.
     Healed,
 }
 
@@ -70,17 +70,17 @@ impl Phase {
     }
 }
 
-/// How long calls are made.
+/// The total duration of the load.
 pub fn regions_load_time(plan: &ComparePlan) -> Duration {
     plan.load_time() + plan.options.before + plan.options.timeout + SETTLE * 2
 }
 
-/// Runs nine nodes in three regions by the times and the rate of a plan. Leaves a folder with
-/// `report.html`, `regions.svg`, `results.json`, `calls.csv` and the nodes' logs.
+/// Runs nine nodes in three regions, with the plan's durations and rate. Writes `report.html`,
+/// `regions.svg`, `results.json`, `calls.csv` and the nodes' logs to the output directory.
 ///
 /// # Errors
 ///
-/// [`LabError`] where the lab itself fails, or `stop` ends first; nothing of it is left running.
+/// Returns [`LabError`] if the lab itself fails or `stop` completes first. No process is left running.
 pub async fn compare_regions(
     plan: ComparePlan,
     tell: impl Fn(Stage),
@@ -109,7 +109,7 @@ pub async fn compare_regions(
     Ok(figures)
 }
 
-/// The calls, what kept the cluster from coming to rest, and how many acknowledged writes are gone.
+/// Runs all phases. Returns the calls, any recovery problems, and the number of lost acknowledged writes.
 async fn work(
     plan: &ComparePlan,
     cluster: &Cluster,
@@ -141,7 +141,7 @@ async fn work(
     tell(Stage::Cut);
     cluster.cut(0, around_home()).await?;
     last(Some(Phase::Cut), options.cut_time).await;
-    // No call of the cut is to be served after it.
+    // Let the partition's calls time out, so that none is served after the heal.
     last(None, options.timeout).await;
     tell(Stage::After);
     cluster.heal().await?;
@@ -155,7 +155,7 @@ async fn work(
     Ok((calls, problems, lost))
 }
 
-/// Makes both keyspaces, each with the key that is read.
+/// Creates both keyspaces and writes the key that reads use.
 async fn prepare(cluster: &Cluster) -> Result<Client, LabError> {
     let options = KeyspaceOptions {
         mode: Mode::Mixed,
@@ -181,7 +181,7 @@ fn around_home() -> BTreeSet<Cut> {
         .collect()
 }
 
-/// How many acknowledged writes a linearizable scan does not find. Each has a key of its own.
+/// Counts the acknowledged writes that a linearizable scan does not find. Each write has its own key.
 async fn lost(client: &Client, calls: &[Call]) -> Result<usize, LabError> {
     let mut missing: BTreeSet<&[u8]> = calls.iter().filter_map(Call::acknowledged_key).collect();
     let mut entries = pin!(client.scan_all(ScanOptions::default()));
