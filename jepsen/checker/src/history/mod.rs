@@ -41,7 +41,7 @@ pub enum Process {
 }
 
 impl Process {
-    /// Whether this is no client.
+    /// Whether this is the nemesis rather than a client.
     pub fn is_nemesis(&self) -> bool {
         match self {
             Self::Nemesis(_) => true,

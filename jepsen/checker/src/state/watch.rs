@@ -16,7 +16,7 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Place, Report};
 use crate::value::Value;
 
-/// What makes a change one of its own: the range, the revision there, and the key.
+/// Identifies a change: its range, its revision in that range, and its key.
 type Name = (i64, i64, Value);
 
 /// Checks watch events against writes.

@@ -23,7 +23,7 @@ pub enum Why {
 pub enum Ground {
     /// No assumption: the edge follows from values alone.
     Values,
-    /// Each process sees its own transactions in order.
+    /// Each process's transactions take effect in order.
     Session,
     /// A transaction that ended before another one began precedes it.
     Realtime,
