@@ -1,5 +1,5 @@
-//! Power cuts, failing disks, flipped bits: what comes back is a state that
-//! was, or an error.
+//! After power failures, disk errors and flipped bits, the engine returns a state that once
+//! existed, or an error.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ use quorate_storage::engine::{EngineError, EngineOptions, RangeTable, ScanReques
 
 const KEYS: u64 = 16;
 
-/// Seeds to try; QUORATE_SEEDS asks for more (or fewer).
+/// The seeds to run. `QUORATE_SEEDS` overrides their number.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("QUORATE_SEEDS").ok();
     0..asked
@@ -23,11 +23,11 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
         .unwrap_or(default)
 }
 
-/// States that were frozen, by position: what may be found after a crash.
+/// The frozen states by log index, which are the only valid states after a crash.
 #[derive(Default)]
 struct Expected {
     frozen: BTreeMap<u64, Model>,
-    /// Index up to which a flush was reported.
+    /// The highest index whose flush was acknowledged.
     reported: u64,
 }
 
@@ -85,7 +85,7 @@ fn compare(table: &RangeTable, model: &Model, errors_pass: bool) -> Result<(), S
     }
 }
 
-/// Opens again after a power cut, and says what does not fit.
+/// Reopens the engine after a power failure, and reports any difference from the expected state.
 fn recover(disk: &SimDisk, expected: &Expected) -> Result<(Opened, Model), String> {
     let opened = Opened::try_new(disk, options()).map_err(|error| error.to_string())?;
     let durable = opened.table.durable().map_or(0, |position| position.index);
@@ -122,7 +122,7 @@ async fn live_through_cuts(seed: u64, lie: bool) -> Result<(), String> {
     let mut disk = SimDisk::new();
     let mut expected = Expected::default();
     for cut in 0..4 {
-        // The first opening creates files; it is cut as well.
+        // Also fail the power during the first open, which creates the files.
         disk.fail_power_after(dice.below(if cut == 0 { 60 } else { 400 }));
         match recover(&disk, &expected) {
             Ok((opened, model)) => {
@@ -132,7 +132,7 @@ async fn live_through_cuts(seed: u64, lie: bool) -> Result<(), String> {
             Err(_) if disk.is_powered_off() => {}
             Err(different) => return Err(different),
         }
-        // Workers see that their disk is gone and end, as the process would.
+        // Workers stop when they see that the disk is gone, as the process would.
         disk = disk.power_cut(dice.any());
     }
     disk.lie_about_sync(false);
@@ -317,10 +317,10 @@ async fn a_flipped_bit_never_makes_wrong_data() {
     );
 }
 
-/// What a disk makes of a block that it lost, or that was never copied with the rest.
+/// Zeros simulate a block that the disk lost, or that a copy of the file omitted.
 #[tokio::test]
 async fn a_block_of_zeros_is_damage() {
-    // docs/FORMAT-ENGINE.md: the first block, then each with its checksum.
+    // See docs/FORMAT-ENGINE.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, model) = filled().await;
@@ -356,11 +356,11 @@ async fn a_block_of_zeros_is_damage() {
     assert!(damaged > 10, "only {damaged} blocks were read");
 }
 
-/// A block whose last write was lost is right by itself: nothing but what redb makes of it shows that
-/// it is older than the rest.
+/// A block whose last write was lost still has a valid checksum. Only redb can notice that it is
+/// stale.
 #[tokio::test]
 async fn an_engine_with_a_block_that_is_older_than_the_rest_is_opened_or_refused() {
-    // docs/FORMAT-ENGINE.md: the first block, then each with its checksum.
+    // See docs/FORMAT-ENGINE.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, mut model) = filled().await;
@@ -409,7 +409,7 @@ async fn a_folder_that_is_not_whole_is_refused() {
     ));
     again.engine.close().await.unwrap();
     drop(again);
-    // Another number of files is ignored: the folder's own counts.
+    // The `files` option is ignored for an existing directory.
     let other = Opened::new(
         &disk,
         EngineOptions {

@@ -1,7 +1,7 @@
-//! Files of each format version, kept in `golden/`, stay readable.
+//! The files of every format version, stored in `golden/`, remain readable.
 //!
-//! `cargo test -p quorate-storage --test engine_golden -- --ignored` writes
-//! the present version's anew, for a new version.
+//! For a new format version, `cargo test -p quorate-storage --test engine_golden -- --ignored`
+//! writes its golden files.
 
 #![allow(clippy::unwrap_used)]
 
@@ -31,8 +31,8 @@ fn open(disk: &SimDisk) -> (Engine, RangeTable) {
     (engine, table)
 }
 
-/// What is in the golden files: values with and without expiry, a large one,
-/// deletes, history on both sides of a floor.
+/// Writes the contents of the golden files: values with and without expiry, a large value, deletes,
+/// and history on both sides of a floor.
 fn fill(table: &RangeTable) -> Model {
     let mut model = Model::default();
     model.is_anonymous = true;
@@ -76,7 +76,7 @@ async fn a_file_of_version_1_opens_and_takes_writes() {
         .unwrap();
     let (engine, table) = open(&disk);
     assert_is_filled(&table);
-    // The hash is part of what nodes of different versions compare.
+    // Nodes of different versions compare this hash, so it must not change.
     let hash: String = table
         .hash()
         .unwrap()

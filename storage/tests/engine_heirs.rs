@@ -1,4 +1,4 @@
-//! A range that ends, and the ranges that have its keys from then on.
+//! Range splits: a range ends, and its successors take over its keys.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,7 +12,7 @@ use quorate_storage::engine::{Change, EngineError, Heir, Position, RangeTable, S
 use quorate_types::Author;
 
 const KEYS: u64 = 40;
-/// Heirs of the model's range. Their numbers would put one of them into another file.
+/// Successors of the model's range. By ID alone, one of them would belong in another file.
 const LEFT: u64 = 11;
 const RIGHT: u64 = 12;
 
@@ -47,7 +47,7 @@ async fn fill(opened: &Opened, dice: &mut Dice, count: u64) -> Model {
     model
 }
 
-/// Each heir shows its own keys as the parent did, also of the past.
+/// Checks that each successor has the parent's values and history for its own keys.
 fn assert_split(tables: &[RangeTable; 2], model: &Model) {
     let bounds = heirs().into_iter().map(|heir| heir.interval);
     for (table, (start, end)) in tables.iter().zip(bounds) {
@@ -94,7 +94,7 @@ async fn heirs_have_the_keys_and_their_past() {
     opened.table.end(heirs()).await.unwrap();
     let tables = open_heirs(&opened);
     assert_split(&tables, &model);
-    // The parent is read no more, and what is applied to it goes nowhere.
+    // The parent rejects reads and ignores applied changes.
     let read = opened.table.get(&model.key(1));
     assert!(matches!(read, Err(EngineError::Ended { range: RANGE })));
     let late = Change::Delete {
@@ -109,7 +109,7 @@ async fn heirs_have_the_keys_and_their_past() {
     opened.table.apply(at, vec![late]);
     assert_eq!(opened.table.flush_all(vec![]).await.unwrap(), Some(at));
     assert_split(&tables, &model);
-    // Ending it twice changes nothing; dropping it leaves the keys to the heirs.
+    // Ending it again changes nothing, and dropping it leaves the successors' keys intact.
     opened.table.end(heirs()).await.unwrap();
     opened.engine.drop_range(RANGE).unwrap();
     opened.engine.close().await.unwrap();
@@ -131,7 +131,8 @@ async fn heirs_have_the_keys_and_their_past() {
     engine.close().await.unwrap();
 }
 
-/// The right half is cut once more, written to, and sent to another node; then its past goes.
+/// The right half is split again, written to, and exported to another node. Then its history is
+/// collected.
 #[tokio::test]
 async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
     let disk = SimDisk::new();
@@ -150,7 +151,7 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
     right.end(halves.to_vec()).await.unwrap();
     let open = |heir: &Heir| opened.engine.open_range(heir.range, heir.interval.clone());
     let last = open(&halves[1]).unwrap();
-    // Newer runs come behind those of the ones before.
+    // New runs sort after those of the ancestors.
     for (index, key) in (1..60).zip((28..40).cycle()) {
         let change = model.write(key, 3, Some(index));
         let at = Position { term: 1, index };
@@ -177,7 +178,7 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
             }
         }
     }
-    // Once nobody can read it any more, it goes.
+    // The history is removed once no range can read it.
     let stored = opened.engine.stored_history().unwrap().blocks;
     let first = open(&halves[0]).unwrap();
     for table in [&left, &first, &last] {
@@ -204,7 +205,7 @@ async fn a_crash_leaves_the_parent_or_its_heirs() {
         opened.table.apply(model.position, vec![last]);
         opened.table.freeze_to_end(Vec::new());
         disk.fail_power_after(seed);
-        // It fails where the power does before it is done.
+        // This fails if the power fails before it completes.
         let _ = opened.table.end(heirs()).await;
         let disk = disk.power_cut(seed);
         drop(opened);

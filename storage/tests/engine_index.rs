@@ -1,5 +1,5 @@
-//! An index has an entry for every version that can be read, whatever befalls its ranges; and it keeps none
-//! that nobody can need.
+//! An index has an entry for every readable version, whatever happens to its ranges, and obsolete
+//! entries are removed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,7 +23,7 @@ use quorate_types::{KeyInterval, KeyspaceId, Partitioning};
 const KEYS: u64 = 120;
 const TERMS: u64 = 5;
 
-/// Of all keys of the model: its first four bytes are taken for the keyspace.
+/// An index over all keys of the model. Their first four bytes act as the keyspace ID.
 fn index() -> Index {
     Index {
         id: 7,
@@ -37,7 +37,7 @@ fn index() -> Index {
 
 fn open_engine(disk: &SimDisk) -> Engine {
     let options = EngineOptions {
-        // Building takes many steps.
+        // Make the build take many steps.
         collect_records_max: 1,
         ..options()
     };
@@ -103,7 +103,7 @@ impl Ranges {
         }
     }
 
-    /// A range that has not been there, in either file.
+    /// A successor with an unused ID, which may map to either file.
     fn heir(&mut self, interval: (Bytes, Bytes)) -> Heir {
         self.last_range += 1 + self.dice.below(2);
         Heir {
@@ -139,7 +139,7 @@ impl Ranges {
         }
     }
 
-    /// The last range goes, and comes back as a replica from another node does.
+    /// Drops the last range and imports it again, like a replica from another node.
     async fn move_back(&mut self) {
         self.flush().await;
         let old = self.tables.pop().unwrap();
@@ -151,7 +151,8 @@ impl Ranges {
         new.import(chunks.into_iter()).unwrap();
     }
 
-    /// What the engine does in the background is cut off at any point. It is not told of the index again.
+    /// Interrupts background work at an arbitrary point. `keep_indexes` is not called after the
+    /// restart.
     async fn lose_power(&mut self) {
         self.flush().await;
         self.disk = self.disk.power_cut(self.dice.any());
@@ -162,7 +163,7 @@ impl Ranges {
         }
     }
 
-    /// The places of the versions that are there at a revision.
+    /// The index positions of the versions that are live at a revision.
     fn expected(&self, at: Option<u64>) -> BTreeSet<IndexPlace> {
         let request = ScanRequest {
             at,
@@ -204,7 +205,7 @@ impl Ranges {
         Ok(found)
     }
 
-    /// Says whether the index was ready to answer.
+    /// Checks that no entry is missing. Returns whether the index was ready for lookups.
     fn misses_nothing(&mut self) -> bool {
         let (floor, newest) = (self.model.floor(), self.model.revision);
         let between = floor + self.dice.below(newest - floor + 1);
@@ -262,7 +263,7 @@ async fn live_with_an_index(seed: u64) {
     wait_until("the index is built", is_built).await;
     assert!(ranges.misses_nothing());
 
-    // Once there is no past, there is one entry for each key that has a term.
+    // Without history, there is exactly one entry for each key that has a term.
     ranges.set_floor(ranges.model.revision + 1000);
     ranges.flush().await;
     let (engine, live) = (&ranges.engine, ranges.expected(None));
@@ -310,7 +311,7 @@ async fn building_goes_on_after_a_power_cut_where_it_was() {
         were_halfway += usize::from(before.rows > 0 && !before.is_built);
         ranges.engine.keep_indexes(vec![index()]);
         wait_until("the index is built", || progress(&ranges).is_built).await;
-        // None was read twice.
+        // No row was read twice.
         let rows = ranges.model.scan(&ScanRequest::default()).len();
         assert_eq!(progress(&ranges).rows, rows as u64);
         let found = ranges.found(&TermSpan::default(), None).unwrap();

@@ -1,4 +1,4 @@
-//! Two neighbours that end, and the range that has the keys of both from then on.
+//! Range merges: two adjacent ranges end, and one successor takes over their keys.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,7 +12,8 @@ use quorate_storage::engine::{EngineError, Heir, Position, RangeTable, ScanReque
 
 const KEYS: u64 = 40;
 const JOINED: u64 = 14;
-/// The right neighbour: as it was cut; brought from another node into the other file; and into the left one's.
+/// IDs for the right range: created by the split, imported into the other file, and imported into
+/// the left range's file.
 const RIGHT: [u64; 3] = [12, 13, 16];
 
 fn cut() -> Bytes {
@@ -27,7 +28,7 @@ fn heir(range: u64, interval: (Bytes, Bytes)) -> Heir {
     }
 }
 
-/// The model's keys in two ranges that were cut from one, and written to since, each at its own pace.
+/// The model's keys in two ranges that were split from one and then written to independently.
 struct Pair {
     opened: Opened,
     model: Model,
@@ -53,7 +54,7 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
     };
     let mut tables = halves.each_ref().map(open);
     if right != 12 {
-        // As a replica that came from another node.
+        // Simulate a replica imported from another node.
         let chunks: Vec<_> = tables[1].export().unwrap().collect();
         opened.engine.drop_range(12).unwrap();
         tables[1] = open(&heir(right, halves[1].interval.clone()));
@@ -135,7 +136,7 @@ async fn the_heir_has_both_pasts_wherever_they_stood() {
             }
         }
         joined.flush_all(vec![]).await.unwrap();
-        // Its parents' logs are gone, and so are they.
+        // Drop the parents, as happens once their logs are gone.
         for range in [11, right] {
             opened.engine.drop_range(range).unwrap();
         }
@@ -147,11 +148,11 @@ async fn the_heir_has_both_pasts_wherever_they_stood() {
         let joined = open(&opened);
         assert_whole(&joined, &model);
         assert_eq!(joined.meta_scan(b"").unwrap(), whole.meta);
-        // What was dropped takes nothing along that is the heir's.
+        // Cleaning up the dropped ranges must not remove the successor's data.
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         joined.flush_all(vec![]).await.unwrap();
         assert_whole(&joined, &model);
-        // A replica that is made of it has the same past.
+        // A replica imported from it has the same history.
         let elsewhere = Opened::new(&SimDisk::new(), options());
         elsewhere.table.import(joined.export().unwrap()).unwrap();
         assert_whole(&elsewhere.table, &model);
@@ -173,7 +174,7 @@ async fn a_crash_leaves_both_or_their_heir() {
         tables.iter().for_each(RangeTable::wait_for_neighbour);
         disk.fail_power_after(seed / 2);
         let whole = heir(JOINED, interval());
-        // It fails where the power does before it is done.
+        // This fails if the power fails before it completes.
         let _ = opened.engine.join(whole, &tables[0], &tables[1]).await;
         let disk = disk.power_cut(seed);
         drop((opened, tables));

@@ -1,5 +1,5 @@
-//! The engine against a plain map of all versions: whatever is in memory,
-//! frozen or on disk, it answers as the map does.
+//! Model-based tests: the engine must return the same results as a plain map of all versions,
+//! whether the data is in memory, frozen or on disk.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ const KEYS: u64 = 12;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Key and the revision's distance from the last; no value: delete.
+    /// The key, the revision increment, and the value (`None` for a delete).
     Write(u64, u64, Option<u64>),
     Freeze,
     Flush,
@@ -103,7 +103,7 @@ fn disk_has_no_leftovers(disk: &SimDisk) -> bool {
     names.iter().all(|name| !name.ends_with(".new"))
 }
 
-/// Compares everything that can be asked.
+/// Compares every kind of read with the model.
 fn check(table: &RangeTable, model: &Model, salt: u64) {
     assert_eq!(table.last_revision(), model.revision);
     assert_eq!(table.floor(), model.floor());

@@ -1,5 +1,4 @@
-//! The engine at work: when it asks for flushes, what it does beside readers,
-//! what it costs when nothing happens, how fast it is.
+//! Runtime behaviour of the engine: flush triggers, concurrent reads, idle cost, and benchmarks.
 
 #![allow(clippy::unwrap_used)]
 
@@ -134,7 +133,7 @@ async fn old_history_leaves_the_file_in_steps() {
     model.position.index += 1;
     opened.table.apply(model.position, vec![]);
     opened.table.flush_all(vec![]).await.unwrap();
-    // One block a step: the flush has done the first step only.
+    // Each step removes one block, and the flush has performed only the first step.
     let flushes = opened.engine.stats().flushes;
     let synced = opened.engine.stats().syncs;
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -235,7 +234,7 @@ fn read_whole(table: &RangeTable, applied: u64, reader: u64) {
         ..ScanRequest::default()
     };
     let Ok(page) = table.scan(&request) else {
-        // The floor has passed the revision meanwhile.
+        // The floor has passed the revision in the meantime.
         return;
     };
     let revisions: Vec<_> = page
@@ -298,14 +297,14 @@ async fn handles_and_their_futures_go_to_other_threads() {
         durable
     });
     assert_eq!(task.await.unwrap(), Some(Position { term: 1, index: 1 }));
-    // Closed: the folder is free though handles are left, and reads say why.
+    // After closing, the directory is unlocked although handles remain, and reads return `Closed`.
     assert!(Opened::try_new(&disk, options()).is_ok());
     let closed = opened.table.get(b"k");
     assert!(matches!(closed, Err(EngineError::Closed)), "{closed:?}");
     assert!(opened.engine.failed().is_none());
 }
 
-/// Opens a folder whose engine was let go: its workers end a moment later.
+/// Opens a directory whose engine was just dropped, retrying until its workers have stopped.
 fn open_when_free(folder: &Path) -> Engine {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -317,7 +316,7 @@ fn open_when_free(folder: &Path) -> Engine {
     }
 }
 
-/// Time that this thread was running, where the system tells.
+/// This thread's CPU time, or zero if the OS does not report it.
 fn cpu_time() -> Duration {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let running = times.split(' ').next().and_then(|time| time.parse().ok());
@@ -407,8 +406,8 @@ async fn timings() {
     engine.close().await.unwrap();
 }
 
-/// How fast keys in random order reach the file, as it grows, and what they take in memory until
-/// then. `KEYS`: how many, a million by default.
+/// Measures the flush throughput of randomly ordered keys as the file grows, and their peak memory
+/// use. `KEYS` sets the number of keys, one million by default.
 ///
 /// `cargo test --release -p quorate-storage --test engine_running random -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Ranges that come and go: export, import, drop.
+//! Exporting, importing and dropping ranges.
 
 #![allow(clippy::unwrap_used)]
 
@@ -82,7 +82,7 @@ async fn an_export_imports_as_the_same_range() {
     fill(&to, &mut dice, 300).await;
     let export = from.table.export().unwrap();
     assert_eq!(export.position(), Some(model.position));
-    // What is written later is not in it.
+    // Later writes are not part of the export.
     let exported = model.clone();
     let change = model.write(1, 1, Some(3));
     from.table.apply(model.position, vec![change]);
@@ -98,7 +98,7 @@ async fn an_export_imports_as_the_same_range() {
     assert_eq!(to.table.meta_scan(b"").unwrap(), meta);
     assert_eq!(to.table.meta(b"a").unwrap(), Some(bytes("one")));
     assert_eq!(to.table.meta(b"gone").unwrap(), None);
-    // And goes on from there.
+    // The imported range accepts further writes.
     let mut model = exported;
     let change = model.write(2, 1, None);
     to.table.apply(model.position, vec![change]);
@@ -199,7 +199,7 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
         dropped,
         Err(EngineError::Dropped { range: RANGE })
     ));
-    // The old handle goes nowhere.
+    // Writes through the old handle are ignored.
     let version = Version {
         revision: 1,
         expiry: None,
@@ -227,7 +227,7 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
         })
         .await;
     assert!(matches!(flushed, Err(EngineError::Dropped { .. })));
-    // Also after a crash before the data is removed.
+    // The range stays dropped after a crash that precedes the removal of its data.
     drop(opened);
     let disk = disk.power_cut(1);
     let opened = Opened::new(&disk, options());

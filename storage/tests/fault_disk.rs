@@ -1,5 +1,5 @@
-//! The real disk with faults: what is held back, what a kill drops, what failing and full disks do.
-//! A kill is played by a second disk on the same folder: it sees what the first handed over.
+//! Tests of `FaultDisk`: write buffering, data loss on a kill, sync errors and a full disk. A kill
+//! is simulated by reading the real files, which hold only the data that was passed through.
 
 #![allow(clippy::unwrap_used)]
 
@@ -102,7 +102,7 @@ fn a_renamed_file_keeps_what_is_held() {
         .rename(&place.path("new"), &place.path("name"))
         .unwrap();
     assert_eq!(seen(&*place.open("name")), b"held");
-    // The name is there after a power cut, the bytes are not: the order was wrong.
+    // Renaming before syncing means that the name survives a power failure but the data does not.
     assert_eq!(place.on_disk("name"), b"");
     place.disk.remove(&place.path("name")).unwrap();
     assert_eq!(place.tally("held"), 0);
@@ -134,7 +134,7 @@ fn a_failed_sync_is_never_made_good() {
     assert!(place.disk.sync_dir(place.folder.path()).is_err());
     assert_eq!(place.tally("failed"), 2);
     place.order("");
-    // As a system's page cache: the next sync succeeds, and has nothing to write.
+    // As with the OS page cache, the next sync succeeds but writes nothing.
     file.sync_data().unwrap();
     assert_eq!(seen(&*file), b"lost");
     assert_ne!(place.on_disk("file"), b"lost");
@@ -171,7 +171,7 @@ fn a_slow_disk_takes_its_time_at_syncs_alone() {
     let begin = Instant::now();
     std::thread::scope(|scope| {
         scope.spawn(|| file.sync_data().unwrap());
-        // While it waits, the bytes are not on the disk.
+        // During the delay, the bytes are not on disk yet.
         assert_eq!(place.on_disk("file"), b"");
         assert_eq!(seen(&*file), b"bytes");
     });
@@ -194,7 +194,8 @@ fn some_sectors_reach_the_disk_early() {
     assert_eq!(place.on_disk("file"), [9; 64 * 512]);
 }
 
-/// What the log acknowledges is on the disk at that moment, however early other sectors got there.
+/// Acknowledged entries are on disk immediately, however many other sectors were written back
+/// early.
 #[tokio::test]
 async fn what_a_log_acknowledged_survives_a_kill() {
     for early in [0, 30, 100] {
@@ -231,7 +232,8 @@ fn a_write_of_nothing_makes_no_file_longer() {
     assert_eq!(seen(&*file), Vec::<u8>::new());
 }
 
-/// As a kill leaves it: a file that the log renames or removes meanwhile begins the copy anew.
+/// Copies a directory as a kill would leave it. Starts over if the log renames or removes a file
+/// during the copy.
 fn copy_folder(from: &std::path::Path, to: &std::path::Path) {
     let copy = || -> io::Result<()> {
         std::fs::create_dir_all(to)?;

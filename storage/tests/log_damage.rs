@@ -1,5 +1,5 @@
-//! Bits that flip on the disk: a log is either what was written, or refuses;
-//! it never gives wrong data, and never quietly less.
+//! Corruption on disk: the log returns exactly the data that was written, or an error. It never
+//! returns wrong data or silently loses any.
 
 #![allow(clippy::unwrap_used)]
 
@@ -17,14 +17,14 @@ use quorate_storage::log::{LogError, LogId, LogOptions, NodeLog, Vote, inspect};
 const GROUPS: u64 = 4;
 
 fn options() -> LogOptions {
-    // Nothing stays in memory: every read goes to the disk.
+    // Disable the cache, so that every read goes to the disk.
     LogOptions {
         cache_bytes_max: 0,
         ..LogOptions::small(32 << 10)
     }
 }
 
-/// Fills a log with some of everything, over some segments.
+/// Fills several segments with entries, votes, truncations and purges.
 async fn fill(log: &NodeLog, dice: &mut Dice) {
     for round in 0..40 {
         let group = log.group(dice.below(GROUPS));
@@ -61,7 +61,7 @@ async fn fill(log: &NodeLog, dice: &mut Dice) {
     }
 }
 
-/// A place in one of the log's files, mostly where something was written.
+/// Picks a random offset in a segment, biased towards the first headers.
 fn any_place(disk: &SimDisk, dice: &mut Dice) -> (std::path::PathBuf, u64) {
     let names = disk.list(folder()).unwrap();
     let names: Vec<_> = names
@@ -82,14 +82,13 @@ fn is_damage(error: &LogError) -> bool {
     matches!(error, LogError::Damaged { .. })
 }
 
-/// One flipped bit in a log that came to rest; then again through the log
-/// that was open all the time.
+/// Flips one bit in a sealed log and reopens it. Returns whether that was reported as corruption.
 async fn flip(seed: u64) -> bool {
     let mut dice = Dice::new(seed);
     let disk = SimDisk::new();
     let log = open(&disk, options()).unwrap();
     fill(&log, &mut dice).await;
-    // The seal goes to disk.
+    // Wait for the seal to be written.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let written = Model::of(&log, 0..GROUPS).unwrap();
     let disk = disk.power_cut(dice.any());
@@ -151,8 +150,7 @@ fn a_flipped_bit_under_an_open_log_is_never_read() {
     }
 }
 
-/// The last batch before a power cut, damaged: a proof that follows it tells
-/// that from a torn write.
+/// The seal after the last batch distinguishes corruption in that batch from a torn write.
 #[test]
 fn damage_in_the_last_batch_is_told_from_a_torn_tail() {
     simulate(async {
@@ -211,8 +209,8 @@ fn a_file_that_was_cut_is_damage() {
     });
 }
 
-/// The last batch, without its seal: as long as it is one sector, damage still
-/// does not look like a torn write.
+/// Even without a seal, corruption in a single-sector last batch cannot be mistaken for a torn
+/// write.
 #[test]
 fn damage_in_a_single_sector_needs_no_proof() {
     let mut unsealed = 0;
@@ -241,7 +239,7 @@ fn damage_in_a_single_sector_needs_no_proof() {
     assert!(unsealed > 10, "only {unsealed} cuts took the seal");
 }
 
-/// A record with a right checksum, at another one's place.
+/// A record with a valid checksum is written over another record.
 #[test]
 fn a_record_in_the_wrong_place_is_not_read() {
     simulate(async {

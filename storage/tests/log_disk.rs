@@ -1,5 +1,4 @@
-//! The disk seam: the simulated disk behaves as the real one does, until its
-//! power is cut.
+//! The simulated disk behaves like the real one until its power fails.
 
 #![allow(clippy::unwrap_used)]
 
@@ -68,8 +67,8 @@ fn both_disks_behave_alike() {
     behaves(&disk, Path::new("/root"));
 }
 
-/// What a power cut left of a file of eight sectors of 1, of which 2 were
-/// written over without a sync: one letter a sector.
+/// Fills eight sectors with 1, overwrites them with 2 (syncing only if `synced`), and fails the
+/// power. Returns the surviving contents, one digit per sector.
 fn cut(seed: u64, synced: bool) -> String {
     let (disk, dir) = (SimDisk::new(), Path::new("/d"));
     disk.create_dir_all(dir).unwrap();

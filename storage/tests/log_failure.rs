@@ -1,5 +1,5 @@
-//! A disk that fails while the log is open: the first failure is final, told
-//! to everybody, and loses nothing that was acknowledged.
+//! Disk failures while the log is open: the first failure is fatal, is reported to every waiter,
+//! and loses no acknowledged data.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,7 +32,7 @@ fn a_failed_sync_ends_the_service() {
         assert!(log.failed().is_none());
         let mut failure = log.on_failure();
 
-        // It fails once; a second try would succeed, and must not be made.
+        // The sync fails once. A retry would succeed, and must not be attempted.
         disk.inject(fault(Operation::Sync, FaultError::Broken, 1));
         let error = append(&group, vec![entry(1, 2, "lost")]).await.unwrap_err();
         assert!(
@@ -73,7 +73,7 @@ fn a_failed_sync_ends_the_service() {
 
         for seed in 0..20 {
             let log = open(&disk.power_cut(seed), LogOptions::small(64 << 10));
-            // Each cut kills the handle before it; one is enough to look at.
+            // Each power failure invalidates the previous handle; checking one is enough.
             let Ok(log) = log else { break };
             assert_eq!(log.group(1).read(1..2, 100).unwrap(), [entry(1, 1, "kept")]);
             assert!(log.group(1).vote().is_none());
@@ -142,7 +142,7 @@ fn a_full_disk_loses_nothing_that_was_acknowledged() {
         let disk = SimDisk::new();
         let options = LogOptions::small(32 << 10);
         let log = open(&disk, options.clone()).unwrap();
-        // No further segment can be filled.
+        // Make preallocation of the next segment fail.
         disk.inject(Fault {
             path_contains: "spare".to_owned(),
             ..fault(Operation::Write, FaultError::Full, u64::MAX)

@@ -1,6 +1,6 @@
-//! The files themselves: a log of version 1 stays readable, and what this
-//! program writes stays version 1 to the byte. `QUORATE_GOLDEN=write` writes
-//! the file anew, which only a new version justifies.
+//! Format compatibility: a version 1 log remains readable, and the current code writes
+//! byte-identical output. `QUORATE_GOLDEN=write` regenerates the golden file; do that only for a
+//! new format version.
 
 #![allow(clippy::unwrap_used)]
 
@@ -26,7 +26,7 @@ fn options() -> LogOptions {
     LogOptions::small(16 << 10)
 }
 
-/// One of every record, each in a batch of its own, but for the last two.
+/// Writes every kind of record, each in its own batch except for the last two.
 async fn write_all_kinds(log: &NodeLog) {
     let (one, two, gone) = (log.group(1), log.group(2), log.group(3));
     append(
@@ -100,14 +100,14 @@ fn check_all_kinds(log: &NodeLog) {
     );
 }
 
-/// The bytes that this program writes.
+/// The segment that the current code writes.
 fn written() -> Vec<u8> {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
         write_all_kinds(&log).await;
         check_all_kinds(&open(&disk, options()).unwrap());
-        // Opened again, it has a batch more: the golden file is from before.
+        // Reopening adds a batch that the golden file lacks, so write a fresh log.
         let disk = SimDisk::new();
         write_all_kinds(&open(&disk, options()).unwrap()).await;
         disk.read_whole(&folder().join(SEGMENT)).unwrap()

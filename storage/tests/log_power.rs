@@ -1,6 +1,5 @@
-//! Power cuts at any moment: what was acknowledged is there, nothing that was
-//! never written is, and the order is kept. With a disk that lies about its
-//! syncs the same check must fail.
+//! Power failures at arbitrary points: acknowledged data survives, no unwritten data appears, and
+//! order is preserved. On a disk that ignores syncs, the same check must fail.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,19 +17,19 @@ use quorate_storage::log::{Done, LogEntry, LogError, LogId, LogOptions, NodeLog,
 const GROUPS: u64 = 5;
 const IN_FLIGHT_MAX: usize = 24;
 
-/// One seed's world.
+/// The simulation state for one seed.
 struct World {
     dice: Dice,
     disk: SimDisk,
-    /// What the last acknowledged change led to.
+    /// The state after the last acknowledged change.
     acknowledged: Model,
-    /// What memory should show.
+    /// The expected in-memory state.
     current: Model,
     /// Changes since `acknowledged`, in the order of the log.
     in_flight: Vec<(u64, Change)>,
-    /// How many of them were acknowledged since.
+    /// The total number of changes acknowledged since the log was opened.
     acknowledgements: Arc<AtomicUsize>,
-    /// Changes before those in flight.
+    /// The number of changes before those in `in_flight`.
     settled: usize,
     term: u64,
 }
@@ -60,8 +59,8 @@ impl World {
         options
     }
 
-    /// Takes note of changes that one request makes; its `Done` acknowledges
-    /// all up to them.
+    /// Records the changes of one request. The returned `Done` acknowledges them and all earlier
+    /// ones.
     fn changed(&mut self, group: u64, changes: Vec<Change>) -> Done {
         for change in changes {
             self.current.apply(group, &change);
@@ -155,8 +154,7 @@ impl World {
             .collect()
     }
 
-    /// Works on an open log for a while; ends with the power off, or about to
-    /// be.
+    /// Sends random requests to an open log, until they run out or the power fails.
     async fn work(&mut self, log: &NodeLog) -> Result<(), String> {
         if self.dice.percent(60) {
             self.disk.fail_power_after(self.dice.below(300));
@@ -183,7 +181,7 @@ impl World {
         Ok(())
     }
 
-    /// While the log is open it shows what was asked of it, durable or not.
+    /// Checks that an open log reflects all requests, whether or not they are durable.
     fn compare_reads(&mut self, log: &NodeLog) -> Result<(), String> {
         if log.failed().is_some() || self.disk.is_powered_off() {
             return Ok(());
@@ -197,8 +195,8 @@ impl World {
         }
     }
 
-    /// Whether the reopened log is what some moment since the last
-    /// acknowledgement had led to.
+    /// Checks that the reopened log equals the acknowledged state plus some prefix of the in-flight
+    /// changes.
     fn compare_recovered(&mut self, log: &NodeLog) -> Result<(), String> {
         self.settle();
         let found = Model::of(log, 0..GROUPS).map_err(|error| format!("read: {error}"))?;
@@ -234,10 +232,10 @@ impl World {
             self.disk = if self.disk.is_powered_off() || self.dice.percent(60) {
                 self.disk.power_cut(self.dice.any())
             } else {
-                // Leaves unsynced bytes to the next start, and its power cut.
+                // Leaves unsynced bytes for the next run, which a later power failure may lose.
                 self.disk.process_kill()
             };
-            // The worker sees that its disk is gone.
+            // Let the worker notice that its disk is gone.
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
         let options = self.options();
@@ -271,9 +269,8 @@ fn the_check_notices_a_disk_that_lies_about_syncs() {
     );
 }
 
-/// A killed process leaves a batch that can be read but is not durable. The
-/// next start builds on it: whatever happens then, that must not look like
-/// damage.
+/// A killed process can leave a batch that is readable but not durable. The next run appends after
+/// it, and a later power failure must not make that look like corruption.
 #[test]
 fn a_batch_that_was_only_in_memory_is_made_durable_before_it_is_built_on() {
     for seed in 0..40 {

@@ -1,5 +1,5 @@
-//! Segments come and go: old ones are re-used, no idle group keeps them, and
-//! a log that is all alive is not moved in circles.
+//! The segment life cycle: old segments are reused, idle groups do not pin them, and a fully live
+//! log is not compacted endlessly.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,7 +18,7 @@ fn options() -> LogOptions {
     }
 }
 
-/// Appends to a group and purges behind, `count` entries of 1,000 bytes.
+/// Appends `count` entries of 1,000 bytes to a group, purging old ones along the way.
 async fn churn(log: &NodeLog, group: u64, count: u64) {
     let group = log.group(group);
     let first = group.last().map_or(1, |last| last.index + 1);
@@ -36,7 +36,7 @@ async fn churn(log: &NodeLog, group: u64, count: u64) {
     }
 }
 
-/// What is kept, and what a start would replay, is decided by bytes.
+/// Retention and the amount to replay at startup are both decided by size in bytes.
 #[test]
 fn the_size_of_entries_is_known_also_after_a_start() {
     const HEADER_BYTES: u64 = 36;
@@ -134,8 +134,8 @@ fn segments_are_used_again() {
         let before = disk.counts().bytes_written;
         churn(&log, 1, 300).await;
         let zeros_and_batches = disk.counts().bytes_written - before;
-        // An entry of 1,000 bytes takes three sectors, its seal one; the zeros
-        // of new segments would add as much again.
+        // An entry of 1,000 bytes takes three sectors and its seal one. Zero-filling new segments
+        // would double that.
         assert!(
             zeros_and_batches < 300 * 4 * 512 * 11 / 10,
             "{zeros_and_batches}"
@@ -194,7 +194,8 @@ fn an_entry_of_the_largest_size_fits() {
     });
 }
 
-/// Larger than a usual segment, written between small ones, moved while it is alive, read back.
+/// An entry larger than a normal segment is written between small ones, moved by compaction, and
+/// read back.
 #[test]
 fn an_entry_larger_than_a_segment_gets_a_larger_one() {
     let options = || LogOptions {

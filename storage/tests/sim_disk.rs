@@ -1,4 +1,4 @@
-//! The simulated disk's rarer faults: one sync that lies, one write that goes astray.
+//! The simulated disk's rarer faults: a falsely acknowledged sync, and a misdirected write.
 
 #![allow(clippy::unwrap_used)]
 

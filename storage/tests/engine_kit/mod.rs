@@ -1,5 +1,5 @@
-//! What the engine's tests stand on: an opened engine with one range, and a
-//! model of that range, a plain map of all versions ever written.
+//! Shared fixtures for the engine tests: an open engine with one range, and a model of that range
+//! as a plain map of all versions ever written.
 
 #![allow(clippy::unwrap_used, dead_code)]
 
@@ -16,9 +16,9 @@ use quorate_storage::engine::{
 };
 use quorate_types::Author;
 
-/// The folder of every engine here.
+/// The directory of every test engine.
 pub const DIR: &str = "/engine";
-/// The range of the model, its interval, and its neighbours' in the same file.
+/// The IDs of the model's range and of its two neighbours in the same file.
 pub const RANGE: u64 = 4;
 pub const BELOW: u64 = 6;
 pub const ABOVE: u64 = 2;
@@ -41,7 +41,7 @@ pub fn options() -> EngineOptions {
     }
 }
 
-/// An engine with the model's range, between two others that must not show.
+/// An engine with the model's range between two others, whose keys must never appear in it.
 pub struct Opened {
     pub engine: Engine,
     pub table: RangeTable,
@@ -82,7 +82,7 @@ impl Opened {
     }
 }
 
-/// All versions, by key and revision; None: deleted.
+/// All versions, by key and revision. `None` is a delete.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     pub position: Position,
@@ -95,7 +95,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// Two writes of three have one.
+    /// Two of every three writes have an author.
     fn author_of(&self, revision: u64) -> Author {
         if self.is_anonymous {
             Author::NONE
@@ -104,13 +104,13 @@ impl Model {
         }
     }
 
-    /// Keys of several lengths, some the beginning of others.
+    /// Keys of several lengths, some of them prefixes of others.
     pub fn key(&self, number: u64) -> Bytes {
         let tail = ["", "\0", "a", "a\0\u{7f}"][(number % 4) as usize];
         bytes(&format!("k{:05}{tail}", number / 4))
     }
 
-    /// The next write, and what it is for the engine.
+    /// Records the next write in the model, and returns the change to apply to the engine.
     pub fn write(&mut self, key: u64, by: u64, value: Option<u64>) -> Change {
         self.position.term = 1 + self.position.index / 50;
         self.position.index += 1;
@@ -129,7 +129,7 @@ impl Model {
                 }
             ]
             .into(),
-            // The golden files, of smaller values, have none.
+            // The golden files use smaller values, so they have no causal data.
             causal: (value > 1000).then(|| vec![7; value as usize % 20].into()),
         });
         let versions = self.versions.entry(key.clone()).or_default();
@@ -148,7 +148,7 @@ impl Model {
         }
     }
 
-    /// The next write, of a value of one's own.
+    /// Like `write`, with an explicit value.
     pub fn put(&mut self, key: u64, value: Bytes) -> Change {
         self.write(key, 1, Some(0));
         let (key, revision) = (self.key(key), self.revision);

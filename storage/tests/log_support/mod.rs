@@ -1,5 +1,5 @@
-//! What the log's tests share: a plain model of the log, and how to ask
-//! whether a log is what the model says.
+//! Shared fixtures for the log tests: a simple model of the log, and functions to compare a log
+//! with it.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 
@@ -18,7 +18,7 @@ pub const IDENTITY: LogIdentity = LogIdentity {
     node: 3,
 };
 
-/// The log's folder on a simulated disk.
+/// The log's directory on a simulated disk.
 pub fn folder() -> &'static Path {
     Path::new("/node/log")
 }
@@ -50,7 +50,7 @@ pub async fn append(group: &GroupLog, entries: Vec<LogEntry>) -> Result<(), Arc<
     finish(|done| group.append(entries, done)).await
 }
 
-/// One change of a group; appends are taken apart into entries.
+/// One change to a group. Appends are split into single entries.
 #[derive(Clone, Debug)]
 pub enum Change {
     Entry(LogEntry),
@@ -60,7 +60,7 @@ pub enum Change {
     Remove,
 }
 
-/// A group, without any cleverness.
+/// The reference model of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupModel {
     pub vote: Option<Vote>,
@@ -79,7 +79,7 @@ impl GroupModel {
     }
 }
 
-/// A log, without any cleverness.
+/// The reference model of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Model {
     pub groups: BTreeMap<u64, GroupModel>,
@@ -110,7 +110,7 @@ impl Model {
         }
     }
 
-    /// What a log holds, read through its public face.
+    /// Builds a model by reading a log through its public API.
     pub fn of(log: &NodeLog, groups: impl Iterator<Item = u64>) -> Result<Self, LogError> {
         let mut model = Self::default();
         for id in groups {
@@ -143,7 +143,7 @@ impl Model {
     }
 }
 
-/// How many seeds a test tries: `default`, or what `QUORATE_SEEDS` says.
+/// The number of seeds to run: `QUORATE_SEEDS`, or else `default`.
 pub fn seeds(default: u64) -> u64 {
     let wanted = std::env::var("QUORATE_SEEDS").ok();
     wanted
@@ -151,7 +151,7 @@ pub fn seeds(default: u64) -> u64 {
         .unwrap_or(default)
 }
 
-/// The first seed, for a replay: 0, or what `QUORATE_SEED` says.
+/// The first seed: `QUORATE_SEED` for a replay, or else 0.
 pub fn first_seed() -> u64 {
     let wanted = std::env::var("QUORATE_SEED").ok();
     wanted.and_then(|wanted| wanted.parse().ok()).unwrap_or(0)
