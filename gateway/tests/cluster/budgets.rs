@@ -125,7 +125,7 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
     in_world(304, |world| async move {
         fill(&world, "mixed").await;
         split(&world, KEYSPACE, "m").await;
-        let levels = ["linearizable", "stale", "session", "eventual:one"];
+        let levels = ["linearizable", "stale", "bounded:5000", "eventual:one"];
         let reads = levels.map(|at| (at, gets(50, 50)));
         let writes = ["linearizable", "eventual:one"].map(|at| (at, and_put(gets(50, 50), at)));
         for (number, (at, operations)) in reads.into_iter().chain(writes).enumerate() {
