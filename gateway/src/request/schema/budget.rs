@@ -30,7 +30,7 @@ const QUICK_ERRORS_MAX_BYTES: usize = 1 << 20;
 const QUICK_STACK_MAX_BYTES: usize = 128 << 10;
 
 /// Steps between two readings of the clock.
-const CLOCK_INTERVAL_STEPS: u64 = 64;
+const STEPS_PER_CLOCK_READ: u64 = 64;
 
 /// The limit that stopped a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -190,7 +190,7 @@ pub(super) fn charge(steps: usize) {
         if budget.stack_base.get().abs_diff(stack_position()) > stack_max_bytes {
             stop(Exceeded::Stack);
         }
-        if before / CLOCK_INTERVAL_STEPS != after / CLOCK_INTERVAL_STEPS {
+        if before / STEPS_PER_CLOCK_READ != after / STEPS_PER_CLOCK_READ {
             check_clock();
         }
     });
