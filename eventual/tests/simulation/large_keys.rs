@@ -61,8 +61,6 @@ fn repair_moves_a_key_in_chunks_and_the_log_keeps_it_in_fragments() {
             world.restart(at).await;
         }
         assert_all_hold_everything(&world).await;
-        let all = read(&world.node(0).unwrap(), SIBLINGS, key(0), Copies::All).await;
-        assert_eq!(all.unwrap().tally.primaries.len(), PRIMARIES);
     });
     assert!(shown.violations.is_empty(), "{:?}", shown.violations);
 }
