@@ -9,7 +9,7 @@ use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
 use crate::KEY;
 
-const TTL: u64 = 100;
+const TTL_MICROSECONDS: u64 = 100;
 
 fn replicas() -> [RangeStore; 2] {
     [1, 2].map(|disk| RangeStore::new(Actor { disk, start: 1 }))
@@ -28,7 +28,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
         source,
         update,
     );
-    let expiry = Some(Timestamp(now + TTL));
+    let expiry = Some(Timestamp(now + TTL_MICROSECONDS));
     let deltas = planned.expect("within the limits").into_iter();
     let deltas: Vec<Delta> = deltas
         .map(|it| it.delta(store.next_dot(), source.now, expiry))
@@ -113,7 +113,7 @@ fn amounts_of_an_earlier_release_expire_together() {
             context: Dots::new(),
             value: Some(Part::Amount(amount).encode()),
             timestamp: Timestamp(now),
-            expiry: Some(Timestamp(now + TTL)),
+            expiry: Some(Timestamp(now + TTL_MICROSECONDS)),
             author: Author::NONE,
         };
         deliver(&mut a, &[delta]);
