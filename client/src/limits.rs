@@ -22,10 +22,10 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how
 /// long the endpoint has to answer that. It is the remaining timeout divided by this, at most.
-pub const PROBE_DELAYS_PER_TIMEOUT: u32 = 8;
+pub const PROBES_PER_DEADLINE: u32 = 8;
 
 /// The probe delay is the attempt timeout divided by this, at most.
-pub const PROBE_DELAYS_PER_ATTEMPT: u32 = 4;
+pub const PROBES_PER_ATTEMPT: u32 = 4;
 
 /// Shortest probe delay.
 pub const PROBE_DELAY_MIN: Duration = Duration::from_millis(10);

@@ -17,9 +17,7 @@ use tonic::codegen::http::Request;
 use crate::client::Shared;
 use crate::endpoints::Visited;
 use crate::failure::Failure;
-use crate::limits::{
-    PROBE_DELAY_MIN, PROBE_DELAYS_PER_ATTEMPT, PROBE_DELAYS_PER_TIMEOUT, RESPONSE_FRESHNESS,
-};
+use crate::limits::{PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS};
 
 const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
 /// The gRPC frame of an empty message.
@@ -46,8 +44,8 @@ impl<'a> Liveness<'a> {
         left: Duration,
     ) -> Self {
         visited.add(index);
-        let delay = (left / PROBE_DELAYS_PER_TIMEOUT)
-            .min(shared.attempt_timeout / PROBE_DELAYS_PER_ATTEMPT)
+        let delay = (left / PROBES_PER_DEADLINE)
+            .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
             .max(PROBE_DELAY_MIN);
         Self {
             shared,

@@ -11,7 +11,7 @@ import type { Wires } from "./wires.js";
  * The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the endpoint
  * has to answer that. It is the remaining timeout divided by this, within the bounds below.
  */
-const PROBE_DELAYS_PER_TIMEOUT = 8;
+const PROBES_PER_DEADLINE = 8;
 const PROBE_DELAY_MS_MIN = 10;
 const PROBE_DELAY_MS_MAX = 250;
 
@@ -44,7 +44,7 @@ export class Liveness {
     private readonly target: Target,
     private readonly abandon: () => void,
   ) {
-    this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBE_DELAYS_PER_TIMEOUT, PROBE_DELAY_MS_MAX));
+    this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
     if (target.alternatives.length > 0) this.#wait();
   }
 

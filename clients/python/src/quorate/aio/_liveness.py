@@ -16,7 +16,7 @@ from . import _io
 
 # The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
 # endpoint has to answer that. It is the remaining timeout divided by this, within the bounds below.
-PROBE_DELAYS_PER_TIMEOUT = 8
+PROBES_PER_DEADLINE = 8
 PROBE_DELAY_SECONDS_MIN = 0.01
 PROBE_DELAY_SECONDS_MAX = 0.25
 # A request that is not safe to resend is preceded by a health check unless its endpoint has responded
@@ -36,7 +36,7 @@ class Liveness:
         self._endpoints = endpoints
         self._index = index
         self._alternatives = alternatives
-        delay = left / PROBE_DELAYS_PER_TIMEOUT
+        delay = left / PROBES_PER_DEADLINE
         self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
 
     async def freezes_before(self, response: Any, timeout: float) -> bool:
