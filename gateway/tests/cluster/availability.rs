@@ -163,6 +163,19 @@ async fn a_lost_leadership_transfer_does_not_stop_the_range() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_leadership_transfer_to_the_leader_changes_nothing() {
+    let world = start(13, 3).await;
+    let leader = prepare(&world, "default", true).await;
+    let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+    let term = group.leads_in();
+    let moved = group.move_leader(id(leader), Instant::now() + RECOVERY);
+    moved.await.unwrap();
+    sleep(RECOVERY).await;
+    assert!(serves(&world, "default", &[leader]).await);
+    assert_eq!(group.leads_in(), term);
+}
+
 async fn alarms(world: &World, node: usize) -> Vec<String> {
     let report = world.nodes[node].local_report(false, "").await;
     report.node.unwrap().alarms

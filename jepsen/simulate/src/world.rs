@@ -401,9 +401,17 @@ impl World {
     pub(crate) fn has_failed(&self, at: usize) -> bool {
         self.process(at).is_some_and(|process| {
             let raft = process.raft;
-            raft.log().failed().is_some()
-                || raft.engine().failed().is_some()
-                || raft.failed().is_some()
+            let has_disk_failed = raft.log().failed().is_some() || raft.engine().failed().is_some();
+            let failed = raft.failed();
+            if let Some(failed) = &failed
+                && failed.has_panicked
+                && !has_disk_failed
+                && !self.is_condemned(at)
+                && !self.disk(at).is_powered_off()
+            {
+                self.report_violation(format!("node {}: {failed}", at + 1));
+            }
+            has_disk_failed || failed.is_some()
         })
     }
 

@@ -20,6 +20,9 @@ use tokio::time::Instant;
 use crate::consensus::network::vote_request_from_wire;
 use crate::group::Group;
 
+/// A member ID that no replica has.
+const NO_MEMBER: u64 = u64::MAX;
+
 /// State of the checks for one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Leadership {
@@ -122,15 +125,15 @@ impl Group {
         }
     }
 
-    /// openraft cannot cancel a transfer, so the leader records a vote for the target in the next
-    /// term and becomes a follower. The response is discarded: the target is granted the vote only
-    /// if it asks for it and passes the log comparison.
+    /// openraft cannot cancel a transfer, so the leader spends its vote of the next term on
+    /// [`NO_MEMBER`] and becomes a follower. A vote for a real member would be unsafe to spread:
+    /// openraft panics if a leader learns of a later vote for itself.
     fn step_down(&self, transfer: Transfer) {
         tracing::info!(range = %self.range, target = %node_of(transfer.target), "leadership transfer timed out, stepping down");
         let request = vote_request_from_wire(&wire::VoteRequest {
             vote: Some(wire::Vote {
                 term: transfer.term + 1,
-                node: transfer.target,
+                node: NO_MEMBER,
                 committed: false,
             }),
             last: Some(wire::LogId {

@@ -642,6 +642,10 @@ impl Group {
 
     /// As [`Group::move_leader`], to a member of the group.
     pub(crate) async fn hand_to(&self, member: u64, deadline: Instant) -> Result<(), ProposeError> {
+        // openraft would stop serving for the rest of the term, and never campaign.
+        if member == self.id {
+            return Ok(());
+        }
         self.give_up_lease(deadline).await;
         self.rounds.end_with_term();
         self.start_transfer(member);

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use quorate_types::RangeId;
@@ -21,6 +22,8 @@ pub struct GroupFailed {
     pub range: RangeId,
     /// What consensus says of it.
     pub problem: String,
+    /// Whether its Raft core panicked, as opposed to reporting a storage error.
+    pub has_panicked: bool,
 }
 
 impl Inner {
@@ -29,9 +32,13 @@ impl Inner {
             return;
         }
         for group in self.all_groups() {
-            let metrics = group.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let fatal = match &metrics.running_state {
+            let mut metrics = group.raft.metrics();
+            drop(metrics.borrow_and_update());
+            // A core that panics records no error. It only closes the channel.
+            let is_closed = matches!(metrics.changed().now_or_never(), Some(Err(_)));
+            let state = metrics.borrow_watched().running_state.clone();
+            let fatal = match state {
+                Ok(()) if is_closed => Fatal::Panicked,
                 // One that is told to end does.
                 Ok(()) | Err(Fatal::Stopped) => continue,
                 Err(fatal) => fatal,
@@ -39,6 +46,7 @@ impl Inner {
             let failed = GroupFailed {
                 range: group.range,
                 problem: fatal.to_string(),
+                has_panicked: matches!(fatal, Fatal::Panicked),
             };
             tracing::error!(%failed, "a replica has ended");
             self.failed.send_replace(Some(Arc::new(failed)));
