@@ -1,6 +1,6 @@
-//! The gateway of one node: what all operations share, and the one entry for a request of any kind.
+//! A node's gateway: the state that all operations share, and the entry point for every request.
 //!
-//! Not here: the operations themselves (a file each), and the services around them.
+//! Each operation has its own file, and the services are in `server`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -41,20 +41,21 @@ use crate::request::validate;
 use crate::strong::linearizable_snapshot::SnapshotQueues;
 use crate::watch::limits::Watches;
 
-/// Ranges without a replica here whose last server is remembered; beyond, all are forgotten.
+/// Maximum number of ranges without a local replica whose last serving node is cached. A full cache is
+/// cleared.
 const SERVED_BY_MAX_RANGES: usize = 65_536;
 
-/// Answers from this size on take room until their readers have them; smaller ones are bounded by
-/// the number of requests in work.
+/// Responses of at least this size count against the admission limit until the client has received them.
+/// Smaller ones are bounded by the number of requests in flight.
 pub(crate) const LARGE_ANSWER_BYTES: usize = 16 << 10;
 
-/// What a node chooses for its gateway.
+/// The configuration of a gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayOptions {
-    /// Drawn at random for each start of the process: under it the gateway names writes whose
-    /// clients named none.
+    /// Random for each start of the process. The gateway derives request IDs from it for writes that have
+    /// none.
     pub client: ClientId,
-    /// Limits on work in progress.
+    /// Admission limits.
     pub limits: Limits,
 }
 
@@ -83,7 +84,7 @@ struct Shared {
     newest_asked: Mutex<Option<Instant>>,
     served_by: RwLock<HashMap<RangeId, NodeId>>,
     stopping: watch::Sender<bool>,
-    /// Milliseconds; zero while it is within bounds.
+    /// The clock's offset from most other nodes in milliseconds; zero while it is within bounds.
     clock_offset_ms: AtomicI64,
 }
 
@@ -96,7 +97,7 @@ impl std::fmt::Debug for Gateway {
 }
 
 impl Gateway {
-    /// A gateway by itself: what works beside it is started by [`Gateway::new`].
+    /// Creates a gateway without its background tasks, which [`Gateway::new`] starts.
     pub(crate) fn alone(
         node: RaftNode,
         eventual: EventualNode,
@@ -128,42 +129,42 @@ impl Gateway {
         }
     }
 
-    /// The schemas that values must fit.
+    /// The schema checker.
     pub(crate) fn schemas(&self) -> &Schemas {
         &self.shared.schemas
     }
 
-    /// Its transactions over several ranges.
+    /// The cross-range transactions that this gateway is running.
     pub(crate) fn attempts(&self) -> &OwnAttempts {
         &self.shared.attempts
     }
 
-    /// Its linearizable reads of several ranges that wait to pause writes.
+    /// The linearizable reads of several ranges that are waiting to pause writes.
     pub(crate) fn snapshot_queues(&self) -> &SnapshotQueues {
         &self.shared.snapshot_queues
     }
 
-    /// Passwords that are looked at.
+    /// The state of password verification.
     pub(crate) fn passwords(&self) -> &Passwords {
         &self.shared.passwords
     }
 
-    /// What each user takes of this node.
+    /// Each user's resource usage on this node.
     pub(crate) fn accounts(&self) -> &Accounts {
         &self.shared.accounts
     }
 
-    /// The JWTs that it accepts.
+    /// The verifier of JWTs.
     pub(crate) fn jwts(&self) -> &Jwts {
         &self.shared.jwts
     }
 
-    /// Its audit log, once it has one.
+    /// The audit log, once one is set.
     pub(crate) fn audit_place(&self) -> &OnceLock<Audit> {
         &self.shared.audit
     }
 
-    /// When the newest catalog was last asked for: a request from before that need not ask again.
+    /// When the newest catalog was last requested. A request that arrived earlier need not fetch it again.
     pub(crate) fn newest_asked(&self) -> &Mutex<Option<Instant>> {
         &self.shared.newest_asked
     }
@@ -175,17 +176,17 @@ impl Gateway {
         }
     }
 
-    /// No request is taken on any more: the node is about to stop.
+    /// Stops accepting requests, because the node is shutting down.
     pub fn stop(&self) {
         self.shared.stopping.send_replace(true);
     }
 
-    /// Tells when [`Gateway::stop`] is called.
+    /// Returns a receiver that is notified when [`Gateway::stop`] is called.
     pub(crate) fn watch_stop(&self) -> watch::Receiver<bool> {
         self.shared.stopping.subscribe()
     }
 
-    /// How far this node's clock is from most others', where that is too far.
+    /// This node's clock offset from most other nodes; zero unless it is out of bounds.
     pub(crate) fn clock_offset_ms(&self) -> &AtomicI64 {
         &self.shared.clock_offset_ms
     }
@@ -195,11 +196,11 @@ impl Gateway {
         *self.shared.stopping.borrow()
     }
 
-    /// Admits, executes and counts a request of any kind.
+    /// Admits and executes a request of any kind, and records its metrics.
     ///
     /// # Errors
     ///
-    /// [`GatewayError`], which says what the request did to the data.
+    /// A [`GatewayError`], which states the request's effect on the data.
     pub async fn serve(
         &self,
         request: Request,
@@ -213,7 +214,7 @@ impl Gateway {
                     && self.node().catalog().keyspace(name).is_none()
                 {
                     let learned = Box::pin(self.learn_keyspace(name));
-                    // Past it the request is refused by what is known here.
+                    // On timeout, the request is refused based on the local catalog.
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
                 let context = self.with_digest(&request, context);
@@ -226,7 +227,7 @@ impl Gateway {
         };
         let mut result = result.and_then(|response| self.make_room(response, is_read_only_batch));
         if context.forwarded.is_some() {
-            // Counted as a request where its client is.
+            // The node that the client is connected to counts it as a request.
             self.meters().forwarded();
             return result;
         }
@@ -253,7 +254,7 @@ impl Gateway {
         context
     }
 
-    /// Has a receipt say where the node is that served, and how far that is from here.
+    /// Adds the serving node's region, and its distance from this node, to the receipt.
     fn name_region(&self, response: &mut Response) {
         let distances = self.node().distances();
         if distances.has_regions()
@@ -275,7 +276,7 @@ impl Gateway {
         self.admission().admit(request_bytes(request))
     }
 
-    /// Whether this node's clock is near enough to most others' to serve clients.
+    /// Checks that this node's clock is close enough to most other nodes' clocks to serve clients.
     ///
     /// # Errors
     ///
@@ -287,7 +288,7 @@ impl Gateway {
         }
     }
 
-    /// Finds room for a large answer until its reader has taken it.
+    /// Reserves memory for a large response until the client has received it.
     fn make_room(
         &self,
         mut response: Response,
@@ -296,7 +297,7 @@ impl Gateway {
         let bytes = payload_bytes(&response);
         if bytes >= LARGE_ANSWER_BYTES {
             let effect = effect_of(&response, is_read_only_batch);
-            // The codec would refuse it without its effect, and end the pipeline that it is on.
+            // The codec would reject it without reporting its effect, and would close its pipeline.
             if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
                 return Err(GatewayError::ResponseTooLarge {
                     advice: "ask for less per request".into(),
@@ -310,14 +311,14 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Serves a request of any kind, without the edge.
+    /// Executes a request of any kind, without admission control.
     pub(crate) async fn execute(
         &self,
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        // Boxed each on its own: the future of a request is as large as what is in it, and whoever
-        // holds many of them should not hold the largest of all kinds.
+        // Each future is boxed separately. Otherwise every request's future would be as large as that of the
+        // largest operation, which wastes memory in callers that hold many.
         no_fence(&request)?;
         match request {
             Request::Get(get) => Box::pin(self.get(get, context)).await.map(Answer::pack),
@@ -395,12 +396,12 @@ impl Gateway {
         &self.shared.names
     }
 
-    /// What tokens are bound to.
+    /// The cluster identity that tokens are bound to.
     pub(crate) fn cluster(&self) -> ClusterTag {
         self.shared.cluster
     }
 
-    /// Takes note of who served a range that has no replica here.
+    /// Records which node served a range that has no local replica.
     pub(crate) fn served_by(&self, range: RangeId, node: NodeId) {
         if self.last_served(range) == Some(node) {
             return;
@@ -423,7 +424,7 @@ pub(crate) struct WeakGateway {
 }
 
 impl WeakGateway {
-    /// The gateway, if it is still there.
+    /// Returns the gateway, unless it has been dropped.
     pub(crate) fn upgrade(&self) -> Option<Gateway> {
         self.shared.upgrade().map(|shared| Gateway { shared })
     }
@@ -455,7 +456,7 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
     }
 }
 
-/// Fences are of one key: of other requests they are refused.
+/// Rejects a fence on any request that does not support one. Fences apply to a single key.
 fn no_fence(request: &Request) -> Result<(), GatewayError> {
     let consistency = match request {
         Request::Get(get) if get.at_revision != 0 => get.consistency.as_ref(),

@@ -1,15 +1,15 @@
-//! The gRPC and HTTP services of a node: requests of clients become proposals and reads on the
-//! ranges that they mean, wherever those live, and every answer says which guarantee was met.
+//! A node's gRPC and HTTP services. They turn client requests into proposals and reads on the right ranges,
+//! on whichever node these live, and every response states which guarantee was met.
 //!
-//! Start at [`Gateway`]. A request enters in `server`, where `access` checks who may, takes its room in `Gateway::serve`, is
-//! validated by `request`, and goes on to its operation's file in `strong` or `eventual`. `routing`
-//! finds a replica for it, here or on another node, whose gateway gets it at `server::peer` and does
-//! not send it on again. The answer says which guarantee was met (`request::receipt`).
+//! Start at [`Gateway`]. A request enters in `server`, is authorized by `access`, admitted in
+//! `Gateway::serve`, validated by `request`, and executed by its operation's file in `strong` or `eventual`.
+//! `routing` finds a replica for it, locally or on another node. That node's gateway receives it in
+//! `server::peer` and never forwards it again. `request::receipt` records the guarantee that was met.
 //!
-//! Not here: consensus (`quorate-raft`), the catalog (`quorate-cluster`), and sockets, the clock and randomness, which
-//! node assembly gives.
+//! Consensus is in `quorate-raft` and the catalog in `quorate-cluster`. The code that assembles a node
+//! supplies sockets, the clock and randomness.
 
-// The future of a request nests: call, ladder, search, replica, barrier.
+// A request's future is deeply nested: call, ladder, search, replica, barrier.
 #![recursion_limit = "256"]
 
 mod access;

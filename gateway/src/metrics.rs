@@ -1,5 +1,5 @@
-//! What the gateway counts: requests by operation, level and code, their latencies, and how full
-//! the edge is. Handles are looked up once, so that counting a request costs two additions.
+//! The gateway's metrics: requests by operation, level and status code, their latencies, and admission
+//! gauges. Metric handles are cached, so counting a request costs two additions.
 
 use std::sync::OnceLock;
 use std::thread;
@@ -22,7 +22,7 @@ const LATENCY_BUCKETS_SECONDS: &[f64] = &[
     1.0, 2.5, 5.0,
 ];
 
-/// How often samples are counted that no scrape has counted.
+/// Interval at which pending histogram samples are folded into their buckets.
 const SUM_UP_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPERATIONS: [&str; 27] = [
@@ -63,18 +63,18 @@ const LEVELS: [&str; 6] = [
     "eventual",
 ];
 
-/// Rungs of ladders, counted from the top; the last stands for all below.
+/// Labels for the index of a ladder's rung. The last one covers all further rungs.
 const RUNGS: [&str; 5] = ["0", "1", "2", "3", "more"];
 
-/// Keyspaces whose conflicts are counted by name; those with later ids are counted together.
+/// Keyspaces with IDs below this get their own label in conflict metrics. The others share one.
 const KEYSPACES_NAMED: u32 = 256;
 
-/// Counts a read that found concurrent values beside each other.
+/// Counts a read that found siblings.
 pub fn conflict_seen(keyspace: &KeyspaceView) {
     counter!("quorate_conflicts_seen_total", "keyspace" => named(keyspace)).increment(1);
 }
 
-/// Counts a write that was answered with concurrent values beside its own.
+/// Counts a write whose response reported values concurrent with its own.
 pub fn conflict_made(keyspace: &KeyspaceView) {
     counter!("quorate_conflicts_made_total", "keyspace" => named(keyspace)).increment(1);
 }
@@ -87,11 +87,11 @@ fn named(keyspace: &KeyspaceView) -> String {
     }
 }
 
-/// A recorder for Prometheus, with buckets for everything in seconds.
+/// Builds a Prometheus recorder, with buckets for every metric whose name ends in `_seconds`.
 ///
 /// # Errors
 ///
-/// None in practice: [`BuildError`] of a buckets' table that is empty.
+/// None in practice: [`BuildError`] if the list of buckets is empty.
 pub fn recorder() -> Result<PrometheusRecorder, BuildError> {
     let buckets = Matcher::Suffix("_seconds".to_owned());
     let builder = PrometheusBuilder::new();
@@ -99,7 +99,7 @@ pub fn recorder() -> Result<PrometheusRecorder, BuildError> {
     Ok(builder.build_recorder())
 }
 
-/// Makes a [`recorder`] the process's one. Once for each process, before the first gateway.
+/// Installs a [`recorder`] globally. Call it once per process, before creating the first gateway.
 ///
 /// # Errors
 ///
@@ -117,8 +117,8 @@ pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     Ok(handle)
 }
 
-/// Histograms hold each sample until somebody counts them into their buckets. A scrape does that,
-/// and so does this, for nodes that nobody scrapes. It ends with the process, as its recorder does.
+/// Histograms keep every sample until it is folded into a bucket. A scrape does that, and so does this loop,
+/// for nodes that are never scraped. Like the recorder, it lasts until the process exits.
 fn sum_up(handle: &PrometheusHandle) {
     loop {
         thread::sleep(SUM_UP_INTERVAL);
@@ -126,49 +126,49 @@ fn sum_up(handle: &PrometheusHandle) {
     }
 }
 
-/// A level, as metrics label it.
+/// The metric label of a consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LevelLabel(usize);
 
 impl LevelLabel {
-    /// What was acknowledged before is seen.
+    /// The read sees every write that was acknowledged before it.
     pub const LINEARIZABLE: LevelLabel = LevelLabel(1);
-    /// What one replica knows.
+    /// The read sees the state of one replica.
     pub const STALE: LevelLabel = LevelLabel(4);
 }
 
-/// An operation, as metrics label it.
+/// The metric label of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationLabel(usize);
 
 impl OperationLabel {
-    /// A range of etcd's clients.
+    /// etcd's `Range`.
     pub const ETCD_RANGE: OperationLabel = OperationLabel(15);
-    /// One page of a stream of rows.
+    /// One page of a streamed etcd range read.
     pub const ETCD_PAGE: OperationLabel = OperationLabel(16);
-    /// A put of theirs.
+    /// etcd's `Put`.
     pub const ETCD_PUT: OperationLabel = OperationLabel(17);
-    /// A delete.
+    /// etcd's `DeleteRange`.
     pub const ETCD_DELETE_RANGE: OperationLabel = OperationLabel(18);
-    /// A transaction.
+    /// etcd's `Txn`.
     pub const ETCD_TXN: OperationLabel = OperationLabel(19);
-    /// A compaction.
+    /// etcd's `Compact`.
     pub const ETCD_COMPACT: OperationLabel = OperationLabel(20);
-    /// A new lease.
+    /// etcd's `LeaseGrant`.
     pub const ETCD_LEASE_GRANT: OperationLabel = OperationLabel(21);
-    /// A lease that is ended.
+    /// etcd's `LeaseRevoke`.
     pub const ETCD_LEASE_REVOKE: OperationLabel = OperationLabel(22);
-    /// A lease that gets its time again.
+    /// etcd's `LeaseKeepAlive`.
     pub const ETCD_LEASE_KEEP_ALIVE: OperationLabel = OperationLabel(23);
-    /// A look at leases.
+    /// An etcd request that inspects leases.
     pub const ETCD_LEASE_SHOW: OperationLabel = OperationLabel(24);
 
-    /// Its name.
+    /// The value of the `op` label.
     pub fn name(self) -> &'static str {
         OPERATIONS[self.0]
     }
 
-    /// Of a request.
+    /// Returns the label for a request.
     pub fn of(request: &Request) -> OperationLabel {
         OperationLabel(match request {
             Request::Get(_) => 0,
@@ -205,7 +205,7 @@ impl Meter {
     }
 }
 
-/// The handles of one gateway.
+/// The cached metric handles of one gateway.
 pub struct Meters {
     by_operation: [[OnceLock<Meter>; LEVELS.len()]; OPERATIONS.len()],
     forwarded: OnceLock<Counter>,
@@ -218,7 +218,7 @@ impl Default for Meters {
 }
 
 impl Meters {
-    /// No handle is looked up yet: the recorder may come later.
+    /// Handles are looked up on first use, because the recorder may be installed later.
     pub fn new() -> Meters {
         Meters {
             by_operation: Default::default(),
@@ -240,7 +240,7 @@ impl Meters {
         meter.count(took);
     }
 
-    /// Counts a request that was served at a level of no ladder.
+    /// Counts a request that was served at a fixed level, without a ladder.
     pub fn took(&self, operation: OperationLabel, level: LevelLabel, took: Duration) {
         self.meter(operation, level.0).count(took);
     }
@@ -256,7 +256,7 @@ impl Meters {
         })
     }
 
-    /// Counts a request that another gateway sent on to this node.
+    /// Counts a request that another gateway forwarded to this node.
     pub fn forwarded(&self) {
         let counter = self
             .forwarded
@@ -273,7 +273,7 @@ impl Meters {
     }
 }
 
-/// Brings the gauges of the edge up to date, for a scrape.
+/// Updates the admission gauges for a scrape.
 pub fn observe_admission(admission: &Admission) {
     let set = |name: &'static str, value: usize| gauge!(name).set(value as f64);
     set("quorate_gateway_requests_in_flight", admission.requests());
@@ -281,7 +281,7 @@ pub fn observe_admission(admission: &Admission) {
     set("quorate_gateway_answer_bytes", admission.answer_bytes());
 }
 
-/// The place of an answer's level in [`LEVELS`]: its number on the wire.
+/// The index of a response's level in [`LEVELS`], which equals its protobuf number.
 fn level_of(response: &Response) -> usize {
     let rung: Option<&v1::Rung> = receipt_of(response).and_then(|receipt| receipt.level.as_ref());
     rung.and_then(|rung| usize::try_from(rung.level).ok())
@@ -313,7 +313,7 @@ fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
     receipt.as_ref()
 }
 
-/// The code as gRPC's own documents write it.
+/// The canonical gRPC name of a status code.
 pub(crate) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -344,14 +344,14 @@ mod tests {
 
     use super::*;
 
-    /// Twenty million samples, of which each would take some 20 bytes for as long as it is kept.
+    /// Forty million samples in all, each of which would take about 20 bytes while it is retained.
     const ROUNDS: usize = 400;
     const SAMPLES: usize = 100_000;
-    // Half of what they would take.
+    // Well below the memory that retaining them would take.
     const GROWTH_MAX_KIB: u64 = 160 << 10;
     const WITHIN: Duration = Duration::from_secs(60);
 
-    /// Memory of this process that is its own, KiB.
+    /// The anonymous resident memory of this process, in KiB.
     fn memory() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status
@@ -361,7 +361,7 @@ mod tests {
         number.unwrap().parse().unwrap()
     }
 
-    /// Of the process that measures its memory, in which no other test takes any.
+    /// Set in the child process that measures its memory, so that no other test affects the result.
     const ALONE: &str = "QUORATE_MEASURES_MEMORY";
 
     #[test]
@@ -385,7 +385,7 @@ mod tests {
             for _ in 0..SAMPLES {
                 histogram.record(0.001);
             }
-            // Slow enough for a thread that counts them now and then.
+            // Slow enough for the upkeep thread, which only runs periodically.
             thread::sleep(SUM_UP_INTERVAL / 50);
             assert!(Instant::now() < over, "too slow to tell");
         }

@@ -1,5 +1,5 @@
-//! Planted bugs in what clients are told, where one is more than a line. The rest are where the right
-//! thing is done.
+//! Planted bugs in client responses that need more than one line. The others are inline, next to the correct
+//! code.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use quorate_types::{ConflictPolicy, RangeId, Timestamp};
 
 use crate::request::errors::GatewayError;
 
-/// A write whose conditions are looked at before the log decides.
+/// Evaluates a write's conditions before it is proposed, instead of when it is applied.
 pub(crate) fn compared_early(
     group: &Group,
     mut operation: command::Operation,
@@ -49,7 +49,7 @@ pub(crate) fn compared_early(
     operation
 }
 
-/// A write that may have been done, as one that has failed.
+/// Reports a write whose outcome is unknown as failed.
 pub(crate) fn refused_though_unknown(range: RangeId) -> GatewayError {
     GatewayError::from(EventualError::Unreachable {
         range,
@@ -59,7 +59,7 @@ pub(crate) fn refused_though_unknown(range: RangeId) -> GatewayError {
     })
 }
 
-/// What a reader of a key is told to have seen.
+/// The causal context that is returned to the reader of a key.
 pub(crate) fn context(state: &KeyState) -> Cow<'_, Dots> {
     if is_planted(Bug::ContextOfLive) {
         return Cow::Owned(state.live().map(|(dot, _)| *dot).collect());
@@ -74,7 +74,7 @@ pub(crate) fn context(state: &KeyState) -> Cow<'_, Dots> {
     Cow::Owned(maxima)
 }
 
-/// What a reader of a key is shown.
+/// The state of a key that is returned to a reader.
 pub(crate) fn shown(policy: ConflictPolicy, state: &KeyState) -> Cow<'_, KeyState> {
     let one = |dot| {
         let live = state.live().filter(|(live, _)| *live == dot);

@@ -1,4 +1,4 @@
-//! Starts the gateway of a node, and what works beside it for as long as it is there.
+//! Starts a node's gateway and the background tasks that run for its lifetime.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::links;
 use crate::server::peer;
 
 impl Gateway {
-    /// The gateway of a node. It also serves what other nodes' gateways send on. Needs a runtime.
+    /// Creates a node's gateway, which also serves requests that other gateways forward. Requires a tokio
+    /// runtime.
     pub fn new(node: RaftNode, eventual: EventualNode, options: GatewayOptions) -> Gateway {
         let gateway = Gateway::alone(node, eventual, options);
         let handler = Arc::new(peer::Handler::new(&gateway));
