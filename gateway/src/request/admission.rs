@@ -1,8 +1,8 @@
-//! The edge: how many requests, and how many bytes of them, one node works on at a time. Past a
-//! limit the answer is `RESOURCE_EXHAUSTED` with a delay, before any work is done.
+//! Admission control: limits the number and total size of the requests that a node processes at a time. Above
+//! a limit, a request fails with `RESOURCE_EXHAUSTED` and a retry delay, before any work is done.
 //!
-//! Counters only, no queue: whoever is refused comes again. Not here: limits of one stream
-//! (`pipeline`), and what a range's log can take (its own refusal passes through).
+//! There are only counters and no queue: rejected clients retry. Per-stream limits are in `pipeline`. A
+//! range's log applies its own backpressure, whose error is passed through.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,27 +11,27 @@ use quorate_types::Effect;
 
 use crate::request::errors::GatewayError;
 
-/// Requests in work on one node, unless configured otherwise.
+/// Default limit on the requests in flight on one node.
 pub const REQUESTS_MAX_DEFAULT: usize = 16_384;
-/// Bytes of requests in work on one node, unless configured otherwise.
+/// Default limit on the bytes of requests in flight on one node.
 pub const REQUEST_BYTES_MAX_DEFAULT: usize = 256 << 20;
-/// Bytes of large answers that clients have not taken yet, unless configured otherwise.
+/// Default limit on the bytes of large responses that clients have not received yet.
 pub const ANSWER_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// A response that is being assembled is never refused below this size.
 const ASSEMBLING_MIN_BYTES: usize = 1 << 20;
-/// Events in one message of a watch, unless configured otherwise.
+/// Default limit on the events in one watch message.
 pub const WATCH_EVENTS_MAX_DEFAULT: usize = 1024;
 
 /// The limits of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Requests in work.
+    /// Maximum number of requests in flight.
     pub requests_max: usize,
-    /// Bytes of keys and values of requests in work.
+    /// Maximum bytes of keys and values of the requests in flight.
     pub request_bytes_max: usize,
-    /// Bytes of large answers not yet taken; separately, of those that are being assembled.
+    /// Maximum bytes of large unsent responses and, separately, of responses that are being assembled.
     pub answer_bytes_max: usize,
-    /// Events in one message of a watch.
+    /// Maximum number of events in one watch message.
     pub watch_events_max: usize,
 }
 
@@ -46,7 +46,7 @@ impl Default for Limits {
     }
 }
 
-/// What is in work now.
+/// Current usage.
 #[derive(Debug, Default)]
 struct Counts {
     requests: AtomicUsize,
@@ -55,21 +55,21 @@ struct Counts {
     assembling_bytes: AtomicUsize,
 }
 
-/// The gate of one node.
+/// The admission controller of one node.
 #[derive(Clone, Debug)]
 pub struct Admission {
     limits: Limits,
     counts: Arc<Counts>,
 }
 
-/// Room for one request; given back when dropped.
+/// A permit for one request; released when dropped.
 #[derive(Debug)]
 pub struct Admitted {
     counts: Arc<Counts>,
     bytes: usize,
 }
 
-/// Room for one large answer; given back when dropped.
+/// A memory reservation for one large response; released when dropped.
 #[derive(Debug)]
 pub struct AnswerRoom {
     counts: Arc<Counts>,
@@ -119,7 +119,7 @@ impl Drop for Assembling {
 }
 
 impl Admission {
-    /// An empty gate.
+    /// Creates a controller with nothing in flight.
     pub fn new(limits: Limits) -> Admission {
         Admission {
             limits,
@@ -127,19 +127,19 @@ impl Admission {
         }
     }
 
-    /// Admits a request of that many bytes. One that finds the gate empty always passes, so no
-    /// request is too large for ever.
+    /// Admits a request of `bytes`. The size limit does not apply while no other bytes are in flight, so no
+    /// request is permanently too large.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`: a limit would be crossed.
+    /// `OVERLOADED`: a limit would be exceeded.
     pub fn admit(&self, bytes: usize) -> Result<Admitted, GatewayError> {
         let requests = self.counts.requests.fetch_add(1, Ordering::Relaxed);
         let queued = self
             .counts
             .request_bytes
             .fetch_add(bytes, Ordering::Relaxed);
-        // From here on the guard gives both back.
+        // From here on, dropping the guard decrements both counters.
         let admitted = Admitted {
             counts: Arc::clone(&self.counts),
             bytes,
@@ -158,11 +158,12 @@ impl Admission {
         Ok(admitted)
     }
 
-    /// Room for a large answer until the client has taken it. `effect`: what its request did.
+    /// Reserves memory for a large response until the client has received it. `effect` is the request's
+    /// effect on the data, which the error reports.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`: clients have not taken what was answered before.
+    /// `OVERLOADED`: clients have not yet received enough of the earlier responses.
     pub fn answer(&self, bytes: usize, effect: Effect) -> Result<AnswerRoom, GatewayError> {
         let waiting = self.counts.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
         let room = AnswerRoom {
@@ -201,22 +202,22 @@ impl Admission {
         }
     }
 
-    /// Events in one message of a watch.
+    /// Maximum number of events in one watch message.
     pub fn watch_events_max(&self) -> usize {
         self.limits.watch_events_max
     }
 
-    /// Requests in work.
+    /// The number of requests in flight.
     pub fn requests(&self) -> usize {
         self.counts.requests.load(Ordering::Relaxed)
     }
 
-    /// Bytes of requests in work.
+    /// The bytes of requests in flight.
     pub fn request_bytes(&self) -> usize {
         self.counts.request_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of large answers not yet taken.
+    /// The bytes of large responses that clients have not received yet.
     pub fn answer_bytes(&self) -> usize {
         self.counts.answer_bytes.load(Ordering::Relaxed)
     }

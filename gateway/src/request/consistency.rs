@@ -1,7 +1,8 @@
-//! From the consistency that a request names to the rungs that are tried, and back to the receipt.
+//! Converts a request's consistency field to the rungs that are tried, and levels back to protobuf for
+//! receipts.
 //!
-//! What a keyspace's mode forbids, and what this version does not have yet, is refused here, before
-//! anything is routed. A level is never changed silently. Not here: meeting a level (`read`, `scan`).
+//! Levels that the keyspace's mode forbids, or that this version does not implement, are rejected here,
+//! before routing. A level is never changed silently. `read` and `scan` enforce the levels.
 
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use crate::request::errors::GatewayError;
 /// One rung of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadRung {
-    /// What is promised.
+    /// The consistency level.
     pub level: ReadLevel,
-    /// How long it is tried; none: see [`rung_deadline`].
+    /// Maximum time to try this rung; for `None`, see [`rung_deadline`].
     pub budget: Option<Duration>,
 }
 
@@ -48,8 +49,8 @@ impl ReadPlan {
     }
 }
 
-/// When a rung ends: at its budget's end, or the request's, whichever is earlier. One without a budget
-/// leaves half of the time to the rungs below it, if there are any.
+/// The deadline of a rung: the end of its budget or the request's deadline, whichever is earlier. A rung
+/// without a budget leaves half of the remaining time to the rungs after it, if there are any.
 pub fn rung_deadline(rung: ReadRung, is_last: bool, now: Instant, deadline: Instant) -> Instant {
     match rung.budget {
         Some(budget) => deadline.min(now + budget),
@@ -62,7 +63,7 @@ pub fn rung_deadline(rung: ReadRung, is_last: bool, now: Instant, deadline: Inst
 ///
 /// # Errors
 ///
-/// Names the rung that is no level, that the mode does not serve, or that needs a token.
+/// A rung is not a valid level, is not served by the mode, or lacks the session token that it needs.
 pub fn read_plan(
     keyspace: &str,
     mode: Mode,
@@ -104,18 +105,18 @@ pub fn read_plan(
 /// One eventual rung of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventualRung {
-    /// By how many holders.
+    /// How many nodes must store the write.
     pub copies: Copies,
     /// Whether only primaries count.
     pub strict: bool,
-    /// When a holder counts.
+    /// When a node's copy counts: in memory or on disk.
     pub ack: Ack,
-    /// How long it is tried; none: for what is left.
+    /// Maximum time to try this rung; `None`: the remaining time.
     pub budget: Option<Duration>,
 }
 
 impl EventualRung {
-    /// As a receipt names it.
+    /// The rung's protobuf form, for a receipt.
     pub fn to_wire(self) -> v1::Rung {
         to_wire(Level::Eventual {
             copies: self.copies,
@@ -128,25 +129,25 @@ impl EventualRung {
 /// Which store takes a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WritePlan {
-    /// The range's log, within the time that the rungs give it together; none: no limit of their
-    /// own. Such rungs are all `linearizable`, so they are one attempt.
+    /// The range's log, with the sum of the rungs' budgets; `None`: only the request's deadline applies. Such
+    /// rungs are all `linearizable`, so they form one attempt.
     Strong(Option<Duration>),
-    /// The eventual path, or a ladder over both stores.
+    /// The eventual store, or a ladder over both stores.
     Eventual(EventualPlan),
 }
 
-/// The rungs of a write that has a name of the eventual store: on all of them it is the same
-/// write.
+/// The rungs of a write that the eventual store identifies by a dot, so that it is the same write on every
+/// rung.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventualPlan {
-    /// Times that the log is given first; none: what is left.
+    /// The budgets of the linearizable rungs, which are tried first; `None`: the remaining time.
     pub strong: Vec<Option<Duration>>,
-    /// The preferred rung first.
+    /// The eventual rungs, the preferred one first.
     pub rungs: Vec<EventualRung>,
 }
 
 impl EventualPlan {
-    /// A rung as a receipt names it.
+    /// The protobuf form of the rung at index `at`, for a receipt.
     pub fn rung_to_wire(&self, at: usize) -> Option<v1::Rung> {
         match at.checked_sub(self.strong.len()) {
             None => Some(write_rung_to_wire()),
@@ -227,8 +228,8 @@ pub fn is_eventual(mode: Mode, consistency: Option<&v1::Consistency>) -> bool {
     rungs.iter().all(eventual)
 }
 
-/// Checks the levels of a write that only the log can take, and returns the time they give it
-/// together; none: no limit of their own.
+/// Checks the levels of a write that only the log can serve, and returns the sum of their budgets; `None`:
+/// only the request's deadline applies.
 ///
 /// # Errors
 ///
@@ -248,7 +249,7 @@ pub fn write_budget(
     }
 }
 
-/// What the levels of a request are judged by.
+/// The context in which a request's levels are validated.
 struct LevelCheck<'a> {
     keyspace: &'a str,
     mode: Mode,
@@ -299,12 +300,12 @@ fn budget_of(rung: &v1::Rung) -> Option<Duration> {
     (rung.budget_ms > 0).then(|| Duration::from_millis(u64::from(rung.budget_ms)))
 }
 
-/// The level that a rung names; `None`: none that this version knows.
+/// The level of a rung; `None` if it is unspecified or invalid.
 pub fn level_named(rung: &v1::Rung) -> Option<Level> {
     level_of(0, rung).ok().flatten()
 }
 
-/// The rungs that a ladder stands for.
+/// Converts a ladder to protobuf rungs.
 pub fn ladder_to_wire(ladder: &Ladder) -> Vec<v1::Rung> {
     let rung = |rung: &quorate_types::Rung| v1::Rung {
         budget_ms: rung.budget.map_or(0, |budget| {
@@ -315,7 +316,7 @@ pub fn ladder_to_wire(ladder: &Ladder) -> Vec<v1::Rung> {
     ladder.rungs().iter().map(rung).collect()
 }
 
-/// The level that a rung names; `None`: the keyspace's default.
+/// The level of a rung; `None`: the keyspace's default.
 fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
     let refused = |field: &str, problem: String| {
         Err(GatewayError::field(
@@ -383,17 +384,17 @@ fn ack_of(rung: &v1::Rung) -> Ack {
     }
 }
 
-/// A read level as a receipt names it.
+/// The protobuf form of a read level, for a receipt.
 pub fn read_rung_to_wire(level: ReadLevel) -> v1::Rung {
     to_wire(Level::from(level))
 }
 
-/// The level of every write of this version, as a receipt names it.
+/// The protobuf form of the level of writes to the log, for a receipt.
 pub fn write_rung_to_wire() -> v1::Rung {
     to_wire(Level::from(WriteLevel::Linearizable))
 }
 
-/// A level on the wire.
+/// Converts a level to protobuf.
 pub fn to_wire(level: Level) -> v1::Rung {
     let mut rung = v1::Rung::default();
     let wire = match level {

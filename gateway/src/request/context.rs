@@ -1,39 +1,40 @@
-//! What travels with a request through the gateway besides its own fields.
+//! The metadata that accompanies a request through the gateway.
 
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
-/// Where a request came from and when it must be answered.
+/// A request's origin and deadline.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
-    /// When this node got it.
+    /// When this node received it.
     pub arrived: Instant,
-    /// When its answer is useless.
+    /// When the client stops waiting for the response.
     pub deadline: Instant,
-    /// Another gateway sent it on. It is then served here or not at all: never sent on again, so
-    /// no request can travel in circles.
+    /// Set if another gateway forwarded it. It is then served here or not at all, which prevents forwarding
+    /// loops.
     pub forwarded: Option<Forwarded>,
-    /// A write's name is ours, for another attempt: its client has given it none.
+    /// Whether the gateway assigned the write's request ID, for its own retries, because the client sent
+    /// none.
     pub is_named_here: bool,
-    /// Whose it is, as the node with its client has found.
+    /// The author, as determined by the node that the client is connected to.
     pub author: Author,
     /// Digest of the client's request (see `digest`); 0: none.
     pub digest: u32,
 }
 
-/// Who sent a request on, and to which range.
+/// The origin and target of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forwarded {
-    /// The gateway that has the client.
+    /// The node that the client is connected to.
     pub from: NodeId,
-    /// The range that it means.
+    /// The target range.
     pub range: RangeId,
-    /// When, by that gateway's clock; none: it did not say.
+    /// When it was sent, by the sender's clock; `None` if the sender omitted it.
     pub sent_at: Option<Timestamp>,
 }
 
 impl Context {
-    /// A client's own request.
+    /// The context of a request that came directly from a client.
     pub fn new(arrived: Instant, deadline: Instant) -> Context {
         Context {
             arrived,
@@ -45,7 +46,7 @@ impl Context {
         }
     }
 
-    /// The same request with less time, if the limit is earlier than the deadline.
+    /// Shortens the deadline to `limit`, if that is earlier.
     pub fn until(self, limit: Instant) -> Context {
         Context {
             deadline: self.deadline.min(limit),
@@ -53,7 +54,7 @@ impl Context {
         }
     }
 
-    /// Whether the time is used up.
+    /// Whether the deadline has passed.
     pub fn is_over(&self) -> bool {
         Instant::now() >= self.deadline
     }

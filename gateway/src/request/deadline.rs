@@ -1,5 +1,5 @@
-//! When a request must be answered: from gRPC's `grpc-timeout` header, a pipeline request's
-//! `timeout_ms`, or the default. Not here: waiting (each step does, with the deadline in hand).
+//! Computes a request's deadline from gRPC's `grpc-timeout` header, a pipelined request's `timeout_ms`, or
+//! the default. Each processing step enforces the deadline itself.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use tonic::metadata::MetadataMap;
 
 use crate::request::errors::GatewayError;
 
-/// gRPC's header.
+/// The name of gRPC's timeout header.
 pub const TIMEOUT_HEADER: &str = "grpc-timeout";
-/// Most digits of its value, by gRPC's own rule.
+/// Maximum number of digits in its value, as the gRPC specification requires.
 const TIMEOUT_DIGITS_MAX: usize = 8;
-/// The part of the time that is kept back so that the answer can still reach the client.
+/// The timeout divided by this is reserved for sending the response to the client.
 const ANSWER_SHARE: u32 = 20;
-/// Kept back at the most.
+/// Maximum time reserved for that.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// The deadline of a unary call.
 ///
 /// # Errors
 ///
-/// A header that gRPC does not define, or more than [`TIMEOUT_MAX_SECONDS`].
+/// The header is malformed, or exceeds [`TIMEOUT_MAX_SECONDS`].
 pub fn of_call(metadata: &MetadataMap, now: Instant) -> Result<Instant, GatewayError> {
     let Some(timeout) = asked(metadata)? else {
         return Ok(now + TIMEOUT_DEFAULT);
@@ -31,11 +31,11 @@ pub fn of_call(metadata: &MetadataMap, now: Instant) -> Result<Instant, GatewayE
     Ok(now + less_answer_time(timeout))
 }
 
-/// How long the client of a call waits; none: it does not say.
+/// The client's timeout for a call; `None` if it sent none.
 ///
 /// # Errors
 ///
-/// A header that gRPC does not define.
+/// The header is malformed.
 pub fn asked(metadata: &MetadataMap) -> Result<Option<Duration>, GatewayError> {
     let Some(value) = metadata.get(TIMEOUT_HEADER) else {
         return Ok(None);
@@ -48,11 +48,11 @@ pub fn asked(metadata: &MetadataMap) -> Result<Option<Duration>, GatewayError> {
     timeout.ok_or_else(refused).map(Some)
 }
 
-/// The deadline of a request on a pipeline.
+/// The deadline of a pipelined request.
 ///
 /// # Errors
 ///
-/// More than [`TIMEOUT_MAX_SECONDS`].
+/// The timeout exceeds [`TIMEOUT_MAX_SECONDS`].
 pub fn of_pipelined(timeout_ms: u32, now: Instant) -> Result<Instant, GatewayError> {
     if timeout_ms == 0 {
         return Ok(now + TIMEOUT_DEFAULT);
@@ -74,12 +74,12 @@ fn within_limit(field: &'static str, timeout: Duration) -> Result<(), GatewayErr
     Err(GatewayError::field(field, problem))
 }
 
-/// When to have an answer, so that it still reaches a client that waits so long.
+/// Subtracts the time reserved for sending the response from a client's timeout.
 pub fn less_answer_time(timeout: Duration) -> Duration {
     timeout - (timeout / ANSWER_SHARE).min(ANSWER_TIME_MAX)
 }
 
-/// Digits and a unit, as the gRPC-over-HTTP/2 specification has it.
+/// Parses digits and a unit, as defined by the gRPC-over-HTTP/2 specification.
 fn parse_header(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > TIMEOUT_DIGITS_MAX {

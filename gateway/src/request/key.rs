@@ -1,4 +1,4 @@
-//! The key of a request: its keyspace, its range, and the key as it is stored there.
+//! Resolves a request's key to its keyspace, its range and its stored encoding.
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
@@ -9,11 +9,11 @@ use quorate_types::causal::Binding;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 
-/// The keyspace of a request for keys.
+/// Looks up the keyspace of a key-value request.
 ///
 /// # Errors
 ///
-/// `KEYSPACE_NOT_FOUND`; a field where the keyspace serves other clients than ours.
+/// `KEYSPACE_NOT_FOUND`; `FIELD_INVALID` if the keyspace serves only the etcd API.
 pub(crate) fn keyspace<'a>(
     catalog: &'a CatalogView,
     name: &str,
@@ -32,11 +32,11 @@ pub(crate) fn keyspace<'a>(
     }
 }
 
-/// Whether no restore keeps clients out of a keyspace.
+/// Checks that a keyspace is not closed to clients by a restore.
 ///
 /// # Errors
 ///
-/// `NO_LEADER`: a later moment may serve it.
+/// `NO_LEADER`: a later retry may succeed.
 pub(crate) fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     if keyspace.is_closed() {
         return Err(GatewayError::Restoring(keyspace.name.clone()));
@@ -44,11 +44,11 @@ pub(crate) fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     Ok(())
 }
 
-/// Whether this node has a catalog: without one it cannot tell what there is.
+/// Checks that this node has a catalog, without which it cannot tell which keyspaces exist.
 ///
 /// # Errors
 ///
-/// `NO_LEADER`: another node may know.
+/// `NO_LEADER`: another node may have one.
 pub(crate) fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
     match catalog.epoch() {
         0 => Err(GatewayError::CatalogUnknown),
@@ -56,11 +56,11 @@ pub(crate) fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
     }
 }
 
-/// A keyspace of any kind.
+/// Looks up a keyspace, whichever API it serves.
 ///
 /// # Errors
 ///
-/// `KEYSPACE_NOT_FOUND`; `NO_LEADER` where this node does not know the catalog yet.
+/// `KEYSPACE_NOT_FOUND`; `NO_LEADER` if this node has no catalog yet.
 pub(crate) fn any_keyspace<'a>(
     catalog: &'a CatalogView,
     name: &str,
@@ -75,8 +75,8 @@ pub(crate) fn any_keyspace<'a>(
     })
 }
 
-/// The range of a key, and the key as it is stored there. What another gateway sent on must mean the same one: catalogs of two nodes
-/// may differ for a moment.
+/// Returns a key's range and stored encoding. For a forwarded request, the range must be the one that the
+/// sender chose, because the catalogs of two nodes may differ briefly.
 pub(crate) fn range_of<'a>(
     keyspace: &'a KeyspaceView,
     key: &[u8],
@@ -91,13 +91,13 @@ pub(crate) fn range_of<'a>(
     }
 }
 
-/// A key of the eventual store, and where it lives.
+/// A key of the eventual store, with its keyspace and range.
 pub(crate) struct KeyRef<'a> {
     pub(crate) keyspace: &'a KeyspaceView,
     pub(crate) range: &'a RangeView,
-    /// As its client names it.
+    /// The key as the client sent it.
     pub(crate) user_key: &'a Bytes,
-    /// As it is stored.
+    /// The key's stored encoding.
     pub(crate) key: Bytes,
 }
 
@@ -111,7 +111,7 @@ impl KeyRef<'_> {
     }
 }
 
-/// What tells a keyspace from others, and from itself before a restore.
+/// Bytes that distinguish a keyspace from others, and from itself before a restore.
 pub(crate) fn identity_of(keyspace: &KeyspaceView) -> [u8; 12] {
     let mut identity = [0; 12];
     identity[..4].copy_from_slice(&keyspace.id.0.to_be_bytes());
@@ -119,7 +119,7 @@ pub(crate) fn identity_of(keyspace: &KeyspaceView) -> [u8; 12] {
     identity
 }
 
-/// The keyspace that a request names; none: it names a range.
+/// The keyspace of a request; `None` if the request identifies a range instead.
 pub(crate) fn keyspace_of(request: &Request) -> Option<&str> {
     Some(match request {
         Request::Get(v1::GetRequest { keyspace, .. })

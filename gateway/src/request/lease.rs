@@ -1,4 +1,4 @@
-//! What a request may say of leases.
+//! Validation of the lease fields of requests.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use quorate_types::{LeaseId, Mode, format_duration};
 
 use crate::request::errors::GatewayError;
 
-/// Whether a write in this keyspace may name such a lease; zero: none.
+/// Checks that a write in this keyspace may use the lease ID; zero means no lease.
 ///
 /// # Errors
 ///
@@ -21,11 +21,11 @@ pub(crate) fn check(keyspace: &KeyspaceView, lease: u64) -> Result<(), GatewayEr
     has_log(keyspace)
 }
 
-/// A write that the eventual store takes, also on a later rung, names no lease.
+/// Rejects a lease on a write that the eventual store may serve, even on a later rung.
 ///
 /// # Errors
 ///
-/// [`GatewayError::Field`], with the way out.
+/// [`GatewayError::Field`], which suggests alternatives.
 pub(crate) fn refuse_eventual(lease: u64) -> Result<(), GatewayError> {
     match lease {
         0 => Ok(()),
@@ -49,7 +49,7 @@ pub(crate) fn has_log(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     }
 }
 
-/// An id of a lease.
+/// Validates a lease ID.
 pub(crate) fn lease_id(field: &'static str, id: u64) -> Result<LeaseId, GatewayError> {
     if (1..=LeaseId::MAX.0).contains(&id) {
         Ok(LeaseId(id))
@@ -62,7 +62,7 @@ pub(crate) fn lease_id(field: &'static str, id: u64) -> Result<LeaseId, GatewayE
     }
 }
 
-/// The time to live of a lease, microseconds.
+/// Validates a lease's TTL and converts it to microseconds.
 pub(crate) fn lease_ttl(ttl_ms: u64) -> Result<u64, GatewayError> {
     let ttl = Duration::from_millis(ttl_ms);
     if (LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {

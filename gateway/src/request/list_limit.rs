@@ -80,7 +80,7 @@ impl Types {
     }
 }
 
-/// What the next bytes are.
+/// The next element that the scanner expects.
 #[derive(Clone, Copy)]
 enum Expected {
     Header,

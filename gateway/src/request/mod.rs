@@ -1,5 +1,5 @@
-//! What a request and its answer are made of, whatever the operation: validation, levels of
-//! consistency, deadlines, room for it, tokens, ids, errors and receipts. Nothing here reaches a range.
+//! The parts of requests and responses that all operations share: validation, consistency levels, deadlines,
+//! admission, tokens, request IDs, errors and receipts. Nothing here accesses a range.
 
 pub(crate) mod admission;
 pub(crate) mod budget;

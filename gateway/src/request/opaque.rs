@@ -1,8 +1,8 @@
-//! What makes opaque bytes that come back from a client ours: a version, a kind, the cluster, and
-//! a checksum around the body. It finds mistakes and damage; it is no defence against forgery, and
-//! needs none: a token grants nothing.
+//! The envelope of opaque tokens that clients send back: a version, a kind, the cluster and a checksum around
+//! the body. It detects misuse and corruption. It does not prevent forgery and need not, because a token
+//! grants no permissions.
 //!
-//! Layout: version (`u8`), kind (`u8`), cluster (`u64` BE), body, CRC-32 (`u32` BE) of all before.
+//! Layout: version (`u8`), kind (`u8`), cluster (`u64` BE), body, CRC-32 (`u32` BE) of all preceding bytes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,19 +10,19 @@ const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 2 + size_of::<u64>();
 const CRC_BYTES: usize = size_of::<u32>();
 
-/// What a sealed text is for.
+/// The purpose of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// What a client has written and read.
+    /// A session's reads and writes.
     Session = 1,
-    /// Where a scan goes on.
+    /// The position at which a scan resumes.
     Scan = 2,
-    /// Where the deletion of a prefix goes on.
+    /// The position at which a prefix deletion resumes.
     DeletePrefix = 3,
-    /// Where a query of an index goes on.
+    /// The position at which an index query resumes.
     Query = 4,
-    /// What an aggregate has still to read.
+    /// The remaining work of an aggregate.
     Aggregate = 5,
 }
 
@@ -31,13 +31,13 @@ pub enum Kind {
 pub struct ClusterTag(u64);
 
 impl ClusterTag {
-    /// Of the cluster's id, as the catalog has it.
+    /// Hashes the cluster ID from the catalog.
     pub fn of(cluster: &[u8]) -> ClusterTag {
         ClusterTag(quorate_types::stable_hash(cluster))
     }
 }
 
-/// Seals what `body` writes.
+/// Wraps the bytes that `body` writes in an envelope.
 pub fn seal(kind: Kind, cluster: ClusterTag, body: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut sealed = BytesMut::new();
     sealed.put_u8(VERSION);
@@ -49,13 +49,13 @@ pub fn seal(kind: Kind, cluster: ClusterTag, body: impl FnOnce(&mut BytesMut)) -
     sealed.freeze()
 }
 
-/// The body of a sealed text; otherwise what is wrong with it.
+/// Returns the body of a token, or the reason why the token is invalid.
 pub fn open(kind: Kind, cluster: ClusterTag, sealed: &Bytes) -> Result<Bytes, &'static str> {
     if sealed.len() < HEAD_BYTES + CRC_BYTES {
         return Err("too short to be one of ours");
     }
     let (content, crc) = sealed.split_at(sealed.len() - CRC_BYTES);
-    // Before the checksum: what a later version seals is not damaged, though it may end otherwise.
+    // Check the version first: a later version may use another trailer, and must not be reported as corrupt.
     if content[0] != VERSION {
         return Err("of another version, or none of ours");
     }

@@ -1,7 +1,7 @@
-//! Page tokens: where a scan, or the deletion of a prefix, goes on. Bound to the request's other
-//! parameters, so that a token of another scan is refused and never answered with wrong rows.
+//! Page tokens: the position at which a scan or a prefix deletion resumes. A token is bound to the request's
+//! other parameters, so a token from another scan is rejected instead of returning wrong rows.
 //!
-//! Everything a later page needs is inside: no node remembers a scan.
+//! A token contains everything that the next page needs. Nodes keep no state for a scan.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_proto::v1;
@@ -13,13 +13,13 @@ use crate::request::opaque::{self, ClusterTag, Kind};
 /// The next page's start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageToken {
-    /// Of the parameters that must stay the same, see [`Fingerprint`].
+    /// A hash of the parameters that must not change between pages; see [`Fingerprint`].
     pub fingerprint: u64,
-    /// The snapshot of all pages; zero: each page reads the present.
+    /// The snapshot revision of all pages; zero: each page reads the latest state.
     pub at: Revision,
-    /// Deletions: the bucket that is next.
+    /// For deletions: the next bucket.
     pub bucket: u16,
-    /// Forward: the first user key of the next page. Backward: the first that is not in it any more.
+    /// Forward: the first user key of the next page. Backward: its exclusive upper bound.
     pub key: Bytes,
 }
 
@@ -34,11 +34,11 @@ impl PageToken {
         })
     }
 
-    /// Reads a token for a request whose parameters have this fingerprint.
+    /// Decodes a token for a request whose parameters have this fingerprint.
     ///
     /// # Errors
     ///
-    /// `PAGE_TOKEN_MISMATCH`: damaged, of another cluster or kind, or of another request.
+    /// `PAGE_TOKEN_MISMATCH`: it is corrupt, or belongs to another cluster, kind or request.
     pub fn decode(
         kind: Kind,
         cluster: ClusterTag,
@@ -68,14 +68,14 @@ impl PageToken {
 pub struct Fingerprint(BytesMut);
 
 impl Fingerprint {
-    /// Begins with the keyspace: by id, so that a dropped one's tokens die with it.
+    /// Starts with the keyspace's ID, so that dropping a keyspace invalidates its tokens.
     pub fn new(keyspace: KeyspaceId) -> Fingerprint {
         let mut bytes = BytesMut::with_capacity(128);
         bytes.put_u32(keyspace.0);
         Fingerprint(bytes)
     }
 
-    /// Adds bytes, with their length, so that neighbours cannot be taken for each other.
+    /// Adds bytes with a length prefix, so that adjacent fields are unambiguous.
     pub fn bytes(mut self, bytes: &[u8]) -> Fingerprint {
         self.0.put_u64(bytes.len() as u64);
         self.0.put_slice(bytes);

@@ -1,7 +1,6 @@
-//! What was really delivered: the receipts of what this node served itself.
+//! Builds the receipts of requests that this node served itself, which state the guarantee that was met.
 //!
-//! Not here: receipts of peers, which pass through with only the rung set; session tokens
-//! (`session`).
+//! Receipts from peers pass through with only the rung set. Session tokens are built in `session`.
 
 use std::time::Duration;
 
@@ -12,22 +11,22 @@ use tokio::time::Instant;
 
 use crate::request::context::Context;
 
-/// As receipts tell times.
+/// Converts a duration to microseconds, the unit of receipts.
 pub(crate) fn as_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Where the time of a request went.
+/// The latency breakdown of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Spent {
-    /// When its work at the range began.
+    /// When processing at the range began.
     pub began: Instant,
-    /// Until the log, or the confirmation of a read, had answered.
+    /// The time until the log had committed the write, or the read was confirmed.
     pub consensus: Duration,
 }
 
 impl Spent {
-    /// Nothing yet.
+    /// Starts measuring.
     pub fn begin() -> Spent {
         Spent {
             began: Instant::now(),
@@ -35,7 +34,7 @@ impl Spent {
         }
     }
 
-    /// All of the time since then was consensus.
+    /// Attributes all time since the start to consensus.
     pub fn confirmed(self) -> Spent {
         Spent {
             consensus: self.began.elapsed(),
@@ -55,7 +54,7 @@ impl Spent {
     }
 }
 
-/// The receipt of something that this node's replica served.
+/// The receipt of a request that the local replica served.
 pub fn receipt(
     node: NodeId,
     group: &Group,
@@ -87,8 +86,8 @@ pub fn receipt(
     }
 }
 
-/// One receipt of two parts of a request: it promises what both promise. Session tokens are
-/// joined by the session.
+/// Merges the receipts of two parts of a request, keeping only the guarantees that both give. The session
+/// merges the session tokens.
 pub fn joined(mut all: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
     let larger = |one: Option<u64>, two: Option<u64>| one.zip(two).map(|(one, two)| one.max(two));
     all.revision = all.revision.max(other.revision);

@@ -1,7 +1,7 @@
-//! Names for writes whose clients chose none, so that the gateway's own retries are applied once.
+//! Request IDs for writes that arrive without one, so that the gateway's own retries are applied once.
 //!
-//! A range remembers a bounded number of results for each client. The names are therefore dealt
-//! over several clients in turn: together they hold far more than one gateway has in work at once.
+//! A range remembers a bounded number of results per client. The IDs are therefore spread round-robin over
+//! several client IDs, whose windows together hold far more writes than one gateway has in flight.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,21 +9,21 @@ use quorate_proto::internal::{Command, command};
 use quorate_proto::v1;
 use quorate_types::{ClientId, RangeId, RequestHandle, RequestId, Timestamp};
 
-/// Clients that one gateway deals its names over; a power of two.
+/// The number of client IDs that one gateway uses; a power of two.
 const NAME_CLIENTS: u64 = 16;
 
-/// The name of one write, on all its attempts.
+/// The identity of one write, which is the same on all attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteName {
-    /// Client and sequence.
+    /// The client ID and sequence number.
     pub id: RequestId,
     /// When it was first tried.
     pub first_tried: Timestamp,
-    /// The gateway chose it: nobody else will ever retry it.
+    /// Whether the gateway assigned it, in which case only the gateway can retry it.
     pub ours: bool,
 }
 
-/// Gives out names that no other start of any gateway gives out.
+/// Generates request IDs that are unique across gateways and restarts.
 #[derive(Debug)]
 pub struct RequestIds {
     base: u64,
@@ -31,9 +31,9 @@ pub struct RequestIds {
 }
 
 impl RequestIds {
-    /// Names under a client id that was drawn at random for this start.
+    /// `client` must be chosen at random for each start of the process.
     pub fn new(client: ClientId) -> RequestIds {
-        // Zero names no client on the wire.
+        // On the wire, a client ID of zero means none.
         let base = (client.0 & !(NAME_CLIENTS - 1)).max(NAME_CLIENTS);
         RequestIds {
             base,
@@ -41,7 +41,7 @@ impl RequestIds {
         }
     }
 
-    /// The next name.
+    /// Returns a new request ID.
     pub fn next(&self, first_tried: Timestamp) -> WriteName {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = ClientId(self.base | (count % NAME_CLIENTS));
@@ -57,7 +57,7 @@ impl RequestIds {
     }
 }
 
-/// A write's name with the range that remembers it.
+/// Combines a write's request ID with the range that remembers it.
 pub(crate) fn handle(range: RangeId, name: &WriteName) -> RequestHandle {
     RequestHandle {
         range,
@@ -65,7 +65,7 @@ pub(crate) fn handle(range: RangeId, name: &WriteName) -> RequestHandle {
     }
 }
 
-/// A write's name on the wire.
+/// Converts a write's request ID to protobuf.
 pub(crate) fn wire_name(name: &WriteName) -> Option<v1::RequestId> {
     Some(v1::RequestId {
         client: name.id.client.0,
@@ -74,7 +74,7 @@ pub(crate) fn wire_name(name: &WriteName) -> Option<v1::RequestId> {
     })
 }
 
-/// A named command.
+/// A command with a request ID.
 pub(crate) fn command_of(name: &WriteName, operation: command::Operation) -> Command {
     Command {
         client: name.id.client.0,
@@ -84,7 +84,7 @@ pub(crate) fn command_of(name: &WriteName, operation: command::Operation) -> Com
     }
 }
 
-/// A command without a name: done again, it changes nothing.
+/// A command without a request ID, for idempotent operations.
 pub(crate) fn unnamed(operation: command::Operation) -> Command {
     Command {
         operation: Some(operation),

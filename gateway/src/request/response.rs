@@ -1,5 +1,5 @@
-//! The answers of all operations by one trait, so that routing is written once: an answer that a
-//! peer sent is unpacked, and its receipt completed, whatever the operation.
+//! A common trait for the responses of all operations, so that routing can unpack a peer's response and
+//! complete its receipt generically.
 
 use bytes::Bytes;
 use prost::Message;
@@ -9,13 +9,13 @@ use quorate_types::Effect;
 
 use crate::request::budget::is_omitted;
 
-/// An operation's answer.
+/// The response of an operation.
 pub trait Answer: Sized + Send {
-    /// Takes it out of a peer's response, if it is of this kind.
+    /// Extracts it from a peer's response, if that is of this type.
     fn unpack(response: Response) -> Option<Self>;
-    /// Puts it into a pipeline's response.
+    /// Wraps it in a pipeline response.
     fn pack(self) -> Response;
-    /// Its receipt, made where it is missing.
+    /// Returns its receipt, creating one if it is missing.
     fn receipt(&mut self) -> &mut v1::Receipt;
 }
 
@@ -38,7 +38,7 @@ macro_rules! answers {
             }
         })*
 
-        /// The receipt of an answer of any kind, where it has one.
+        /// The receipt of a response of any type, if it has one.
         pub fn receipt_in(response: &mut Response) -> Option<&mut v1::Receipt> {
             match response {
                 $(Response::$variant(answer) => answer.receipt.as_mut(),)*
@@ -68,7 +68,7 @@ answers! {
     LeaseShowResponse = LeaseShow,
 }
 
-/// Bytes of keys and values in an answer, for the room that it takes until its reader has it.
+/// The bytes of keys and values in a response, which admission control counts until it is sent.
 pub fn payload_bytes(response: &Response) -> usize {
     let of = |entry: &Option<v1::KeyValue>| entry.as_ref().map_or(0, entry_bytes);
     match response {
@@ -123,8 +123,8 @@ pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
     entry.key.len() + entry.value.len()
 }
 
-/// Ties something to the life of an answer's bytes: it is dropped when they are, which is once the
-/// answer has been encoded for a reader that takes it.
+/// Attaches a guard to a response's bytes. It is dropped with them, once the response has been encoded for a
+/// client that is reading.
 pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
     let entry = match response {
         Response::Get(get) => get.entry.as_mut(),
@@ -159,7 +159,7 @@ pub(crate) fn detached<M: Message + Default>(message: M) -> M {
     M::decode(&message.encode_to_vec()[..]).unwrap_or(message)
 }
 
-/// The same bytes, with something that is dropped when they are.
+/// Returns the same bytes with a guard that is dropped with them.
 pub fn held<G: Send + Sync + 'static>(bytes: Bytes, guard: G) -> Bytes {
     Bytes::from_owner(Held {
         bytes,
@@ -189,7 +189,7 @@ pub(crate) fn is_get(operation: &v1::Operation) -> bool {
     matches!(operation.operation, Some(v1::operation::Operation::Get(_)))
 }
 
-/// What a batch did to the data, by its results.
+/// A batch's effect on the data, derived from its results.
 pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: bool) -> Effect {
     if is_read_only {
         Effect::None
@@ -203,7 +203,7 @@ pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: boo
     }
 }
 
-/// What a request did to the data if its answer is dropped for want of room.
+/// A request's effect on the data, for the error that replaces a response that is too large to keep.
 pub fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
     match response {
         Response::Get(_)
@@ -215,7 +215,7 @@ pub fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
         | Response::AwaitConverged(_)
         | Response::LeaseShow(_)
         | Response::Error(_) => Effect::None,
-        // Only an answer with a value is large: the condition did not hold.
+        // The response is only large if it has the current value, which means that the condition failed.
         Response::CompareAndSet(cas) if !cas.succeeded => Effect::None,
         Response::Batch(batch) => effect_of_batch(&batch.results, is_read_only_batch),
         Response::Txn(txn) if txn.results.iter().all(|one| one.revision == 0) => Effect::None,
@@ -230,7 +230,7 @@ pub fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
     }
 }
 
-/// A version of a key as clients see it.
+/// Converts a version of a key to protobuf.
 pub(crate) fn key_value(key: Bytes, version: Version) -> v1::KeyValue {
     v1::KeyValue {
         key,

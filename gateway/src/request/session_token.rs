@@ -1,15 +1,14 @@
-//! Session tokens: what a client has written and read so far, as opaque bytes that it carries.
+//! Session tokens: an opaque record of a client's reads and writes, which it sends with each request.
 //!
-//! Per range a revision, for what the log has committed, and a set of dots, for what it has not: a
-//! replica has caught up with a session once its log's state has that revision and its clock these
-//! dots. Bound to cluster and keyspace.
+//! For each range, a token has a revision for committed writes and a set of dots for uncommitted ones. A
+//! replica has caught up with a session once its committed state has reached that revision and its clock
+//! contains those dots. A token is bound to a cluster and a keyspace.
 //!
-//! A token has a bounded size. Past [`RANGE_INTERVALS_MAX`] the gaps between a range's dots are
-//! filled; past [`TOKEN_RANGES_MAX`] the lowest revisions are dropped, and a floor is raised that
-//! then holds for every range that is not named. Both ask at most for fresher state than needed,
-//! never for older. Dots have no such floor: a token that would be longer than [`TOKEN_MAX_BYTES`]
-//! with them says so, and the next request that carries it is refused. Not here: waiting for a
-//! replica.
+//! A token's size is bounded. Above [`RANGE_INTERVALS_MAX`], the gaps between a range's dots are filled.
+//! Above [`TOKEN_RANGES_MAX`], the entries with the lowest revisions are dropped, and a floor is raised that
+//! applies to every range without an entry. Both may require fresher state than necessary, but never older
+//! state. Dots have no such floor: a token that they would make longer than [`TOKEN_MAX_BYTES`] is marked as
+//! full, and the next request that carries it is rejected. This module does not wait for replicas.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +19,14 @@ use quorate_types::{RangeId, Revision};
 use crate::request::errors::GatewayError;
 use crate::request::opaque::{self, ClusterTag, Kind};
 
-/// Most ranges that one token names.
+/// Maximum number of ranges in one token.
 pub const TOKEN_RANGES_MAX: usize = 512;
-/// Intervals of one range's dots, past which those go that the log has committed by then.
+/// Above this many intervals of dots for one range, the dots that the log has committed are dropped.
 pub const RANGE_INTERVALS_KEPT: usize = 8;
-/// Intervals of one range's dots, past which the gaps between them are filled. Of each start of a
-/// node one is left then.
+/// Above this many intervals of dots for one range, the gaps between them are filled, which leaves one
+/// interval per incarnation of a node.
 pub const RANGE_INTERVALS_MAX: usize = 16;
-/// Longest token that is taken or given.
+/// Maximum size of a token that is accepted or issued.
 pub const TOKEN_MAX_BYTES: usize = 64 << 10;
 
 /// The short identity of a keyspace, with its incarnation, that is put into tokens.
@@ -35,36 +34,37 @@ pub const TOKEN_MAX_BYTES: usize = 64 << 10;
 pub struct KeyspaceTag(u64);
 
 impl KeyspaceTag {
-    /// Of a keyspace's id and incarnation.
+    /// Hashes a keyspace's ID and incarnation.
     pub fn of(identity: &[u8]) -> KeyspaceTag {
         KeyspaceTag(quorate_types::stable_hash(identity))
     }
 }
 
-/// What a token is bound to.
+/// The cluster and keyspace that a token is bound to.
 pub type Binding = (ClusterTag, KeyspaceTag);
 
-/// What a client has seen of one range.
+/// The writes of one range that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Up to it, of the log.
+    /// The client has seen the committed writes up to this revision.
     pub revision: Revision,
-    /// Of writes that the log may not have committed yet.
+    /// The dots of writes that the log may not have committed yet.
     pub dots: Dots,
-    /// Whether the dots are not those that were seen: some were left to the revision, gaps were filled,
-    /// or they come from a range that had only some of the keys. Then they say what a replica must have, and not what a write may replace.
+    /// Whether the dots are inexact: some were replaced by the revision, gaps were filled, or they come from
+    /// a range that had only some of the keys. Such dots determine which writes a replica must have, but not
+    /// which ones a write may replace.
     pub is_coarse: bool,
 }
 
 impl Seen {
-    /// All of it as dots: the log counts its writes by revisions.
+    /// Returns everything as dots. The log's dots use revisions as their counters.
     pub fn all(&self) -> Dots {
         let mut all = self.dots.clone();
         all.insert_all(Actor::LOG, &Intervals::up_to(self.revision.0));
         all
     }
 
-    /// What a reader has seen whose answer has this context.
+    /// The writes seen by a reader whose response has this causal context.
     pub fn of_context(context: &Dots) -> Seen {
         let log = context.counters(Actor::LOG);
         Seen {
@@ -74,7 +74,7 @@ impl Seen {
         }
     }
 
-    /// Takes over all that was seen elsewhere.
+    /// Merges `other` into this entry.
     pub fn join(&mut self, other: &Seen) {
         self.revision = self.revision.max(other.revision);
         self.dots.union(&other.dots);
@@ -90,21 +90,21 @@ impl Seen {
     }
 }
 
-/// What a client has seen.
+/// The writes that a client has seen, by range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
     floor: Revision,
     ranges: BTreeMap<RangeId, Seen>,
-    /// More dots were seen than a token has room for: it cannot be used any more.
+    /// The session has seen more dots than fit in a token, so the token can no longer be used.
     is_full: bool,
 }
 
 impl SessionToken {
-    /// Reads a token that a client sent.
+    /// Decodes a token that a client sent.
     ///
     /// # Errors
     ///
-    /// `TOKEN_INVALID`: damaged, too long, full, or of another cluster, keyspace or version.
+    /// `TOKEN_INVALID`: it is corrupt, too long, full, or from another cluster, keyspace or version.
     pub fn decode(binding: Binding, sealed: &Bytes) -> Result<SessionToken, GatewayError> {
         let refused = |problem| GatewayError::SessionToken { problem };
         if sealed.len() > TOKEN_MAX_BYTES {
@@ -161,7 +161,7 @@ impl SessionToken {
         let sealed = self.encode_as(binding, false);
         match sealed {
             Some(sealed) if sealed.len() <= TOKEN_MAX_BYTES => sealed,
-            // Without its ranges it has room; and it is refused.
+            // Without its ranges the token fits. It is marked as full, so it will be rejected.
             _ => SessionToken {
                 floor: self.floor,
                 ..SessionToken::default()
@@ -209,7 +209,7 @@ impl SessionToken {
         decoded.map_or_else(Vec::new, |(_, token)| token.ranges.into_keys().collect())
     }
 
-    /// What a replica of this range must have to serve the session.
+    /// The state that a replica of this range needs to serve the session.
     pub fn wanted(&self, range: RangeId) -> Seen {
         let mut wanted = self.ranges.get(&range).cloned().unwrap_or_else(|| Seen {
             revision: self.floor,
@@ -226,12 +226,12 @@ impl SessionToken {
         self.floor > Revision::ZERO && known.is_none_or(|known| known.revision <= self.floor)
     }
 
-    /// The ranges that it names.
+    /// The entries of the token.
     pub fn ranges(&self) -> impl Iterator<Item = (RangeId, &Seen)> {
         self.ranges.iter().map(|(range, seen)| (*range, seen))
     }
 
-    /// Takes note of something written to or read from a range.
+    /// Records a write to, or a read from, a range.
     pub fn saw(&mut self, range: RangeId, seen: &Seen) {
         let floor = self.floor;
         let known = self.ranges.entry(range).or_default();
@@ -241,13 +241,12 @@ impl SessionToken {
         self.bound();
     }
 
-    /// Forgets a range: what was seen there is named of others.
+    /// Removes a range whose entry has been moved to other ranges.
     pub fn leave(&mut self, range: RangeId) {
         self.ranges.remove(&range);
     }
 
-    /// Forgets dots of a range but for those left: as of the revision the log has committed the
-    /// others.
+    /// Keeps only the dots in `left` for a range. The log has committed the others as of `revision`.
     pub fn forget(&mut self, range: RangeId, left: Dots, revision: Revision) {
         if let Some(known) = self.ranges.get_mut(&range)
             && left != known.dots
@@ -258,7 +257,7 @@ impl SessionToken {
         }
     }
 
-    /// Takes over all that another token has seen.
+    /// Merges another token into this one.
     pub fn join(&mut self, other: &SessionToken) {
         let floor = self.floor.max(other.floor);
         let named: Vec<RangeId> = self

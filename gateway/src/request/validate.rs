@@ -1,5 +1,5 @@
-//! The fields of a request against their limits: each refusal names the field, the limit, and what
-//! would be taken instead. Nothing is routed before this has passed.
+//! Validates request fields against their limits, before routing. Each error names the field, the limit, and
+//! what would be accepted instead.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use quorate_types::{ClientId, KeyspaceOptions, Reason, RequestId, Timestamp, for
 
 use crate::request::errors::GatewayError;
 
-/// Most versions in one answer about a key's history.
+/// Maximum number of versions in one history response.
 pub const HISTORY_ENTRIES_MAX: usize = 1000;
-/// Bytes of keys and values that one batch or transaction may carry.
+/// Maximum bytes of keys and values in one batch or transaction.
 pub const OPERATIONS_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
 fn refused(
@@ -31,7 +31,7 @@ fn refused(
     })
 }
 
-/// A key that names one record.
+/// Validates the key of a single record.
 pub fn key(field: &'static str, key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     if key.is_empty() {
         return refused(
@@ -43,8 +43,8 @@ pub fn key(field: &'static str, key: &[u8], options: &KeyspaceOptions) -> Result
     within_length(field, key, options.key_max_bytes as usize)
 }
 
-/// A prefix or the bound of an interval: a key that may be empty, and one byte longer, since the
-/// first bound above the longest key is.
+/// Validates a prefix or an interval bound. It may be empty, or one byte longer than a key, because the first
+/// bound above the longest key is.
 pub fn bound(
     field: &'static str,
     key: &[u8],
@@ -64,7 +64,7 @@ fn within_length(field: &'static str, key: &[u8], max: usize) -> Result<(), Gate
     refused(field, Reason::KeyTooLong, problem)
 }
 
-/// A value.
+/// Validates the size of a value.
 pub fn value(
     field: &'static str,
     value: &[u8],
@@ -81,7 +81,7 @@ pub fn value(
     refused(field, Reason::ValueTooLong, problem)
 }
 
-/// A time to live in microseconds, from a request's or the keyspace's; zero: none.
+/// The request's TTL, or else the keyspace's default, in microseconds; zero: none.
 pub fn ttl(
     field: &'static str,
     ttl_ms: u64,
@@ -118,7 +118,7 @@ pub fn put_ttl(
     ttl(field, ttl_ms, options)
 }
 
-/// The name of a write that its client chose; `None`: it chose none.
+/// Validates the client's request ID; `None` if it sent none.
 pub fn request_id(
     id: Option<&v1::RequestId>,
     now: Timestamp,
@@ -140,7 +140,7 @@ pub fn request_id(
             "say when the first attempt was made, in microseconds",
         )?;
     }
-    // A stamp from the future would pass the floor under which forgotten writes are refused.
+    // A future timestamp would bypass the floor below which forgotten writes are rejected.
     let latest = now
         .saturating_add(CLOCK_OFFSET_MAX)
         .saturating_add(CLOCK_OFFSET_MAX);
@@ -155,7 +155,7 @@ pub fn request_id(
     Ok(Some((name, Timestamp(id.first_tried))))
 }
 
-/// Rows and bytes of one page; zero: the server's limit.
+/// Validates the row and byte limits of a page. Zero selects the server's limit.
 pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> {
     let within = |field, given: u32, max: usize| -> Result<usize, GatewayError> {
         let given = given as usize;
@@ -174,7 +174,7 @@ pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> 
     ))
 }
 
-/// How many versions of a key's history; zero: the server's limit.
+/// Validates the number of versions in a history request. Zero selects the server's limit.
 pub fn history_limit(limit: u32) -> Result<usize, GatewayError> {
     match limit as usize {
         0 => Ok(HISTORY_ENTRIES_MAX),
@@ -186,13 +186,13 @@ pub fn history_limit(limit: u32) -> Result<usize, GatewayError> {
     }
 }
 
-/// The operations of a batch.
+/// Validates the operations of a batch.
 pub fn batch(operations: &[v1::Operation], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     count("operations", operations.len(), BATCH_OPERATIONS_MAX)?;
     all_of("operations", operations, options)
 }
 
-/// The compares and operations of a transaction.
+/// Validates the compares and operations of a transaction.
 pub fn transaction(
     request: &v1::TxnRequest,
     options: &KeyspaceOptions,
@@ -212,7 +212,7 @@ pub fn transaction(
     all_of("otherwise", &request.otherwise, options)
 }
 
-/// The state that a compare names.
+/// Validates and returns the state that a compare expects.
 pub fn expect<'a>(
     field: &'static str,
     expect: Option<&'a v1::Expect>,
@@ -296,7 +296,7 @@ pub fn operation_bytes(operation: &v1::Operation) -> usize {
     }
 }
 
-/// Puts the list and the place before a field's name.
+/// Prefixes the field name in an error with the list name and index.
 pub(crate) fn within(
     list: &'static str,
     at: usize,

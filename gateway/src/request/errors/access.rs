@@ -1,4 +1,4 @@
-//! Refusals of who may not, in the codes and reasons of errors.
+//! Maps authentication and authorization failures to error codes, reasons and metadata.
 
 use quorate_cluster::access::view::Refusal;
 use quorate_types::Reason;

@@ -1,6 +1,6 @@
-//! What errors of the eventual path are on the wire: their codes, reasons, and what they are about.
+//! Maps errors of the eventual store to error codes, reasons and metadata.
 //!
-//! Not here: their two forms there (`errors`).
+//! The parent module builds the two wire formats from these.
 
 use quorate_eventual::EventualError;
 use quorate_storage::engine::EngineError;
@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::request::errors::text::{named, shortened};
 
-/// Code and reason of an error of the eventual path.
+/// The code and reason of an error of the eventual store.
 pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
     match error {
         EventualError::NoRange(_) => (Code::Unavailable, Reason::RangeMoved),
@@ -64,7 +64,7 @@ fn write_meaning(error: &WriteError) -> (Code, Reason) {
     }
 }
 
-/// What it is about, by name.
+/// Passes each metadata field of the error to `put`.
 pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str, String)) {
     match error {
         EventualError::Unreachable {

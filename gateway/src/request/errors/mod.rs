@@ -1,8 +1,8 @@
-//! Why a request was not served: one enum, and its two forms on the wire, a gRPC status with rich
-//! details and the error inside a pipeline's answer.
+//! The gateway's error type and its two wire formats: a gRPC status with rich details, and an error message
+//! inside a pipelined response.
 //!
-//! The details are made once, as the in-band message; the status is derived from it, so a forwarded
-//! node's error reaches the client unchanged. Not here: deciding whether to retry (`routing`).
+//! The details are built once, as the in-band message. The status is derived from it, so the error of a
+//! forwarded request reaches the client unchanged. `routing` decides whether to retry.
 
 pub(crate) mod access;
 pub(crate) mod eventual;
@@ -32,25 +32,25 @@ use crate::request::errors::text::{named, shortened};
 
 /// The domain of our `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "quorate";
-/// When a client that was refused for load may come again.
+/// The retry delay for a client that was rejected because of overload.
 pub const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
-/// When a client that met a range without leader or majority may come again.
+/// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
 pub const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
-/// Most ranges or replicas that one error names.
+/// Maximum number of ranges or replicas that one error lists.
 pub const NAMED_MAX: usize = 16;
 
-/// Why a request was not served, and what that did to the data.
+/// Why a request failed, and its effect on the data.
 #[derive(Clone, Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum GatewayError {
-    /// A field is not what it may be. No effect; not retryable as it stands.
+    /// A field is invalid. No effect; not retryable unchanged.
     #[error("{field}: {problem}")]
     Field {
         /// The field's name on the wire.
         field: Cow<'static, str>,
-        /// What is wrong, which limit, what instead.
+        /// The problem, the limit, and what to send instead.
         problem: String,
-        /// `FIELD_INVALID`, or a narrower one.
+        /// `FIELD_INVALID`, or a more specific reason.
         reason: Reason,
     },
     /// No such keyspace. No effect.
@@ -58,7 +58,7 @@ pub enum GatewayError {
         "no keyspace `{name}`; `quorate keyspace list` shows all, `quorate keyspace create` makes one"
     )]
     KeyspaceNotFound {
-        /// The name that was asked for.
+        /// The requested name.
         name: String,
     },
     /// This node has no catalog yet. No effect; another node may serve it.
@@ -66,13 +66,13 @@ pub enum GatewayError {
         "this node does not know the cluster's keyspaces yet: it has just joined, or cannot reach most of the others"
     )]
     CatalogUnknown,
-    /// The keyspace is not whole yet. No effect.
+    /// The keyspace is being restored or imported. No effect.
     #[error("keyspace `{0}` is being restored or imported; if that was broken off, run it again")]
     Restoring(String),
-    /// Such a keyspace exists. No effect.
+    /// The keyspace already exists. No effect.
     #[error("keyspace `{name}` exists already")]
     KeyspaceExists {
-        /// The name that was to be made.
+        /// The name of the keyspace to create.
         name: String,
     },
     /// No such index. No effect.
@@ -83,58 +83,58 @@ pub enum GatewayError {
     /// The index does not have all keys yet. No effect.
     #[error("index `{0}` is still being built; `quorate index list` shows how far it is")]
     IndexBuilding(String),
-    /// Another one has the name of an index, or a term of a unique one. No effect.
+    /// The index name, or a term of a unique index, is already in use. No effect.
     #[error("{0}")]
     Taken(String),
-    /// The mode forbids it. No effect.
+    /// The keyspace's mode does not serve the operation or level. No effect.
     #[error("keyspace `{keyspace}`: {refusal}")]
     LevelNotServed {
         keyspace: String,
-        /// What does not fit.
+        /// The operation or level that is not served.
         refusal: Refusal,
     },
-    /// This version has no such thing. No effect.
+    /// This version does not implement the feature. No effect.
     #[error("{what} is not part of this version; {instead}")]
     NotImplemented {
-        /// What was asked.
+        /// The requested feature.
         what: String,
-        /// What is there.
+        /// The available alternative.
         instead: &'static str,
     },
     /// A condition on a key did not hold. No effect.
     #[error("the key's revision is {current}, not {expected}")]
     CompareFailed {
-        /// What the request named.
+        /// The revision that the request expected.
         expected: Revision,
-        /// What is there; zero: no such key.
+        /// The key's current revision; zero if it does not exist.
         current: Revision,
     },
     /// A transaction's keys lie in several ranges. No effect.
     #[error("the keys of a transaction must lie in one range, these lie in {}: {}", ranges.len(), named(ranges))]
     RangesSpanned {
-        /// All of them.
+        /// All ranges that contain its keys.
         ranges: Vec<RangeId>,
     },
-    /// The history at that revision is gone. No effect.
+    /// The versions at that revision were garbage-collected. No effect.
     #[error(
         "revision {at} cannot be read any more: versions superseded at or below {floor} are collected"
     )]
     RevisionCollected {
-        /// What was asked for.
+        /// The requested revision.
         at: Revision,
         /// The lowest revision that can be read.
         floor: Revision,
     },
-    /// The events that a watch is to begin with are gone. No effect.
+    /// The first events that a watch needs were garbage-collected. No effect.
     #[error(
         "events of range {range} from revision {from} on are collected; the first revision that can be watched from is {first}: read what is there, then watch from the revision that was read"
     )]
     EventsCollected {
-        /// Whose events.
+        /// The watched range.
         range: RangeId,
-        /// What was asked for, or had been reached.
+        /// The revision that was requested, or that the watch had reached.
         from: Revision,
-        /// The first that is there.
+        /// The first revision that is still available.
         first: Revision,
     },
     /// The keyspace keeps no history, and the scan needs one. No effect.
@@ -142,51 +142,51 @@ pub enum GatewayError {
         "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot be one snapshot; ask for fewer rows, for level stale, or give the keyspace a history"
     )]
     NoHistory { keyspace: String },
-    /// That revision has not come yet. No effect.
+    /// The revision is in the future. No effect.
     #[error("revision {at} is in the future; now is {now}")]
     RevisionFuture {
-        /// What was asked for.
+        /// The requested revision.
         at: Revision,
         /// The node's clock.
         now: Revision,
     },
-    /// The page token is of another scan, or damaged. No effect.
+    /// The page token is corrupt or belongs to another scan. No effect.
     #[error("page_token: {problem}; start again without one")]
     PageToken {
-        /// What is wrong.
+        /// Why the token was rejected.
         problem: &'static str,
     },
     /// The session token cannot be used. No effect.
     #[error("consistency.session_token: {problem}")]
     SessionToken {
-        /// What is wrong.
+        /// Why the token was rejected.
         problem: &'static str,
     },
-    /// Nobody leads the range now, as far as is known. No effect.
+    /// The range has no known, reachable leader. No effect.
     #[error(
         "range {range} has no leader that could be reached; not reachable: {}",
         named(missing)
     )]
     NoLeader {
-        /// Whose leader.
+        /// The range without a leader.
         range: RangeId,
-        /// Replicas out of reach.
+        /// The unreachable replicas.
         missing: Vec<NodeId>,
-        /// Who may lead, for the gateway that forwarded the request.
+        /// The probable leader, for the gateway that forwarded the request.
         hint: Option<NodeId>,
     },
-    /// A majority of the range is out of reach. No effect.
+    /// A majority of the range's replicas is unreachable. No effect.
     #[error(
         "range {range} has no majority within reach; not reachable: {}; stale reads may still be served",
         named(missing)
     )]
     NoMajority {
-        /// Whose majority.
+        /// The range without a majority.
         range: RangeId,
-        /// Replicas out of reach.
+        /// The unreachable replicas.
         missing: Vec<NodeId>,
     },
-    /// This node does not hold the range, though another thought so. No effect.
+    /// This node has no replica of the range that the request was routed to. No effect.
     #[error("this node has no replica of range {range}")]
     RangeMoved { range: RangeId },
     /// A session token or a context was issued by a range that is newer than this node's catalog. No effect.
@@ -194,8 +194,8 @@ pub enum GatewayError {
         "the session token or context refers to range {range}, which this node does not know to be serving yet; retry, or use another node"
     )]
     RangeUnknown { range: RangeId },
-    /// The range ended while the request was under way: others have its keys. No effect, unless there
-    /// is a handle: then an earlier attempt may have had one.
+    /// The range was split or merged while the request was in flight. No effect, unless there is a handle:
+    /// then an earlier attempt may have been applied.
     #[error(
         "range {range} was split while the request was under way{}; try again",
         handle.map_or(String::new(), |handle| format!(", and it may have been applied: ask with `quorate outcome {handle}`"))
@@ -203,74 +203,74 @@ pub enum GatewayError {
     RangeEnded {
         /// The range that has ended.
         range: RangeId,
-        /// Of a write that may have been applied.
+        /// The handle of a write that may have been applied.
         handle: Option<RequestHandle>,
     },
-    /// No replica has what the session has seen. No effect.
+    /// No reachable replica has caught up with the session. No effect.
     #[error(
         "no reachable replica of range {range} has caught up with revision {wanted} of the session token"
     )]
     NotCaughtUp {
         range: RangeId,
-        /// What the token has seen.
+        /// The revision in the session token.
         wanted: Revision,
     },
-    /// The log has not committed all that the session has seen. No effect.
+    /// The log has not committed all writes that the session has seen. No effect.
     #[error(
         "the log of range {range} has not committed yet what the session has seen: missing {missing}"
     )]
     SessionBehind {
-        /// Whose log.
+        /// The range whose log is behind.
         range: RangeId,
-        /// Names of writes.
+        /// The dots of the uncommitted writes.
         missing: Box<Dots>,
     },
-    /// Not all primaries hold what was waited for. No effect.
+    /// Not all primaries hold the awaited writes. No effect.
     #[error(
         "not all primaries hold, and have committed, what is named: {}",
         listed(lacking)
     )]
     NotConverged {
-        /// Who lacks what.
+        /// The primaries that are missing writes.
         lacking: Vec<Lack>,
     },
     /// No replica is fresh enough. No effect.
     #[error("no reachable replica of range {range} is known to be at most {} old (the best: {})", format_duration(*wanted), match best { Some(best) => format_duration(*best), None => "none reachable".to_owned() })]
     StalenessExceeded {
         range: RangeId,
-        /// What was asked for.
+        /// The requested maximum staleness.
         wanted: Duration,
-        /// The best that was seen.
+        /// The lowest staleness found; `None` if no replica was reachable.
         best: Option<Duration>,
     },
-    /// The time was used up, and the request had no effect.
+    /// The request timed out. No effect.
     #[error("the time given was used up before the request took effect")]
     TimedOut,
-    /// The time was used up, or the range's answer lost, after a write was sent.
+    /// A write was sent, but it timed out or the range's response was lost.
     #[error(
         "the outcome is unknown: the answer did not come in time; ask with `quorate outcome {handle}`"
     )]
     OutcomeUnknown {
-        /// What to ask with.
+        /// The handle for an `outcome` request.
         handle: RequestHandle,
     },
-    /// Work in several steps stopped half-way. It can be repeated.
+    /// An operation of several steps stopped partway. It can be repeated.
     #[error("{what}")]
     Interrupted {
-        /// Where, and what to do.
+        /// Where it stopped, and how to continue.
         what: String,
     },
-    /// The catalog did not say in time whether it has changed.
+    /// A catalog change timed out, and its outcome is unknown.
     #[error(
         "whether keyspace `{name}` was changed is unknown: the meta range did not answer in time; see `quorate keyspace show {name}`"
     )]
     ChangeUnknown { name: String },
-    /// The id lies below what the range remembers: it may have been applied. Never will be now.
+    /// The request ID is below the deduplication window. The write may have been applied, and is not now.
     #[error(
         "request {handle} lies below the range's exactly-once window: it may have been applied before, and is not applied now"
     )]
     BelowWindow {
-        /// The write.
+        /// The handle of the write.
         handle: RequestHandle,
     },
     /// The request ID belongs to a different write. No effect, ever.
@@ -279,17 +279,17 @@ pub enum GatewayError {
     /// The id was closed by an `outcome` request. No effect, ever.
     #[error("request {handle} was closed as not applied by a question for its outcome")]
     Closed {
-        /// The write.
+        /// The handle of the write.
         handle: RequestHandle,
     },
-    /// A limit on work in progress is reached.
+    /// A limit on work in flight was reached.
     #[error("{what} is at its limit of {limit}; retry later")]
     Overloaded {
         /// Which queue or budget.
         what: &'static str,
         /// Its limit, with the unit.
         limit: Cow<'static, str>,
-        /// None, but where it is the answer that there is no room for.
+        /// No effect, unless the request was executed and only its response was dropped.
         effect: Effect,
     },
     /// The response would exceed its size limit. Not retryable as it stands.
@@ -299,14 +299,14 @@ pub enum GatewayError {
         advice: Cow<'static, str>,
         /// Whether the request's writes were applied.
         effect: Effect,
-        /// Of a transaction that was decided: its revision, and whether its compares held.
+        /// For a committed transaction: its revision, and whether its compares held.
         transaction: Option<(Revision, bool)>,
     },
     /// The quota of the keyspace, or of a prefix of it, is used up. No effect.
     #[error("{what}")]
     QuotaExceeded {
         keyspace: String,
-        /// Which quota, and what it allows.
+        /// The quota and its limit.
         what: String,
     },
     /// There is no such lease. No effect.
@@ -315,60 +315,60 @@ pub enum GatewayError {
         named(ids)
     )]
     LeaseNotFound {
-        /// The one that was named; of a transaction, all.
+        /// The requested lease; for a transaction, all of its leases.
         ids: Vec<LeaseId>,
     },
-    /// The id of a lease is in use. No effect.
+    /// The lease ID is in use. No effect.
     #[error("lease {id} exists already; choose another id, or none and get one")]
     LeaseExists { id: LeaseId },
-    /// A range keeps no more leases, or a lease takes no more keys. No effect.
+    /// A range has too many leases, or a lease has too many keys. No effect.
     #[error("{what}")]
     LeaseLimit {
         /// Which limit, and what to do.
         what: String,
     },
-    /// This node's clock is too far from most others'. No effect.
+    /// This node's clock is too far from most other nodes' clocks. No effect.
     #[error("this node's clock is {offset_ms} ms from most others'; ask another node")]
     ClockOffset {
-        /// The others' minus ours.
+        /// The other nodes' time minus this node's.
         offset_ms: i64,
     },
-    /// Stored bytes are damaged. Never returned as a value. No effect.
+    /// Stored data is corrupt; it is never returned as a value. No effect.
     #[error("a stored record is damaged: {what}")]
     DataLoss {
-        /// As the storage says it.
+        /// The storage layer's error message.
         what: String,
     },
     /// The node is stopping. No effect.
     #[error("this node is stopping")]
     Stopping,
-    /// A mistake of ours, or of a peer's version.
+    /// A bug in this node, or in a peer's version.
     #[error("internal: {what}")]
     Internal {
         /// What went wrong.
         what: String,
-        /// What it may have done.
+        /// The request's possible effect on the data.
         effect: Effect,
     },
-    /// Who asks is not known, or may not. No effect.
+    /// Authentication or authorization failed. No effect.
     #[error(transparent)]
     Access(#[from] AccessRefusal),
-    /// The eventual path's refusal, or what it could not reach.
+    /// The eventual store rejected the request, or could not reach enough nodes.
     #[error(transparent)]
     Eventual(#[from] EventualError),
-    /// What the node that served a forwarded request answered.
+    /// The error from the node that the request was forwarded to.
     #[error("{}", .0.message)]
     Remote(Box<v1::Error>),
 }
 
-/// What one primary lacks.
+/// The writes that one primary is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lack {
-    /// Who.
+    /// The primary's node.
     pub node: NodeId,
-    /// Of which range.
+    /// The range that it replicates.
     pub range: RangeId,
-    /// What, or why it is not known.
+    /// The missing writes, or why they are unknown.
     pub why: String,
 }
 
@@ -385,7 +385,7 @@ impl From<FieldError> for GatewayError {
 }
 
 impl GatewayError {
-    /// No write is taken before the disk has caught up.
+    /// Backpressure: writes are rejected until the disk has caught up.
     pub(crate) fn memory_full(limit_bytes: usize) -> GatewayError {
         GatewayError::Overloaded {
             what: "the memory for writes that the disk has not taken yet",
@@ -394,7 +394,7 @@ impl GatewayError {
         }
     }
 
-    /// A field that is not what it may be, for a reason that has no narrower name.
+    /// An invalid field for which there is no more specific reason.
     pub fn field(field: impl Into<Cow<'static, str>>, problem: impl Into<String>) -> Self {
         Self::Field {
             field: field.into(),
@@ -403,7 +403,7 @@ impl GatewayError {
         }
     }
 
-    /// The refusal of a mode, as the table of levels says it.
+    /// An operation or level that the keyspace's mode does not serve.
     pub fn not_served(keyspace: &str, refusal: Refusal) -> Self {
         Self::LevelNotServed {
             keyspace: keyspace.to_owned(),
@@ -411,7 +411,7 @@ impl GatewayError {
         }
     }
 
-    /// What the eventual store would have served.
+    /// An operation that the eventual store does not implement.
     pub fn no_eventual_plane(what: impl Into<String>, mode: Mode) -> Self {
         let instead = match mode {
             Mode::Strong | Mode::Mixed => {
@@ -425,7 +425,7 @@ impl GatewayError {
         }
     }
 
-    /// A mistake of ours that changed nothing.
+    /// An internal error that had no effect.
     pub fn internal(what: impl Into<String>) -> Self {
         Self::Internal {
             what: what.into(),
@@ -534,7 +534,7 @@ impl GatewayError {
         })
     }
 
-    /// What the request did to the data.
+    /// The request's effect on the data.
     pub fn effect(&self) -> Effect {
         match self {
             Self::OutcomeUnknown { .. }
@@ -548,7 +548,7 @@ impl GatewayError {
             | Self::Overloaded { effect, .. }
             | Self::ResponseTooLarge { effect, .. } => *effect,
             Self::Eventual(error) => error.effect(),
-            // A peer that says nothing we can read may have done anything.
+            // If the peer's effect cannot be parsed, the request may have had any effect.
             Self::Remote(error) => error.effect.parse().unwrap_or(Effect::Unknown),
             Self::Access(_)
             | Self::Field { .. }
@@ -591,7 +591,7 @@ impl GatewayError {
         }
     }
 
-    /// When the same request may be tried again; none: not as it stands.
+    /// The delay before the same request may be retried; `None`: it is not retryable unchanged.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Overloaded { .. } => Some(OVERLOAD_RETRY_AFTER),
@@ -721,7 +721,7 @@ impl GatewayError {
         metadata
     }
 
-    /// Who may lead, if this is the answer of a node that does not.
+    /// The probable leader, if this error comes from a node that is not the leader.
     pub fn leader_hint(&self) -> Option<NodeId> {
         match self {
             Self::NoLeader { hint, .. } => *hint,
@@ -753,7 +753,7 @@ impl From<GatewayError> for Status {
     }
 }
 
-/// The status of a unary call, from the same content as an error inside an answer.
+/// Builds the gRPC status of a unary call from an in-band error.
 pub fn status_of(error: v1::Error) -> Status {
     let code = Code::from_i32(error.code.cast_signed());
     let mut details = ErrorDetails::new();

@@ -1,4 +1,4 @@
-//! What a range's log and table answer, as errors.
+//! Converts failures of a range's log and table to gateway errors.
 
 use quorate_raft::Proposed;
 use quorate_raft::machine::PrefixFull;
@@ -7,7 +7,7 @@ use quorate_types::{Effect, RangeId, Revision};
 
 use crate::request::errors::GatewayError;
 
-/// What a write that a prefix has no room for is told.
+/// The error message for a write that exceeds the quota of a prefix.
 pub(crate) fn prefix_full(full: &PrefixFull) -> String {
     let prefix = String::from_utf8_lossy(&full.prefix);
     let mut over = Vec::new();
@@ -26,7 +26,7 @@ pub(crate) fn prefix_full(full: &PrefixFull) -> String {
     )
 }
 
-/// What the table could not do.
+/// Converts a storage engine error.
 pub(crate) fn stored(error: EngineError) -> GatewayError {
     match error {
         EngineError::BelowFloor { asked, floor } => GatewayError::RevisionCollected {
@@ -36,7 +36,7 @@ pub(crate) fn stored(error: EngineError) -> GatewayError {
         EngineError::Corrupt { .. } | EngineError::Damaged { .. } => GatewayError::DataLoss {
             what: error.to_string(),
         },
-        // It was here a moment ago.
+        // The range was on this node when the request began.
         EngineError::Ended { range } | EngineError::Dropped { range } => GatewayError::RangeMoved {
             range: RangeId(range),
         },

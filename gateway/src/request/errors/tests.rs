@@ -1,4 +1,4 @@
-//! Errors as they travel.
+//! Tests of the wire formats of errors.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,8 +1,8 @@
-//! Parts of an error's text and details.
+//! Helpers that format error messages and details.
 
 use crate::request::errors::NAMED_MAX;
 
-/// Up to [`NAMED_MAX`] ids in words.
+/// Formats up to [`NAMED_MAX`] IDs as a list.
 pub(crate) fn named<T: std::fmt::Display>(ids: &[T]) -> String {
     if ids.is_empty() {
         return "none".to_owned();
@@ -19,10 +19,10 @@ pub(crate) fn named<T: std::fmt::Display>(ids: &[T]) -> String {
     text
 }
 
-/// A text as an error carries it.
+/// Truncates a text to the maximum length of an error message.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(MESSAGE_MAX_CHARACTERS).collect()
 }
 
-/// Longest message of an error; details travel in headers, which peers limit.
+/// Maximum length of an error message. Details are sent in headers, whose size peers limit.
 pub const MESSAGE_MAX_CHARACTERS: usize = 600;

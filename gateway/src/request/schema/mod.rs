@@ -1,14 +1,14 @@
-//! JSON Schemas of prefixes: whether a value may be written. Schemas are options of a keyspace, so
-//! each gateway knows them from the catalog; compiled ones are kept.
+//! Validates values against the JSON Schemas of key prefixes. Schemas are keyspace options, so each gateway
+//! gets them from the catalog. Compiled schemas are cached.
 //!
-//! A value is taken as JSON, or, if it is none, as a text: so `5432` is a number, `web` a text. That of
-//! a key that ends in `.yaml` or `.yml` must be a document of YAML.
-//! Schemas that name others by address are refused: no gateway fetches anything.
+//! A value is parsed as JSON, or else treated as a string: `5432` is a number and `web` is a string. The
+//! value of a key that ends in `.yaml` or `.yml` must be a YAML document. Schemas that refer to others by URL
+//! are rejected: the gateway never fetches anything.
 //!
-//! The work of a check is bounded. `structure` and `compiled` limit a schema when it is compiled;
-//! `budget` limits the validation of a request's values, which `instance` and `pattern` charge to it.
-//! A check first runs on the caller's thread with a small budget. If that is not enough, it runs again
-//! on a thread of its own.
+//! The work of a check is bounded. `structure` and `compiled` limit a schema when it is compiled; `budget`
+//! limits the validation of a request's values, which `instance` and `pattern` charge to it. A check first
+//! runs on the caller's thread with a small budget. If that is not enough, it runs again on a thread of its
+//! own.
 
 mod budget;
 mod compiled;
@@ -222,7 +222,7 @@ impl Checker<'_> {
                 match (schema, readings) {
                     (Ok(schema), Ok(readings)) => schema.violations(readings),
                     (Ok(_), Err(problem)) => Some(shortened(problem.clone())),
-                    // It was checked before it became an option: another version's, then.
+                    // Schemas are checked before they are stored, so another version must have accepted it.
                     (Err(problem), _) => Some(format!("the schema cannot be used: {problem}")),
                 }
             });
@@ -261,7 +261,7 @@ impl Checker<'_> {
     }
 }
 
-/// A value as schemas see it, or why it is no document.
+/// Parses a value for validation, or returns why it is not a valid document.
 fn typed(key: &[u8], value: &[u8]) -> Result<Readings, String> {
     let is_yaml = Form::of_name(key) == Some(Form::Yaml);
     let form = if is_yaml { Form::Yaml } else { Form::Json };
