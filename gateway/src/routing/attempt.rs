@@ -1,5 +1,5 @@
-//! The search for a replica that serves a request: who is asked, in which order, and how long it
-//! goes on. What a replica is asked, and what its refusal means, is the caller's.
+//! The search for a replica that can serve a request: which nodes are tried, in which order, and for how
+//! long. The caller sends the request and interprets failures.
 //!
 //! ```text
 //! let mut search = gateway.search(range, policy);
@@ -18,34 +18,34 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::routing::replica_order::{ReplicaOrder, Step};
 
-/// How long a range without a majority in reach is given to come back before a request says so.
+/// Maximum time that a request waits for an unreachable majority to return before it fails.
 const MAJORITY_PATIENCE: Duration = Duration::from_millis(1500);
 /// Rounds over all replicas for a read that any of them may serve.
 const ANY_REPLICA_ROUNDS: u32 = 3;
 
-/// Why one replica did not serve a request; `E` is an error as the request's client knows it.
+/// Why one replica did not serve a request. `E` is the error type of the client's API.
 #[derive(Debug)]
 pub enum Unserved<E> {
-    /// It had no effect: `hint`, or else another replica, may serve it.
+    /// No effect. `hint`, or else another replica, may serve it.
     Elsewhere {
-        /// Who leads, as far as the replica knows.
+        /// The leader, as far as the replica knows.
         hint: Option<NodeId>,
     },
-    /// It had no effect: another replica, or a later moment, may serve it.
+    /// No effect. Another replica, or a later retry, may serve it.
     NotNow(E),
-    /// No replica will.
+    /// A final error: no replica will serve it.
     Refused(E),
-    /// It may have been done, or may still be.
+    /// The request may have been applied, or may still be.
     Unknown,
 }
 
-/// What a client is told of a replica that cannot serve it.
+/// Builds the client's errors for a replica that cannot serve a request.
 pub trait ReplicaError {
-    /// The time was used up.
+    /// The request timed out.
     fn timed_out() -> Self;
-    /// The entry is larger than the log takes.
+    /// The entry exceeds the log's size limit.
     fn too_large(error: &ProposeError) -> Self;
-    /// Memory for writes that the disk has not taken yet is used up.
+    /// The memory for writes that have not reached the disk is exhausted.
     fn memory_full(limit_bytes: usize) -> Self;
 }
 
@@ -74,21 +74,22 @@ impl<E: ReplicaError> From<ProposeError> for Unserved<E> {
     }
 }
 
-/// Who is asked first.
+/// Which replica is tried first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefer {
-    /// The leader: writes.
+    /// The leader; used for writes.
     Leader,
-    /// The replica here if there is one, else the leader.
+    /// The local replica if there is one, else the leader.
     Here,
-    /// The replica here if there is one; any other serves it as well.
+    /// The local replica if there is one; any other can serve the request too.
     AnyReplica,
-    /// As that, but one that does not lead where there is one in reach: long work.
+    /// Like `AnyReplica`, but prefers a reachable follower; used for long-running work.
     Follower,
 }
 
 impl Prefer {
-    /// For a get: where leaders hold leases, they alone serve a linearizable one without a round trip.
+    /// The preference for a get. With read leases, only the leader can serve a linearizable get without a
+    /// round trip.
     pub(crate) fn of_get(keyspace: &KeyspaceView, level: ReadLevel) -> Prefer {
         match (level, keyspace.geography.lease_reads) {
             (ReadLevel::Linearizable, Some(_)) => Prefer::Leader,
@@ -96,7 +97,7 @@ impl Prefer {
         }
     }
 
-    /// For a read at a level.
+    /// The preference for a read at `level`.
     pub(crate) fn of(level: ReadLevel) -> Prefer {
         match level {
             ReadLevel::Linearizable | ReadLevel::Session => Prefer::Here,
@@ -105,16 +106,16 @@ impl Prefer {
     }
 }
 
-/// Where a search begins, and when it ends.
+/// Where a search starts, and when it gives up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Policy {
-    /// Who is asked first.
+    /// Which replica is tried first.
     pub prefer: Prefer,
-    /// Nobody is asked any more from then on.
+    /// No replica is tried after this time.
     pub deadline: Option<Instant>,
-    /// Pauses after a round over all replicas, at most.
+    /// Maximum number of pauses; one follows each round over all replicas.
     pub pauses_max: u32,
-    /// From then on the search ends where no majority can be reached.
+    /// After this time, the search ends if no majority is reachable.
     pub majority_deadline: Option<Instant>,
 }
 
@@ -129,7 +130,7 @@ impl Policy {
         }
     }
 
-    /// Round after round until the deadline.
+    /// Repeats rounds until the deadline.
     pub(crate) fn until(prefer: Prefer, deadline: Instant) -> Policy {
         Policy {
             deadline: Some(deadline),
@@ -138,8 +139,8 @@ impl Policy {
         }
     }
 
-    /// For a request of one of our own clients: it learns soon that no majority is there, or that no
-    /// replica is new enough for its level.
+    /// The policy for requests of the native API. It fails early if no majority is reachable, or if no
+    /// replica is fresh enough for the level.
     pub(crate) fn of_request(prefer: Prefer, arrived: Instant, deadline: Instant) -> Policy {
         let until = Policy::until(prefer, deadline);
         match prefer {
@@ -165,7 +166,7 @@ pub(crate) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Who is asked next. It waits after each round over all replicas; none: the search is over.
+    /// Returns the next node to try, or `None` if the search is over. Pauses after each round.
     pub(crate) async fn next(&mut self) -> Option<NodeId> {
         loop {
             let deadline = self.policy.deadline;
@@ -183,7 +184,7 @@ impl Search<'_> {
                         return None;
                     }
                     self.probe_leader();
-                    // Boxed: the rarer way should not make every request's future larger.
+                    // Boxed, so that this rare path does not enlarge every request's future.
                     Box::pin(
                         self.gateway
                             .node()
@@ -197,17 +198,18 @@ impl Search<'_> {
         }
     }
 
-    /// Takes note of who may serve the request.
+    /// Records a hint about which node may serve the request.
     pub(crate) fn hint(&mut self, hint: Option<NodeId>) {
         self.order.hint(hint);
     }
 
-    /// Whether anybody was asked at all.
+    /// Whether any replica has been tried.
     pub(crate) fn has_tried(&self) -> bool {
         self.has_tried
     }
 
-    /// A region that is cut off does not wait for others where any replica will do: a lower rung may serve.
+    /// Whether to skip an unreachable node in another region. If any replica will do, a partitioned region
+    /// does not wait for the others, because a lower rung may serve the request.
     fn is_beyond_reach(&self, node: NodeId) -> bool {
         let here = self.gateway.node();
         self.policy.prefer == Prefer::AnyReplica
@@ -246,7 +248,7 @@ impl Search<'_> {
     }
 }
 
-/// Whether enough replicas are left without those.
+/// Whether the replicas that are not in `missing` form a majority.
 pub(crate) fn has_majority(range: &RangeView, missing: &[NodeId]) -> bool {
     let voters = range.replicas.len();
     voters - missing.len() > voters / 2
@@ -275,7 +277,7 @@ impl Gateway {
         let distance = |node| self.node().distances().to(node);
         match (prefer, group) {
             (Prefer::Follower, group) => {
-                // The first replica is the one that leads unless something has happened.
+                // The first replica is normally the leader.
                 let leader = group.map_or(range.replicas.first().copied(), |it| it.leader());
                 let others = range.replicas.iter().copied();
                 let others =
@@ -290,7 +292,7 @@ impl Gateway {
                 let is_reachable = |node: &&NodeId| self.node().peer_reachable(**node);
                 let reachable = range.replicas.iter().filter(is_reachable).copied();
                 let nearest = || reachable.min_by_key(|node| distance(*node));
-                // Of another region it is worth the way only as the leader.
+                // A node in another region is only worth the latency if the leader is needed.
                 let is_of_use =
                     |node: &NodeId| prefer == Prefer::Leader || distance(*node).is_zero();
                 self.last_served(range.id)

@@ -1,7 +1,6 @@
-//! Who coordinates an eventual request where this node does not hold the range, and what becomes of
-//! a request that is sent there.
+//! Forwards an eventual request to a coordinator, if this node should not coordinate it itself.
 //!
-//! Not here: coordinating (`quorate_eventual`), and strong requests, which a leader serves (`leader`).
+//! Coordination is in `quorate_eventual`. `leader` routes strong requests.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,18 +20,18 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::response::Answer;
 
-/// A coordinator that has not answered a read for so long may have been cut off a moment ago: the
-/// next one is asked as well.
+/// The hedging delay for reads. A coordinator that has not responded by then may have just become
+/// unreachable, so the next one is asked too.
 const READ_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Whether a request may be sent to a second coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Again {
-    /// Not once the first may have it.
+    /// Never, once the first may have received it.
     Never,
-    /// Where the first one's answer is lost.
+    /// If the first one's response is lost.
     WhenLost,
-    /// Where the first one takes its time.
+    /// Also if the first one is slow.
     WhenSlow,
 }
 
@@ -54,14 +53,15 @@ impl Gateway {
             let first = usize::try_from(self.node().random() % others.len() as u64).unwrap_or(0);
             others.rotate_left(first);
         }
-        // The nearest first; who comes and goes is tried last.
+        // Nearest first; nodes that are flapping or have a slow disk last.
         let node = self.node();
         others.sort_by_cached_key(|other| (!node.peer_steady(*other), node.distances().to(*other)));
         others
     }
 
-    /// Has another node serve the request, if it should. `lost` is set once a node may have it whose
-    /// answer does not come: what is said later of another attempt is not all that is known.
+    /// Forwards the request to a coordinator; `None`: serve it locally. Sets `lost` if a node may have
+    /// received the request but did not respond, so that a later attempt's result does not tell the whole
+    /// outcome.
     pub(crate) async fn elsewhere<T: Answer>(
         &self,
         range: &RangeView,
@@ -96,7 +96,7 @@ impl Gateway {
                 Ok(answer) => {
                     let has_ended = answer.has_ended;
                     let answer = taken(answer);
-                    // What may have been done is not done again: another one would name it anew.
+                    // Only retry if there was no effect: another coordinator would give the write a new dot.
                     let is_undone = |error: &GatewayError| error.effect() == Effect::None;
                     if has_ended && answer.as_ref().is_err_and(is_undone) {
                         self.node().note_ended(range.id);
@@ -122,14 +122,14 @@ impl Gateway {
     }
 }
 
-/// A coordinator may have taken a write in, and no answer came.
+/// The error for a write that a coordinator may have accepted without responding.
 fn outcome_unknown() -> GatewayError {
     let (wanted, stored) = (1, 0);
     EventualError::TooFewHolders { wanted, stored }.into()
 }
 
-/// What may be said of a write of which an earlier attempt was lost: that one may have taken effect,
-/// whatever became of the last.
+/// Adjusts the result of a write after an earlier attempt was lost. That attempt may have taken effect, so no
+/// error may claim otherwise.
 pub(crate) fn after_lost<T>(
     written: Result<T, GatewayError>,
     lost: &AtomicBool,
@@ -142,7 +142,7 @@ pub(crate) fn after_lost<T>(
     }
 }
 
-/// What a coordinator said.
+/// Unpacks a coordinator's response.
 fn taken<T: Answer>(answer: ForwardResponse) -> Result<Option<T>, GatewayError> {
     match answer.response.and_then(|answer| answer.response) {
         Some(Response::Error(error)) => Err(GatewayError::Remote(Box::new(error))),

@@ -1,6 +1,7 @@
-//! A request whose range ends while it is under way: it is served again, by the ranges that have the
-//! keys now. A write keeps its name, which these know as well: what was applied is not applied again,
-//! and where nobody can be asked whether it was, no answer says that it was not.
+//! Retries a request on the successor ranges if its range is split or merged while it is in flight.
+//!
+//! A write keeps its request ID, which the successors also remember, so it is not applied twice. If its
+//! outcome cannot be determined, no response claims that it had no effect.
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use crate::request::key::keyspace_of;
 use crate::request::request_ids::wire_name;
 use crate::routing::leader::truthful;
 
-/// Between two attempts at a range that is being joined.
+/// Pause between two attempts on a range that is being merged.
 const JOIN_PAUSE: Duration = Duration::from_millis(10);
 
-/// No result of a batch says that a write was not done which a range may have applied before it ended.
+/// Rewrites a batch's errors so that none claims "no effect" for a write that a range may have applied before
+/// it ended.
 pub(crate) fn tell_truthfully(batch: &mut v1::BatchResponse, lost: Option<RequestHandle>) {
     if lost.is_none() {
         return;
@@ -31,11 +33,11 @@ pub(crate) fn tell_truthfully(batch: &mut v1::BatchResponse, lost: Option<Reques
 }
 
 impl Gateway {
-    /// Serves a request, again where its range ends meanwhile.
+    /// Executes a request, and retries it if its range is split or merged meanwhile.
     ///
     /// # Errors
     ///
-    /// [`GatewayError`], which says what the request did to the data.
+    /// A [`GatewayError`], which states the request's effect on the data.
     pub(crate) async fn execute_through_splits(
         &self,
         request: Request,
@@ -43,8 +45,8 @@ impl Gateway {
     ) -> Result<Response, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace_of(&request).and_then(|name| catalog.keyspace(name));
-        // That a range is to end may not be known here yet. Who sent a request on keeps the copy, and a
-        // batch sends again what was not served.
+        // This node may not know yet that a range is about to end. No copy is needed for a forwarded request,
+        // whose sender keeps one, or for a batch, which retries its own parts.
         if context.forwarded.is_some()
             || matches!(request, Request::Batch(_))
             || !keyspace.is_some_and(KeyspaceView::has_changing_ranges)
@@ -64,14 +66,14 @@ impl Gateway {
         }
     }
 
-    /// Serves a request whose range has ended by those that have its keys now.
+    /// Retries a request whose range has ended on the successor ranges.
     async fn execute_again(
         &self,
         request: Request,
         context: Context,
         ended: GatewayError,
     ) -> Result<Response, GatewayError> {
-        // Of a write that a range may have applied before it ended.
+        // The handle of a write that a range may have applied before it ended.
         let mut lost: Option<RequestHandle> = None;
         let mut served = Err(ended);
         while let Err(GatewayError::RangeEnded { range, handle }) = served {
@@ -85,14 +87,14 @@ impl Gateway {
         served.map_err(|error| truthful(error, lost))
     }
 
-    /// Waits a moment if a range has ended, and the one that joins it with its neighbour has not begun.
+    /// Pauses briefly if a range has ended for a merge, and the merged range is not serving yet.
     pub(crate) async fn until_heirs_serve(&self, range: RangeId) {
         if self.node().catalog().serves(range) {
             tokio::time::sleep(JOIN_PAUSE).await;
         }
     }
 
-    /// The request with a name, and whether that is ours: of a write whose client chose none.
+    /// Assigns a request ID to a write that has none. Also returns whether it did.
     fn named(&self, mut request: Request) -> (Request, bool) {
         let name = match &mut request {
             Request::Put(put) => &mut put.request_id,

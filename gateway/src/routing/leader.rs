@@ -1,9 +1,9 @@
-//! A request of one range: served by a replica here or on another node, until the deadline. The
-//! search is `attempt`'s; what a replica does is the caller's closure.
+//! Routes a single-range request to a local or remote replica, and retries until the deadline. `attempt`
+//! chooses the replicas; the caller's closure does the work on a local one.
 //!
-//! A write may be tried several times: it carries one name on all attempts, so it is applied once.
-//! An attempt whose answer was lost is remembered: from then on no error may say "no effect" unless
-//! the range itself committed so. A forwarded request is tried here, once.
+//! A write carries the same request ID on all attempts, so it is applied once. After an attempt's response is
+//! lost, no error may claim "no effect" unless the range itself committed that outcome. A forwarded request
+//! is tried once, locally.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use crate::request::errors::GatewayError;
 use crate::request::response::Answer;
 use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
 
-/// So long the answer to a write is waited for at first, before it is sent again.
+/// Initial time to wait for the response to a write before it is sent again.
 const ANSWER_PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// Why one replica did not serve one of our own clients' requests.
+/// Why one replica did not serve a request of the native API.
 pub(crate) type Unserved = attempt::Unserved<GatewayError>;
 
 impl ReplicaError for GatewayError {
@@ -42,24 +42,24 @@ impl ReplicaError for GatewayError {
     }
 }
 
-/// One request of one range.
+/// The routing parameters of a single-range request.
 pub struct Errand<'a> {
-    /// Whose replicas are tried.
+    /// The range whose replicas are tried.
     pub range: &'a RangeView,
-    /// Where to begin.
+    /// Which replica is tried first.
     pub prefer: Prefer,
-    /// The name of a write, for the error that says its outcome is unknown.
+    /// The handle of a write, for the error that reports an unknown outcome.
     pub handle: Option<RequestHandle>,
     /// Deadline and origin.
     pub context: &'a Context,
 }
 
-/// What the attempts at one errand have come to.
+/// A summary of the failed attempts of one request.
 #[derive(Default)]
 struct Failures {
     /// One of them may have taken effect.
     is_sent: bool,
-    /// Why the last replica did not serve it. A time-out replaces no other reason: it says the least.
+    /// The last replica's error. A timeout never replaces another error, because it is the least informative.
     last: Option<GatewayError>,
 }
 
@@ -74,7 +74,7 @@ impl Failures {
         truthful(error, errand.handle.filter(|_| self.is_sent))
     }
 
-    /// The range has ended, and whoever asks goes on with those that have its keys.
+    /// The error for a range that has ended. The caller retries on its successors.
     fn range_ended(&self, errand: &Errand<'_>) -> GatewayError {
         GatewayError::RangeEnded {
             range: errand.range.id,
@@ -82,7 +82,7 @@ impl Failures {
         }
     }
 
-    /// The error of a search that found nobody.
+    /// The error for a search in which no replica served the request.
     fn given_up(
         self,
         errand: &Errand<'_>,
@@ -109,8 +109,8 @@ impl Failures {
     }
 }
 
-/// A final error of a write, of which an attempt with this name was lost: "no effect" is then said only
-/// where the range decided that itself.
+/// Adjusts a write's final error if an attempt with the handle `lost` got no response. "No effect" is then
+/// reported only if the range itself decided that outcome.
 pub(crate) fn truthful(error: GatewayError, lost: Option<RequestHandle>) -> GatewayError {
     let is_decided = error.reason().is_some_and(decides);
     match lost {
@@ -121,7 +121,7 @@ pub(crate) fn truthful(error: GatewayError, lost: Option<RequestHandle>) -> Gate
     }
 }
 
-/// Whether a range says that as what became of a write, and not as why it did not try.
+/// Whether the reason is a write's outcome as decided by the range, as opposed to a failure to try it.
 pub(crate) fn decides(reason: Reason) -> bool {
     matches!(
         reason,
@@ -137,13 +137,13 @@ pub(crate) fn decides(reason: Reason) -> bool {
 }
 
 impl Gateway {
-    /// Finds a replica that serves the errand, and returns its answer.
+    /// Finds a replica that serves the request, and returns its response.
     ///
-    /// `here` serves it at a replica of this node, `request` makes what another node is sent.
+    /// `here` serves it on the local replica. `request` builds the message for another node.
     ///
     /// # Errors
     ///
-    /// What the range committed; or, once the time is up, why nobody served it.
+    /// The error that the range committed, or, when the search ends, why no replica served the request.
     pub(crate) async fn route<T, Here, Served>(
         &self,
         errand: &Errand<'_>,
@@ -162,18 +162,19 @@ impl Gateway {
         let policy = Policy::of_request(errand.prefer, context.arrived, context.deadline);
         let mut search = self.search(errand.range, policy);
         let mut failures = Failures::default();
-        // An answer may be lost in a cut that is over by now. A write has a name: it can be sent again.
+        // A response may be lost in a partition that has since healed. A write has an ID, so it is safe to
+        // resend.
         let mut patience = errand.handle.map(|_| ANSWER_PATIENCE);
         while let Some(node) = search.next().await {
             let served = if node == self.node_id() {
                 self.try_here(errand, &here).await
             } else {
-                // Boxed: the rarer way should not make every request's future as large as it is.
+                // Boxed, so that this rarer path does not enlarge every request's future.
                 Box::pin(self.try_there(node, errand, request(), patience)).await
             };
             match served {
                 Ok(answer) => return Ok(answer),
-                // The replica went while it was read.
+                // The replica was removed during the read.
                 Err(Unserved::Refused(GatewayError::RangeMoved { .. })) => {}
                 Err(Unserved::Refused(GatewayError::RangeEnded { range, .. })) => {
                     let handle = errand.handle.filter(|_| failures.is_sent);
@@ -183,7 +184,7 @@ impl Gateway {
                 Err(Unserved::Elsewhere { hint }) => search.hint(hint),
                 Err(Unserved::NotNow(error)) => failures.not_now(error),
                 Err(Unserved::Unknown) => {
-                    // One that is only slow is not sent many times.
+                    // Back off, so that a write that is merely slow is not sent many times.
                     patience = patience.map(|patience| patience * 2);
                     failures.is_sent = true;
                     failures.not_now(GatewayError::TimedOut);
@@ -220,7 +221,7 @@ impl Gateway {
         here(group).await
     }
 
-    /// The only attempt at what another gateway sent on.
+    /// Makes the single attempt at a request that another gateway forwarded.
     async fn serve_forwarded<T, Here, Served>(
         &self,
         errand: &Errand<'_>,
@@ -269,7 +270,7 @@ impl Gateway {
             }
             Err(error @ (CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. })) => {
                 Err(Unserved::Refused(match (errand.handle, &error) {
-                    // It is done; only its answer cannot travel.
+                    // The write was executed, but its response is too large to send.
                     (Some(handle), CallError::AnswerTooLarge { .. }) => {
                         GatewayError::OutcomeUnknown { handle }
                     }
@@ -279,7 +280,7 @@ impl Gateway {
         }
     }
 
-    /// What another node's answer means for the search.
+    /// Classifies another node's response for the search.
     fn judge<T: Answer>(
         &self,
         errand: &Errand<'_>,
@@ -295,7 +296,7 @@ impl Gateway {
             Some(Response::Error(error)) => GatewayError::Remote(Box::new(error)),
             Some(response) => {
                 let answer = T::unpack(response).ok_or_else(|| unexpected(node))?;
-                // Over oceans a follower nearby must not take the place of the leader.
+                // With regions, a nearby follower must not replace the leader in the cache.
                 if errand.prefer == Prefer::Leader || !self.node().distances().has_regions() {
                     self.served_by(errand.range.id, node);
                 }

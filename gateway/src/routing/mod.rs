@@ -1,4 +1,4 @@
-//! Which replica serves a request, here or on another node, and who is tried next.
+//! Routing: chooses the local or remote replica that serves a request, and retries on others.
 
 pub(crate) mod attempt;
 pub(crate) mod coordinator;

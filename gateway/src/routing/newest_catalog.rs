@@ -1,6 +1,6 @@
-//! A keyspace or a range that this node's copy of the catalog does not have: it may have been made a
-//! moment ago, at another node, or this node is new. Whoever leads the catalog's range is asked before a
-//! request is refused.
+//! Refreshes the catalog when a request refers to a keyspace or range that the local copy lacks. It may have
+//! just been created through another node, or this node may be new. The gateway asks the leader of the meta
+//! range before it rejects the request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,30 +13,31 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
-/// How long a request waits for a newer catalog. Another node may know more, and is asked sooner.
+/// Maximum time that a request waits for a newer catalog. It is short, so that the client soon tries another
+/// node, which may know more.
 const NEWEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The same for a range, among near nodes.
 const RANGE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 impl Gateway {
-    /// The newest catalog, if it can be had by the deadline.
+    /// The newest catalog, if it can be fetched by the deadline.
     async fn newest_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
         let newest = tokio::time::timeout_at(deadline, self.node().confirmed_catalog(deadline));
         Box::pin(newest).await.ok().flatten()
     }
 
-    /// The newest catalog if it can be had soon, else this node's copy.
+    /// The newest catalog if it can be fetched quickly, else the local copy.
     pub(crate) async fn newest_or_own_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
         let until = deadline.min(Instant::now() + self.node().time_for(NEWEST_WAIT_MAX));
         let newest = self.newest_catalog(until).await;
         newest.unwrap_or_else(|| self.node().catalog())
     }
 
-    /// Has this node know of all ranges up to one, if the cluster has them.
+    /// Refreshes the catalog if `range` is newer than the local copy.
     ///
     /// # Errors
     ///
-    /// `RANGE_MOVED`: it may be newer than the catalog here, and no newer catalog is to be had.
+    /// `RANGE_MOVED`: the range may be newer than the local catalog, and the refresh failed.
     pub(crate) async fn learn_range(&self, range: RangeId) -> Result<(), GatewayError> {
         if range.0 < self.node().catalog().wire().next_range {
             return Ok(());
@@ -46,8 +47,7 @@ impl Gateway {
         newest.map(drop).ok_or(GatewayError::RangeMoved { range })
     }
 
-    /// Waits until this node knows a keyspace, if the cluster has it. Whether it does is for the
-    /// caller to see.
+    /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.
     pub(crate) async fn learn_keyspace(&self, name: &str) {
         let is_known = || self.node().catalog().keyspace(name).is_some();
         if is_known() || validate_keyspace_name(name).is_err() {
@@ -66,18 +66,18 @@ impl Gateway {
             drop(asked);
             if is_there {
                 let mut catalogs = self.node().watch_catalog();
-                // A node that stops knows no more.
+                // This fails only if the node is stopping.
                 let _ = catalogs
                     .wait_for(|catalog| catalog.keyspace(name).is_some())
                     .await;
             }
         };
-        // Past it the request is refused by what is known here.
+        // On timeout, the request is refused based on the local catalog.
         let _ = tokio::time::timeout_at(until, learned).await;
     }
 
-    /// Whether the newest catalog has the keyspace: a change that is refused either way is judged
-    /// by that one.
+    /// Whether the newest catalog has the keyspace. Updates are validated against the newest catalog, so this
+    /// submits one that always fails, and inspects the error.
     async fn is_there(&self, name: &str, deadline: Instant) -> bool {
         let judged = self.node().update_catalog(deadline, |newest| {
             let mut keyspaces = newest.keyspaces.iter();

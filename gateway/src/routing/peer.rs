@@ -1,4 +1,4 @@
-//! One question to one other node, given up once that node has fallen silent.
+//! Sends one request to a peer, and gives up if the peer becomes unreachable.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use quorate_types::{NodeId, RangeId};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 
-/// How often a peer that a request waits for is looked at: is it still there?
+/// Interval at which a waiting request checks that its peer is still reachable.
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Gateway {
-    /// Asks a peer about a range. The time of a request is not spent on a node that is gone: one
-    /// that is out of reach is not asked, and one that falls silent is not waited for.
+    /// Sends a peer a request about a range. It does not send to an unreachable peer, and stops waiting for
+    /// one that becomes unreachable.
     ///
     /// # Errors
     ///
-    /// [`CallError`], which says whether the peer may have done it.
+    /// A [`CallError`], which states whether the peer may have executed the request.
     pub(crate) async fn ask_peer<Q: PeerRequest>(
         &self,
         node: NodeId,
@@ -41,7 +41,7 @@ impl Gateway {
         }
     }
 
-    /// Has a peer's gateway serve a client's request of one range.
+    /// Forwards a client's single-range request to a peer's gateway.
     ///
     /// # Errors
     ///
@@ -58,8 +58,8 @@ impl Gateway {
             .await
     }
 
-    /// The same for who may ask again before the peer's time is up: it has the first time, and its answer
-    /// is waited for as long as the second says.
+    /// Like `forward`, for callers that may resend early: the peer has `timeout` to execute the request, but
+    /// this call waits only `wait` for the response.
     pub(crate) async fn forward_again(
         &self,
         node: NodeId,

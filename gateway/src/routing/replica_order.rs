@@ -1,7 +1,7 @@
-//! In which order a range's replicas are tried: plain code over values, no waiting and no sending.
+//! The order in which a range's replicas are tried. Pure logic: it neither waits nor sends.
 //!
-//! A hint is followed first, then the replicas in turn. After as many hops as there are replicas
-//! (and as many hints again) a pause is due, so that nodes that point at each other cost nothing.
+//! A hint is followed first, then the replicas in turn. A round ends with a pause after at most twice as many
+//! hops as there are replicas, so that nodes whose hints point at each other cause no busy loop.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quorate_types::NodeId;
 
 /// The first pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The longest pause: short against the second that a fail-over may take.
+/// The longest pause; short compared with the second that a failover may take.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// What to do next.
@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 pub enum Step {
     /// Try this replica.
     Try(NodeId),
-    /// All were tried: wait, look for a new leader, go on.
+    /// All replicas were tried: wait, look for a new leader, and continue.
     Pause(Duration),
 }
 
@@ -34,7 +34,7 @@ pub struct ReplicaOrder<'a> {
 }
 
 impl<'a> ReplicaOrder<'a> {
-    /// A search that begins with `first`, where one is known.
+    /// Starts with `first`, if given.
     pub fn new(replicas: &'a [NodeId], first: Option<NodeId>) -> ReplicaOrder<'a> {
         ReplicaOrder {
             replicas: Cow::Borrowed(replicas),
@@ -46,19 +46,19 @@ impl<'a> ReplicaOrder<'a> {
         }
     }
 
-    /// Has the nearest come first in each round.
+    /// Sorts the replicas of each round by distance.
     pub fn nearest_first(&mut self, distance: impl Fn(NodeId) -> Duration) {
         self.replicas
             .to_mut()
             .sort_by_cached_key(|node| distance(*node));
     }
 
-    /// Takes note of who may serve it. The one that was tried last is no hint.
+    /// Sets the node to try next. A hint that points at the node tried last is ignored.
     pub fn hint(&mut self, hint: Option<NodeId>) {
         self.hint = hint.filter(|hint| Some(*hint) != self.last);
     }
 
-    /// Pauses so far.
+    /// The number of completed rounds.
     pub fn rounds(&self) -> u32 {
         self.rounds
     }
