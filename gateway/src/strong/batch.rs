@@ -1,6 +1,6 @@
-//! Batches: many independent operations with a result each. What belongs to one range goes there
-//! together: as one entry if it writes, as one read if it does not. Ranges are served side by side,
-//! and one that fails does not keep the others from their results.
+//! Batches: many independent operations, each with its own result. The operations of one range are sent
+//! together: as one log entry if any of them writes, else as one read. Ranges are served concurrently, and
+//! the failure of one does not affect the results of the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,17 +29,17 @@ use crate::strong::operations::{Attach, Prepared, read_together, results, take_p
 use crate::strong::session::{Saw, Session, consistency_of};
 use crate::strong::write::{Committed, Write};
 
-/// Ranges that one batch is sent to at the same time.
+/// Maximum number of ranges that one batch is sent to at a time.
 const RANGES_SENT_MAX: usize = 64;
 
-/// The operations of one range, with their places in the request.
+/// The operations of one range, with their indexes in the request.
 struct Part<'a> {
     range: &'a RangeView,
     places: Vec<usize>,
     operations: Vec<Prepared>,
 }
 
-/// What all parts share.
+/// The state that all parts of a batch share.
 struct Batch<'a> {
     keyspace: &'a KeyspaceView,
     session: &'a Session,
@@ -54,8 +54,8 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// A request that is not valid, or of which no part succeeded; else see each result. A get whose value
-    /// does not fit the response fails with `RESPONSE_TOO_LARGE`; writes are not affected by that.
+    /// The request is invalid, or no part of it succeeded. Otherwise each result has its own error. A get
+    /// whose value does not fit the response fails with `RESPONSE_TOO_LARGE`; that does not affect writes.
     pub(crate) async fn batch(
         &self,
         request: v1::BatchRequest,
@@ -163,8 +163,8 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Serves the parts whose ranges have ended once more, under their name, where their keys are now. Not
-    /// the others: a range that joins two would take the batch for one that it has had.
+    /// Retries the parts whose ranges have ended on their successors, with the same request ID. The other
+    /// parts must not be resent: a merged range would treat the batch as a duplicate.
     async fn again_in_heirs(
         &self,
         asked: v1::BatchRequest,
@@ -183,7 +183,7 @@ impl Gateway {
         plan: Option<&ReadPlan>,
         part: &mut Part<'_>,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        // Reads beside writes are part of the entry: they see the writes before them in the list.
+        // In a batch with writes, gets are part of the log entry, and see the writes earlier in the list.
         match plan {
             Some(_) if batch.is_full.load(Ordering::Relaxed) => Ok(v1::BatchResponse {
                 results: vec![omitted(); part.operations.len()],
@@ -298,7 +298,7 @@ impl Part<'_> {
     }
 }
 
-/// The operations by range, ranges in the order of their first operation.
+/// Groups the operations by range. Ranges are ordered by their first operation.
 fn parts_of<'a>(
     keyspace: &'a KeyspaceView,
     operations: Vec<v1::Operation>,
@@ -326,7 +326,7 @@ fn parts_of<'a>(
     Ok(parts)
 }
 
-/// The operations of some parts as their request had them, and their places there.
+/// The request indexes and the operations of some parts, in request order.
 fn in_order<'a>(parts: impl Iterator<Item = Part<'a>>) -> (Vec<usize>, Vec<v1::Operation>) {
     let operations = parts.flat_map(|part| part.places.into_iter().zip(part.operations));
     let mut operations: Vec<_> = operations.map(|(at, one)| (at, one.operation)).collect();
@@ -334,7 +334,7 @@ fn in_order<'a>(parts: impl Iterator<Item = Part<'a>>) -> (Vec<usize>, Vec<v1::O
     operations.into_iter().unzip()
 }
 
-/// Results, or why there are none, with their places in the request.
+/// The request indexes of one part, and its results or its error.
 type Served = (Vec<usize>, Result<v1::BatchResponse, GatewayError>);
 
 /// The results in the order of the operations.

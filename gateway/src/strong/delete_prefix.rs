@@ -1,8 +1,8 @@
-//! Removing all keys of a prefix, in bounded steps: each call removes up to [`STEP_KEYS_MAX`] keys
-//! of a few ranges, says how many, and where the next step goes on.
+//! Deletes all keys with a prefix, in bounded steps. Each call deletes up to [`STEP_KEYS_MAX`] keys per range
+//! from a few ranges, and returns the count and a token for the next step.
 //!
-//! Each range's part of a step is one entry. A step that fails after it has removed something
-//! answers with what it did; the next one meets the failure.
+//! Each range's part of a step is one log entry. A step that fails after it has deleted something returns its
+//! partial result; the next step then runs into the failure.
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
@@ -21,9 +21,9 @@ use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::validate;
 use crate::strong::write::{Committed, Write};
 
-/// Keys that one call removes at the most.
+/// Maximum number of keys that one call deletes from one range. A call ends once its total reaches this.
 pub const STEP_KEYS_MAX: u32 = 1000;
-/// Ranges that one call asks at the most.
+/// Maximum number of ranges that one call visits.
 const STEP_RANGES_MAX: usize = 16;
 
 impl Gateway {
@@ -55,7 +55,7 @@ impl Gateway {
         self.delete_step(keyspace, &ranges, &request, context).await
     }
 
-    /// The ranges that a step may still find keys in, in the order of the steps.
+    /// The ranges that may still have matching keys, in the order in which steps visit them.
     fn ranges_left<'a>(
         &self,
         keyspace: &'a KeyspaceView,
@@ -114,8 +114,8 @@ impl Gateway {
                         break;
                     }
                 }
-                // The next step asks those that have its keys now: asked again as a whole, they would know
-                // of this step already where they have joined two ranges.
+                // Leave the successors to the next step. If this whole step were retried, a merged range
+                // would treat it as a duplicate.
                 Err(GatewayError::RangeEnded { handle: None, .. }) if asked > 0 => {
                     step.next_page_token = self.step_token(keyspace, range, request);
                     break;
@@ -133,7 +133,7 @@ impl Gateway {
         Ok(step)
     }
 
-    /// The next step begins with this range.
+    /// The token for a step that starts at this range.
     fn step_token(
         &self,
         keyspace: &KeyspaceView,

@@ -1,8 +1,8 @@
-//! Leases: granting, keeping, revoking and showing them, and what a write that names one must
-//! know of it. The log of the range that keeps a lease decides; nothing here ends one.
+//! Grants, renews, revokes and inspects leases, and resolves the lease of a write. The log of the lease's
+//! home range decides; this module never expires a lease.
 //!
-//! A lease of a keyspace is kept in the range of its id taken as a key. Keys of other ranges may be
-//! attached to it: `foreign_leases` carries its end to them.
+//! A lease's home is the range that its ID, taken as a key, belongs to. Keys of other ranges may be attached
+//! to it; `foreign_leases` propagates its end to them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -32,19 +32,19 @@ use crate::routing::leader::{Errand, Unserved};
 use crate::strong::operations::{Attach, Prepared};
 use crate::strong::write::{Committed, Write};
 
-/// Ranges asked at the same time for the keys of a lease, or to keep leases.
+/// Maximum number of ranges that are asked at a time for a lease's keys, or to renew leases.
 const RANGES_ASKED_MAX: usize = 16;
-/// Leases in one page of all that a range knows of.
+/// Maximum number of leases in one page of a range's lease list.
 const PAGE_LEASES_MAX: usize = 1_000;
-/// The lease whose keys make a page reach this is the last one in it.
+/// A page ends with the lease whose keys bring it to this size.
 const PAGE_KEYS_BYTES_MAX: usize = 1 << 20;
 
 impl Gateway {
-    /// Makes a lease.
+    /// Grants a lease.
     ///
     /// # Errors
     ///
-    /// `ALREADY_EXISTS` where the id is in use; else see [`GatewayError`].
+    /// `ALREADY_EXISTS` if the ID is in use; else see [`GatewayError`].
     pub(crate) async fn lease_grant(
         &self,
         request: v1::LeaseGrantRequest,
@@ -92,7 +92,7 @@ impl Gateway {
         self.decide(&write, operation, answer, resend).await
     }
 
-    /// Ends a lease.
+    /// Revokes a lease.
     ///
     /// # Errors
     ///
@@ -141,7 +141,7 @@ impl Gateway {
         self.decide(&write, operation, answer, resend).await
     }
 
-    /// Gives leases their whole time again. One that is not there is no error, but has no time.
+    /// Renews leases for their full TTL. A missing lease is not an error; it is returned with a TTL of zero.
     ///
     /// # Errors
     ///
@@ -239,7 +239,7 @@ impl Gateway {
         receipt(self.node_id(), group, rung, revision, spent, context)
     }
 
-    /// What is left of a lease, and its keys.
+    /// Returns a lease's remaining time and its keys.
     ///
     /// # Errors
     ///
@@ -292,8 +292,8 @@ impl Gateway {
         Ok(shown)
     }
 
-    /// Asks the leader of one range: for a lease that it keeps, for keys that are attached there,
-    /// or for leases that are over.
+    /// Asks the leader of one range for a lease that it stores, for the keys attached to a lease there, or
+    /// which of some leases have ended.
     pub(crate) async fn show_in(
         &self,
         keyspace: &KeyspaceView,
@@ -310,7 +310,7 @@ impl Gateway {
         let request = &request;
         let here = |group: Arc<Group>| async move {
             let spent = Spent::begin();
-            // No transaction reserves a lease.
+            // Transactions never reserve leases, so there is no key to wait for.
             group.read_barrier_of(b"", context.deadline).await?;
             let mut shown = shown(keyspace, &group, request).map_err(Unserved::Refused)?;
             shown.receipt = Some(self.lease_receipt(&group, spent.confirmed(), &context));
@@ -338,8 +338,8 @@ impl Gateway {
         })
     }
 
-    /// The same for all puts among operations; each lease is asked for once. Where these lie in several
-    /// ranges, all say which one of its name they mean.
+    /// Like `attach`, for all puts among `operations`; each lease is looked up once. If the operations span
+    /// ranges, all of them carry the grant revision, which tells apart leases that reuse an ID.
     pub(crate) async fn attach_all(
         &self,
         keyspace: &KeyspaceView,
@@ -360,12 +360,12 @@ impl Gateway {
         Ok(())
     }
 
-    /// What a write must say of a lease that it names.
+    /// Resolves the lease fields of a write.
     ///
     /// # Errors
     ///
-    /// `LEASE_NOT_FOUND` where another range should keep it and does not: the key's own range
-    /// decides for itself.
+    /// `LEASE_NOT_FOUND` if the lease's home is another range, and does not have it. If the home is the key's
+    /// own range, that range checks the lease itself.
     pub(crate) async fn attach(
         &self,
         keyspace: &KeyspaceView,
@@ -384,7 +384,7 @@ impl Gateway {
         self.attach_elsewhere(keyspace, write, lease).await
     }
 
-    /// The same, with the revision that granted the lease.
+    /// Like `attach`, but always asks the lease's home range for the grant revision.
     async fn attach_elsewhere(
         &self,
         keyspace: &KeyspaceView,
@@ -403,7 +403,7 @@ impl Gateway {
             id: lease,
             ..v1::LeaseShowRequest::default()
         };
-        // The lease's range is another one than that for which this was sent on.
+        // The lease's home may differ from the range that this request was forwarded for.
         let context = Context {
             forwarded: None,
             ..write.context
@@ -414,7 +414,7 @@ impl Gateway {
     }
 }
 
-/// What the leader of a range says, once it knows that it leads.
+/// Builds the response on a range's leader, after it has confirmed its leadership.
 fn shown(
     keyspace: &KeyspaceView,
     group: &Group,
@@ -455,7 +455,7 @@ fn shown(
     Ok(answer)
 }
 
-/// A page of all leases that a range keeps or has keys of.
+/// A page of all leases that a range stores, or that its keys are attached to.
 fn all_shown(keyspace: &KeyspaceView, group: &Group, from: LeaseId) -> v1::LeaseShowResponse {
     let names = group.leases_from(from, PAGE_LEASES_MAX + 1);
     let mut answer = v1::LeaseShowResponse {
@@ -464,7 +464,7 @@ fn all_shown(keyspace: &KeyspaceView, group: &Group, from: LeaseId) -> v1::Lease
     };
     let mut bytes = 0;
     for name in names {
-        // Leases of one id stay together: the next page begins with another id.
+        // Leases with the same ID stay on one page, because the next page starts at another ID.
         let is_new = answer.held.last().is_some_and(|last| last.id != name.id.0);
         if is_new && (answer.held.len() >= PAGE_LEASES_MAX || bytes >= PAGE_KEYS_BYTES_MAX) {
             answer.next = name.id.0;
@@ -490,7 +490,7 @@ fn user_keys(keyspace: &KeyspaceView, keys: Vec<Bytes>) -> Vec<Bytes> {
     keys.into_iter().map(user_key).collect()
 }
 
-/// The answers of several ranges, in the order of the request.
+/// Combines the responses of several ranges in request order.
 fn assembled(ids: &[u64], answers: Vec<v1::LeaseKeepAliveResponse>) -> v1::LeaseKeepAliveResponse {
     let mut receipt = None;
     let mut ttls = HashMap::new();
@@ -508,7 +508,7 @@ fn assembled(ids: &[u64], answers: Vec<v1::LeaseKeepAliveResponse>) -> v1::Lease
     }
 }
 
-/// The range that keeps a lease.
+/// The range that stores a lease.
 fn home_of<'a>(
     keyspace: &'a KeyspaceView,
     id: LeaseId,
@@ -529,7 +529,7 @@ fn range_named<'a>(
         .ok_or(GatewayError::RangeMoved { range: id })
 }
 
-/// The keyspace of a request, which must have leases.
+/// Looks up the keyspace of a request, and checks that it supports leases.
 fn leased<'a>(
     catalog: &'a quorate_cluster::catalog::CatalogView,
     name: &str,

@@ -1,5 +1,5 @@
-//! Rows of several buckets in the order of their keys: a merge over pages that are fetched as they
-//! are needed. Plain code over values; fetching is the caller's.
+//! A k-way merge of the rows of several buckets in key order. Pure logic: the caller fetches pages when the
+//! merge asks for them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,13 +14,13 @@ use crate::strong::surplus::beyond_page;
 pub enum Next {
     /// The next row in order.
     Row(v1::KeyValue),
-    /// Nothing can be said before this source's next page is there.
+    /// The merge needs this source's next page to continue.
     Fetch(usize),
     /// There are no more rows.
     End,
 }
 
-/// Rows of one source that are here, and whether it has more.
+/// The buffered rows of one source, and whether it has more.
 #[derive(Debug)]
 struct Source {
     rows: VecDeque<v1::KeyValue>,
@@ -32,14 +32,14 @@ struct Source {
 pub struct Merge {
     reverse: bool,
     sources: Vec<Source>,
-    /// The first row of each source that has one here.
+    /// The first buffered key of each source.
     heads: BTreeMap<Bytes, usize>,
-    /// Sources that have more, and nothing here.
+    /// Sources that have more rows, but none buffered.
     empty: Vec<usize>,
 }
 
 impl Merge {
-    /// A merge of sources of which nothing is here yet.
+    /// Creates a merge with empty buffers.
     pub fn new(sources: usize, reverse: bool) -> Merge {
         Merge {
             reverse,
@@ -62,7 +62,7 @@ impl Merge {
         self.show_head(source);
     }
 
-    /// The next row, or what is missing to tell.
+    /// Returns the next row, or the source that must be fetched first.
     pub fn next(&mut self) -> Next {
         if let Some(source) = self.empty.first() {
             return Next::Fetch(*source);

@@ -1,5 +1,5 @@
-//! The operations on keys, a file each, as a range's Raft log serves them, and what their reads wait
-//! for. Requests at eventual levels begin here too, and are handed to `eventual`.
+//! The key-value operations that a range's Raft log serves, one per file, and the conditions that reads wait
+//! for. Requests at eventual levels also start here, and are passed on to `eventual`.
 
 pub(crate) mod batch;
 pub(crate) mod delete_prefix;

@@ -1,5 +1,5 @@
-//! The operations inside batches and transactions: into commands, and their results out of what
-//! the range applied.
+//! The operations inside batches and transactions: converts them to commands, and the range's outcome to
+//! their results.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,7 +19,7 @@ use crate::request::response::key_value;
 use crate::request::validate;
 use crate::strong::write::takes_puts;
 
-/// Refuses values in the place of counters, sets and maps.
+/// Rejects puts to keys that hold counters, sets or maps.
 pub(crate) fn take_puts(
     list: &'static str,
     operations: &[v1::Operation],
@@ -33,11 +33,11 @@ pub(crate) fn take_puts(
     Ok(())
 }
 
-/// An operation with its key as it is stored.
+/// An operation with its encoded key.
 pub(crate) struct Prepared {
     pub(crate) key: Bytes,
     pub(crate) operation: v1::Operation,
-    /// Of a put.
+    /// The lease fields of a put.
     pub(crate) attach: Attach,
 }
 
@@ -47,7 +47,7 @@ impl Prepared {
         matches!(self.operation.operation, Some(Op::Put(_) | Op::Delete(_)))
     }
 
-    /// The lease that a put names; zero: none.
+    /// The lease ID of a put; zero: none.
     pub(crate) fn lease(&self) -> u64 {
         match &self.operation.operation {
             Some(Op::Put(put)) => put.lease,
@@ -55,12 +55,12 @@ impl Prepared {
         }
     }
 
-    /// Whether it puts something.
+    /// Whether it is a put.
     pub(crate) fn is_put(&self) -> bool {
         matches!(self.operation.operation, Some(Op::Put(_)))
     }
 
-    /// What the range has found, as its client is told.
+    /// Converts the range's result to the client's.
     pub(crate) fn result(&self, result: TxnResult) -> v1::OperationResult {
         result_of(result, self)
     }
@@ -69,7 +69,7 @@ impl Prepared {
         validate::operation_key(&self.operation)
     }
 
-    /// As a part of a command. The operation has been validated.
+    /// Converts the operation, which must be valid, to a part of a command.
     pub(crate) fn command(&self, keyspace: &KeyspaceView) -> TransactionOperation {
         use transaction_operation::Operation;
         let key = self.key.clone();
@@ -95,8 +95,8 @@ impl Prepared {
     }
 }
 
-/// What gets see in the table now, all at one moment: no entry is seen in part. Gets beyond the
-/// response's budget are omitted.
+/// Reads all gets from the table atomically, so no log entry is seen in part. Gets beyond the response's
+/// budget are omitted.
 pub(crate) fn read_together(
     gets: &[Prepared],
     group: &Group,
@@ -115,8 +115,8 @@ pub(crate) fn read_together(
     results.collect()
 }
 
-/// The results of the operations that ran, in their order. Of an earlier attempt the range
-/// remembers no more than its revision: they are told from its history.
+/// The results of the operations that ran, in order. For a retry, the range remembers only the revision of
+/// the earlier attempt, so the results are reconstructed from its history.
 pub(crate) fn results(
     outcome: ApplyOutcome,
     revision: Revision,
@@ -148,9 +148,9 @@ fn result_of(result: TxnResult, operation: &Prepared) -> v1::OperationResult {
     }
 }
 
-/// What operations found that ran as of `revision`: each key as it was before, and what the
-/// operations before it in the list made of it. A get of what history holds no more is an error
-/// in its place; of a delete it is not told then whether there was anything.
+/// Reconstructs the results of operations that ran at `revision`, from each key's previous version and the
+/// operations earlier in the list. If that version was garbage-collected, a get returns an error, and a
+/// delete reports that it found nothing.
 fn remembered(
     operations: &[Prepared],
     revision: Revision,
@@ -158,7 +158,7 @@ fn remembered(
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     let at = |key: &Bytes, revision| group.table().get_at(key, revision).map_err(stored);
     let mut reader = GetReader::new(Results::Wanted);
-    // What the list left of each key that it puts, without the value.
+    // The final version of each key that the list puts, without its value.
     let mut left: HashMap<&Bytes, Option<Version>> = HashMap::new();
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
@@ -171,7 +171,7 @@ fn remembered(
         };
         let result = match &operation.operation.operation {
             Some(Op::Put(put)) => {
-                // Of several puts of the key in one list the last one is there: with its value.
+                // Only the last put of a key is stored. Use that version with this put's value.
                 let now = left.entry(key).or_insert_with(|| {
                     at(key, revision.0).ok().flatten().map(|now| Version {
                         value: Bytes::new(),
@@ -203,11 +203,11 @@ fn remembered(
     Ok(results)
 }
 
-/// What a write says of the lease that its key goes with.
+/// The lease fields of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attach {
-    /// Zero: none.
+    /// The lease ID; zero: none.
     pub(crate) lease: u64,
-    /// Zero: it is kept in the key's own range.
+    /// The revision that granted the lease; zero: the key's own range stores the lease.
     pub(crate) granted: u64,
 }

@@ -1,5 +1,5 @@
-//! What became of a write whose answer was lost. The question closes the id in the range's log, so
-//! that "not applied" stays true whatever copy of the write is still under way.
+//! Determines the outcome of a write whose response was lost. The request closes the write's ID in the
+//! range's log, so that "not applied" stays true even if a copy of the write is still in flight.
 
 use std::sync::Arc;
 
@@ -21,11 +21,11 @@ use crate::routing::attempt::Prefer;
 use crate::routing::leader::Errand;
 
 impl Gateway {
-    /// What became of a write.
+    /// Returns the outcome of a write.
     ///
     /// # Errors
     ///
-    /// A handle that is none, or whose range is not there; else see [`GatewayError`].
+    /// The handle is invalid, or its range does not exist; else see [`GatewayError`].
     pub(crate) async fn outcome(
         &self,
         request: v1::OutcomeRequest,
@@ -47,8 +47,8 @@ impl Gateway {
         }
     }
 
-    /// Asks the range, or all that have its keys now: which of them the write was of is not known. Each
-    /// closes the name.
+    /// Asks the range, or all of its successors, since it is unknown which of them has the write's key. Each
+    /// one closes the request ID.
     async fn outcome_in(
         &self,
         asked: RangeId,
@@ -163,7 +163,7 @@ impl Gateway {
     }
 }
 
-/// A range, if it serves; else those that have its keys.
+/// The range itself if it is serving, else its successors.
 fn serving(catalog: &CatalogView, asked: RangeId) -> Vec<&RangeView> {
     let found = catalog.range(asked).filter(|_| catalog.serves(asked));
     let heirs = catalog
@@ -177,9 +177,9 @@ fn serving(catalog: &CatalogView, asked: RangeId) -> Vec<&RangeView> {
         .collect()
 }
 
-/// Closing is idempotent, so it has no name of its own.
+/// Closing is idempotent, so the command needs no request ID of its own.
 fn close(handle: RequestHandle, range: &RangeView) -> Command {
-    // Of a range that was joined with another one the write was of its own keys.
+    // After a merge, the write can only concern the keys of its original range.
     let keys = range.keys_from(handle.range).unwrap_or_default();
     let close = CloseRequest {
         client: handle.request.client.0,

@@ -1,5 +1,5 @@
-//! One page of one range: read here, or asked of a node that holds it. Also what another gateway
-//! asks of this one.
+//! Reads one page of one range, locally or from a node that has a replica. Also serves such requests from
+//! other gateways.
 
 use std::sync::Arc;
 
@@ -21,27 +21,27 @@ use crate::routing::leader::{Errand, Unserved};
 use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
 use crate::strong::session::{Saw, Session, consistency_of};
 
-/// Between gateways the page token only says that there is more.
+/// Between gateways, the page token only signals that there are more rows.
 pub(crate) const MORE: &[u8] = &[1];
 
-/// The smallest page that is asked of one of many ranges, bytes.
+/// Minimum page size that is requested from one of many ranges.
 const SHARE_MIN_BYTES: usize = 4 << 10;
-/// Rows asked of it beyond its even share, so that most pages need one fetch each.
+/// Rows requested from each range beyond its even share, so that most pages need one fetch per range.
 const SHARE_ROWS_SPARE: usize = 8;
 
-/// What is read of a keyspace, in user keys.
+/// The interval of user keys that a scan reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// The first key.
+    /// The inclusive lower bound.
     pub(crate) start: Bytes,
-    /// The first key after; empty: none.
+    /// The exclusive upper bound; empty: unbounded.
     pub(crate) end: Bytes,
-    /// From the end to the start.
+    /// Whether to scan in descending order.
     pub(crate) reverse: bool,
 }
 
 impl Bounds {
-    /// The bounds of what follows after the rows up to `last`.
+    /// The bounds that remain after the rows up to `last`.
     pub(crate) fn after(&self, last: &[u8]) -> Bounds {
         let mut next = self.clone();
         if self.reverse {
@@ -78,7 +78,7 @@ pub(crate) struct PageLimit {
 }
 
 impl PageLimit {
-    /// What is first asked of each of so many ranges whose rows are merged.
+    /// The limits of the first page from each of `ranges` ranges whose rows are merged.
     pub(crate) fn share(self, ranges: usize) -> PageLimit {
         let ranges = ranges.max(1);
         PageLimit {
@@ -89,7 +89,7 @@ impl PageLimit {
         }
     }
 
-    /// Counts a row of so many bytes.
+    /// Subtracts one row of `bytes` from the limits.
     pub(crate) fn take(&mut self, bytes: usize) {
         self.rows = self.rows.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -102,17 +102,17 @@ impl PageLimit {
 }
 
 impl Scan<'_> {
-    /// Whether one state can be read at several moments.
+    /// Whether the keyspace keeps history, so that one snapshot can be read repeatedly.
     pub(crate) fn keeps_history(&self) -> bool {
         !self.keyspace.options.history.is_zero()
     }
 
-    /// Whether the eventual store serves it, which has no states in time.
+    /// Whether the eventual store, which has no snapshots, serves the scan.
     pub(crate) fn is_eventual(&self) -> bool {
         self.copies().is_some()
     }
 
-    /// How many views it joins; `None`: the log's state answers.
+    /// How many replicas' views are merged; `None`: the scan reads committed state.
     pub(crate) fn copies(&self) -> Option<Copies> {
         let has_log = self.keyspace.options.mode != Mode::Eventual;
         match self.level {
@@ -122,7 +122,7 @@ impl Scan<'_> {
         }
     }
 
-    /// The encoded keys between two of a user's, in the bucket of a range.
+    /// The encoded interval between two user keys, in a range's bucket.
     fn in_bucket(&self, range: &RangeView, start: &[u8], end: &[u8]) -> KeyInterval {
         let bucket = match self.keyspace.options.partitioning {
             Partitioning::Ordered => None,
@@ -131,7 +131,7 @@ impl Scan<'_> {
         user_interval(self.keyspace.id, bucket, start, end)
     }
 
-    /// The encoded keys from a user's key on, in the bucket of a range.
+    /// The encoded interval from a user key onwards, in a range's bucket.
     pub(crate) fn interval_from(&self, range: &RangeView, start: &[u8]) -> KeyInterval {
         self.in_bucket(range, start, &[])
     }
@@ -142,7 +142,7 @@ impl Scan<'_> {
         asked.intersect(&range.interval)
     }
 
-    /// Who is asked for a page of a range.
+    /// The routing parameters for a page of a range.
     pub(crate) fn errand<'a>(&'a self, range: &'a RangeView, at: Option<Revision>) -> Errand<'a> {
         // A snapshot that is not closed yet needs the leader's help, so it is worth waiting for.
         let prefer = match (at, self.level) {
@@ -157,7 +157,7 @@ impl Scan<'_> {
         }
     }
 
-    /// What the eventual store is asked for a page of some encoded keys.
+    /// Builds the eventual store's request for a page of encoded keys.
     pub(crate) fn of_views(
         &self,
         range: &RangeView,
@@ -179,7 +179,7 @@ impl Scan<'_> {
         }
     }
 
-    /// What a range's table is asked.
+    /// Builds the request to a range's table.
     fn request(
         &self,
         range: &RangeView,
@@ -199,7 +199,7 @@ impl Scan<'_> {
         }
     }
 
-    /// What another node is asked.
+    /// Builds the request to another node.
     pub(crate) fn wire(
         &self,
         bounds: &Bounds,
@@ -222,8 +222,8 @@ impl Scan<'_> {
 }
 
 impl Gateway {
-    /// A page of one range: as of `at`, or else as of a revision that the replica chooses by the
-    /// level and names in the answer (zero where no history is kept).
+    /// Reads a page of one range at `at`. Without `at`, the replica chooses a revision that fits the level,
+    /// and returns it in the response (zero if the keyspace keeps no history).
     pub(crate) async fn range_page(
         &self,
         scan: &Scan<'_>,
@@ -246,8 +246,8 @@ impl Gateway {
         .await
     }
 
-    /// Brings a replica to where it may serve a page: as of `at`, or else of a revision that fits the level,
-    /// where there is a history.
+    /// Waits until a replica can serve a page: at `at`, or else, if the keyspace keeps history, at a revision
+    /// that fits the level.
     pub(crate) async fn stand_for_page(
         &self,
         scan: &Scan<'_>,
@@ -264,7 +264,7 @@ impl Gateway {
         if standing.at.is_none() && scan.keeps_history() {
             standing.at = Some(match scan.level {
                 ReadLevel::Linearizable => standing.revision,
-                // What is closed is complete here, also on ranges without recent writes.
+                // This replica has everything up to the closed revision, even if the range is idle.
                 _ => group.complete(),
             });
         }
@@ -282,8 +282,8 @@ impl Gateway {
     ) -> Result<v1::ScanResponse, GatewayError> {
         group.count_request(None);
         let mut request = scan.request(range, bounds, standing.at, limit);
-        // The table ends a page after many keys that are deleted, or newer. The next page begins behind the
-        // last row, so this one must have one.
+        // The table ends a page early after skipping many deleted or newer keys. The client's next page
+        // starts after the last row, so this page needs at least one.
         let page = loop {
             let mut page = group.table().scan(&request).map_err(stored)?;
             match page.resume.take_if(|_| page.rows.is_empty()) {

@@ -1,5 +1,5 @@
-//! Reads of one key: its value, and its history. Any replica that may stand at the level serves
-//! them; the rungs of a ladder are tried in order.
+//! Single-key reads: get and history. Any replica that can meet the level serves them. The rungs of a ladder
+//! are tried in order.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ use crate::routing::leader::{Errand, Unserved};
 use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
 use crate::strong::session::{Saw, Session, consistency_of};
 
-/// What reads of one key share.
+/// The parameters that all single-key reads share.
 struct Read<'a> {
     range: &'a RangeView,
     key: Bytes,
@@ -51,8 +51,8 @@ impl Read<'_> {
         }
     }
 
-    /// How many views it joins; `None`: the log's state answers. A session of which the log has not
-    /// committed all yet, as far as is known here, is shown the view.
+    /// How many replicas' views are merged; `None`: read committed state. A session reads the view if, as far
+    /// as this node knows, the log has not committed all of its writes.
     fn views(&self, gateway: &Gateway, level: ReadLevel) -> Option<Copies> {
         if !self.at.is_none() {
             return None;
@@ -74,15 +74,15 @@ impl Read<'_> {
         }
     }
 
-    /// What a peer is asked for: this rung alone.
+    /// The consistency field for a peer: only this rung.
     fn consistency(&self, level: ReadLevel) -> Option<v1::Consistency> {
         Some(consistency_of(level, &self.session))
     }
 }
 
-/// Whether the next rung may be tried after this error: the level could not be met now.
+/// Whether the error means that the level cannot be met now, so the next rung may be tried.
 fn is_unmet(error: &GatewayError) -> bool {
-    // Those that have the keys of a range that has ended may serve the first rung.
+    // The successors of a range that has ended may still serve the first rung.
     !matches!(error, GatewayError::RangeEnded { .. })
         && matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
         && error.effect() == Effect::None
@@ -93,7 +93,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// See [`GatewayError`]. A key that is not there is no error.
+    /// See [`GatewayError`]. A missing key is not an error.
     pub(crate) async fn get(
         &self,
         request: v1::GetRequest,
@@ -214,7 +214,7 @@ impl Gateway {
                 self.shown_version(place, version)?
             }
         };
-        // After the table was read.
+        // The receipt must be built after the table was read.
         let saw = shown.seen.as_ref().map_or(Saw::Values, Saw::Key);
         let mut receipt = self.read_receipt(&read.session, group, standing, saw, level, context);
         if at.is_none() && place.keyspace.options.mode == Mode::Mixed {
@@ -224,8 +224,8 @@ impl Gateway {
         shown.answer(receipt)
     }
 
-    /// The receipt of a read, made after the table was read: the state that was seen may be newer
-    /// than the one that was stood on, and a session must not fall behind it.
+    /// Builds the receipt of a read. Call it after reading the table: the state that was read may be newer
+    /// than `standing`, and the session must not fall behind it.
     pub(crate) fn read_receipt(
         &self,
         session: &Session,
@@ -259,8 +259,8 @@ impl Gateway {
         receipt
     }
 
-    /// Tries the rungs of a ladder in order, each within its budget; the receipt says why those
-    /// above the one that was met were not.
+    /// Tries the rungs of a ladder in order, each within its budget. The receipt lists why earlier rungs
+    /// failed.
     pub(crate) async fn climb<T, Attempt, Attempted>(
         &self,
         plan: &ReadPlan,
@@ -407,7 +407,7 @@ fn entry_of(
         },
     };
     if api == Api::Etcd {
-        // What etcd's clients have put is stored together with its counters.
+        // Values written through the etcd API are stored together with their counters.
         let kept = mvccpb::KeyValue::decode(version.value);
         version.value = kept
             .map_err(|error| GatewayError::internal(error.to_string()))?

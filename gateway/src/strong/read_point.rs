@@ -1,8 +1,8 @@
-//! What a replica must know of itself before it may serve a read at a level.
+//! The condition that a replica must meet before it serves a read at a level.
 //!
-//! Each level becomes a standing point: from then on the replica's state is new enough, and what
-//! is read from its table is an answer at that level. What cannot be met says whether another
-//! replica might. The rules are those of closed timestamps and ReadIndex.
+//! Each level maps to a read point. Once the replica has reached it, its state is fresh enough, and any read
+//! of its table satisfies the level. A failure states whether another replica might succeed. The mechanisms
+//! are closed timestamps and ReadIndex.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,40 +19,39 @@ use crate::request::receipt::Spent;
 use crate::routing::attempt::has_majority;
 use crate::routing::leader::Unserved;
 
-/// How long one replica is given to confirm a read before another one is tried, among near nodes.
+/// Maximum time for one replica to confirm a read before another is tried, among near nodes.
 const CONFIRM_MAX: Duration = Duration::from_millis(1_000);
-/// How long one replica is given to catch up with a session or to close a timestamp, among near nodes.
+/// Maximum time for one replica to catch up with a session or to close a timestamp, among near nodes.
 pub(crate) const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
-/// What a read asks of a replica.
+/// The state that a read requires of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRequirement {
-    /// The newest state that a level promises, and at least this revision, which a session has
-    /// seen.
+    /// The newest state that the level guarantees, and at least this revision, which the session has seen.
     Level(ReadLevel, Revision),
     /// The state as of one revision.
     At(Revision),
 }
 
-/// A replica may serve the read.
+/// The point at which a replica may serve a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadSnapshot {
-    /// Read the state as of it; none: the newest.
+    /// The revision to read at; `None`: the newest state.
     pub(crate) at: Option<Revision>,
-    /// The state has at least everything up to it.
+    /// The state includes at least everything up to this revision.
     pub(crate) revision: Revision,
-    /// Bound on its age; none: not known.
+    /// An upper bound on the state's age; `None`: unknown.
     pub(crate) staleness: Option<Duration>,
-    /// The time it took.
+    /// The time spent reaching this point.
     pub(crate) spent: Spent,
-    /// What the session has seen and it lacks, in words; usually nothing.
+    /// A description of the session's writes that the replica lacks; usually empty.
     pub(crate) missing: String,
-    /// It rests on the leader's lease.
+    /// Whether the read relies on the leader's read lease.
     pub(crate) by_lease: bool,
 }
 
 impl Gateway {
-    /// Brings a replica of this node to where it may serve a read: of one key, or of the range.
+    /// Waits until a local replica may serve a read of `key`, or of the whole range.
     pub(crate) async fn stand(
         &self,
         group: &Arc<Group>,
@@ -61,8 +60,8 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<ReadSnapshot, Unserved> {
         let spent = Spent::begin();
-        // Boxed, but for the confirmation: the futures of all reads would be as large as the
-        // largest way.
+        // The larger branches are boxed, except `confirm`. Otherwise every read's future would be as large as
+        // the largest branch.
         match want {
             ReadRequirement::At(at) => Box::pin(self.stand_at(group, at, spent, deadline)).await,
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
@@ -79,7 +78,7 @@ impl Gateway {
                 close(group, wanted, deadline).await?;
                 Ok(self.newest(group, spent.confirmed()))
             }
-            // Refused before anything is routed; a peer of another version may still ask.
+            // This is rejected before routing, but a peer of another version may still send it.
             ReadRequirement::Level(ReadLevel::Eventual(_), _) => {
                 let mode = quorate_types::Mode::Mixed;
                 Err(Unserved::Refused(GatewayError::no_eventual_plane(
@@ -90,8 +89,8 @@ impl Gateway {
         }
     }
 
-    /// Makes sure that the replica has all that was acknowledged: by its lease, where it has one that the
-    /// keyspace trusts, or else by a majority.
+    /// Ensures that the replica has all acknowledged writes: through its read lease, if it has one and the
+    /// keyspace allows lease reads, or else through a majority (ReadIndex).
     async fn confirm(
         &self,
         group: &Arc<Group>,
@@ -122,7 +121,7 @@ impl Gateway {
         })
     }
 
-    /// Whether others had the range's keys before: a replica without any state has yet to get theirs.
+    /// Whether the range has ancestors. If so, a replica without any state has yet to receive their data.
     fn has_former(&self, group: &Group) -> bool {
         let catalog = self.node().catalog();
         let found = catalog.range(group.range_id());
@@ -137,7 +136,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<ReadSnapshot, Unserved> {
         let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
-        // A revision that the range has closed is readable, also if this node's clock is behind it.
+        // A revision that the range has closed is readable, even if this node's clock has not reached it.
         if let Err(error) = group.close_at(at, limit).await {
             self.not_in_future(at).map_err(Unserved::Refused)?;
             return Err(error.into());
@@ -153,7 +152,7 @@ impl Gateway {
         })
     }
 
-    /// Refuses a revision that no clock within bounds has reached.
+    /// Rejects a revision that is further in the future than the maximum clock offset.
     pub(crate) fn not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
         let now = self.node().now();
         if at.0 <= now.saturating_add(CLOCK_OFFSET_MAX).0 {
@@ -165,8 +164,8 @@ impl Gateway {
         })
     }
 
-    /// `bounded`: served while own clock - closed <= age - clock uncertainty. A closed timestamp
-    /// that is too old, as on an idle range, is raised on demand.
+    /// A `bounded` read is served if local time - closed timestamp <= `age` - clock uncertainty. A closed
+    /// timestamp that is too old, as on an idle range, is advanced on demand.
     async fn stand_within(
         &self,
         group: &Arc<Group>,
@@ -179,19 +178,19 @@ impl Gateway {
             .checked_sub(group.clock_uncertainty())
             .filter(|left| !left.is_zero())
         else {
-            // Closer than clocks are: only a confirmed read is known to be as fresh.
+            // The bound is within the clock uncertainty, so only a confirmed read can meet it.
             return self.confirm(group, key, spent, deadline).await;
         };
         let now = self.node().now();
         let age_now = age_of(now, group.closed());
         if age_now <= allowed || is_planted(Bug::ServePastBound) {
-            // Over an ocean the next read must not have to wait for it.
+            // Advance it now, so that the next read need not wait for a cross-region round trip.
             if age_now > allowed / 2 && self.node().distances().has_regions() {
                 group.close_in_background(Revision(now.0), CATCH_UP_MAX);
             }
             return Ok(self.newest(group, spent));
         }
-        // Half-way, so that the reads that follow need not ask again.
+        // Advance to half of the allowed age, so that the following reads need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
         let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
         let closed = if self.is_in_lone_region(group) {
@@ -216,7 +215,7 @@ impl Gateway {
         }))
     }
 
-    /// Whether this node's region is cut off from a range's majority: no wait would make its state newer.
+    /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.
     fn is_in_lone_region(&self, group: &Group) -> bool {
         let catalog = self.node().catalog();
         let range = catalog
@@ -225,12 +224,12 @@ impl Gateway {
         range.is_some_and(|(_, range)| !has_majority(range, &self.missing(range)))
     }
 
-    /// How old the state at `closed` is at the most, on anybody's clock.
+    /// An upper bound on the age of the state at `closed`, on any node's clock.
     fn age_bound(&self, group: &Group, closed: Revision) -> Duration {
         age_of(self.node().now(), closed) + group.clock_uncertainty()
     }
 
-    /// The newest state here: a prefix of the log that has at least all that is closed.
+    /// The newest local state: a prefix of the log that includes everything up to the closed timestamp.
     pub(crate) fn newest(&self, group: &Group, spent: Spent) -> ReadSnapshot {
         let staleness = Some(self.age_bound(group, group.closed()));
         ReadSnapshot {
@@ -244,7 +243,7 @@ impl Gateway {
     }
 }
 
-/// Waits until the replica has all up to a revision.
+/// Waits until the replica has everything up to `wanted`.
 async fn close(group: &Group, wanted: Revision, deadline: Instant) -> Result<(), Unserved> {
     let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
     if group.closed() < wanted && Box::pin(group.close_at(wanted, limit)).await.is_err() {

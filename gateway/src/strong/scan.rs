@@ -1,11 +1,10 @@
-//! Scans: pages of a prefix or an interval in key order, all of one snapshot, over one range or
-//! many.
+//! Scans: pages of a prefix or an interval in key order, from one snapshot of one or more ranges.
 //!
-//! A scan of several ranges reads all of them at one revision: one that shows their state at a
-//! moment during the scan (`linearizable_snapshot`), what all have closed (`bounded`, `stale`), or
-//! what the session has seen. Each range closes that revision before it is read. The revision
-//! travels in the page token, so later pages, through any gateway, belong to the same snapshot.
-//! Keyspaces without history cannot do that: they serve one page of one range, or stale pages.
+//! A scan reads all of its ranges at one revision. That is a revision that shows their state at some moment
+//! during the scan (`linearizable_snapshot`), one that all have closed (`bounded`, `stale`), or the one that
+//! the session has seen. Each range closes the revision before it is read. The page token carries the
+//! revision, so later pages belong to the same snapshot, through any gateway. Keyspaces without history have
+//! no snapshots: they serve one page of one range, or stale pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,9 +32,9 @@ use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::session::Session;
 use crate::strong::surplus::Surplus;
 
-/// Ranges asked at the same time by one scan.
+/// Maximum number of ranges that one scan asks at a time.
 pub(crate) const RANGES_ASKED_MAX: usize = 64;
-/// Intervals of other keys that one snapshot may cover.
+/// Maximum number of additional key intervals that one snapshot may cover.
 const SNAPSHOT_INTERVALS_MAX: usize = 256;
 /// How long a stale scan waits for its ranges to agree on a recent revision.
 const STALE_AGREE_MAX: Duration = Duration::from_millis(200);
@@ -119,8 +118,8 @@ impl Gateway {
         .await
     }
 
-    /// The levels, the session and the revision of a read in pages, from the revision that its client names
-    /// and that of its token; zero: none.
+    /// The read plan, session and revision of a paginated read. `asked_at` comes from the request and
+    /// `token_at` from its page token; zero: none.
     pub(crate) fn paged_read(
         &self,
         keyspace: &KeyspaceView,
@@ -129,7 +128,7 @@ impl Gateway {
     ) -> Result<(ReadPlan, Session, Option<Revision>), GatewayError> {
         let at = Some(token_at.max(asked_at)).filter(|at| !at.is_none());
         let operation = at.map_or(Operation::Read, |_| Operation::Snapshot);
-        // A rung of the log has served the first page, and only the log has its snapshot.
+        // The log served the first page, and only the log has that snapshot, so drop the eventual rungs.
         let mut of_log = consistency
             .as_ref()
             .filter(|_| !token_at.is_none())
@@ -157,9 +156,9 @@ impl Gateway {
         }
         let token =
             PageToken::decode(Kind::Scan, self.cluster(), fingerprint, &request.page_token)?;
-        // A token is the client's word: it leads nowhere that the request itself does not.
+        // The token is untrusted input: it must not reach beyond the request's own bounds.
         let bounds = if whole.reverse {
-            // An empty end is none at all.
+            // An empty end means unbounded.
             let is_below = whole.end.is_empty() || token.key < whole.end;
             let is_within = !token.key.is_empty() && is_below;
             Bounds {
@@ -198,7 +197,7 @@ impl Gateway {
         limit: PageLimit,
     ) -> Result<Gathered, GatewayError> {
         let ranges = ranges_within(scan.keyspace, bounds);
-        // Neither reads one state in time.
+        // Stale and eventual scans do not need a snapshot.
         let stale = scan.level == ReadLevel::Stale || scan.is_eventual();
         if !scan.keeps_history() && !stale && (at.is_some() || resumes || ranges.len() > 1) {
             return Err(no_history(scan));
@@ -243,7 +242,7 @@ impl Gateway {
             .iter()
             .map(|range| scan.session.wanted(range.id).revision)
             .max();
-        // What a session has seen and the log has committed lately is not in the oldest state.
+        // The oldest revision may lack writes of the session that the log committed only recently.
         let oldest = if has_dots(scan, ranges) {
             newest
         } else {
@@ -254,7 +253,7 @@ impl Gateway {
             ReadLevel::Linearizable => Ok(newest),
             ReadLevel::Session => Ok(oldest),
             ReadLevel::Bounded(age) => {
-                // Each was fresh enough when asked; the ones asked first may not be any more.
+                // Each range was fresh enough when asked, but those asked first may no longer be.
                 let now = self.node().now();
                 let allowed = age.saturating_sub(self.node().clock_uncertainty());
                 if allowed.is_zero() {
@@ -331,13 +330,13 @@ impl Gateway {
             && self.node().catalog().cluster_version() >= LINEARIZABLE_SCANS_VERSION
     }
 
-    /// Asks all ranges what they have last, by the level.
+    /// Asks each range for the revision at which it would serve the scan's level.
     async fn ask_all(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<Vec<Revision>, GatewayError> {
-        // One key, of no interest: what counts is the revision at which it was read.
+        // The rows do not matter, only the revision at which they were read.
         let limit = PageLimit { rows: 1, bytes: 1 };
         let nothing = Bounds {
             start: Bytes::new(),
@@ -355,7 +354,7 @@ impl Gateway {
             .await
     }
 
-    /// Whether all ranges close a revision soon.
+    /// Whether all ranges close a revision within `STALE_AGREE_MAX`.
     async fn agree(&self, scan: &Scan<'_>, ranges: &[&RangeView], at: Revision) -> bool {
         let limit = PageLimit { rows: 1, bytes: 1 };
         let nothing = Bounds {
@@ -382,7 +381,7 @@ impl Gateway {
             .is_ok()
     }
 
-    /// Range after range, until the page is full.
+    /// Reads the ranges one after another until the page is full.
     async fn gather_in_turn(
         &self,
         scan: &Scan<'_>,
@@ -414,7 +413,7 @@ impl Gateway {
         Ok(gathered)
     }
 
-    /// Buckets side by side, merged by key.
+    /// Reads the buckets concurrently and merges their rows by key.
     async fn gather_merged(
         &self,
         scan: &Scan<'_>,
@@ -553,7 +552,7 @@ pub(crate) fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> 
     ranges
 }
 
-/// What a scan asks for: its prefix and its interval, where both are given what lies in both.
+/// The bounds of a scan: the intersection of its prefix and its interval.
 pub(crate) fn bounds_of(
     [prefix, start, end]: [&Bytes; 3],
     keyspace: &KeyspaceView,
@@ -576,7 +575,7 @@ pub(crate) fn bounds_of(
     })
 }
 
-/// Of all that must be the same on every page; the sizes of pages may change.
+/// Hashes the parameters that must be the same on every page. The page size may change.
 fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
     Fingerprint::new(keyspace.id)
         .bytes(&request.prefix)
@@ -589,7 +588,7 @@ fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
         .finish()
 }
 
-/// One receipt of several ranges' ones.
+/// Merges the receipts of several ranges.
 pub(crate) fn joined(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
     let token = scan
         .session

@@ -1,9 +1,9 @@
-//! A request's session: what it has seen before, what a replica must have therefore, and the token
-//! that goes back.
+//! A request's session: the writes it has seen, the state that a replica therefore needs, and the token in
+//! the response.
 //!
-//! A token binds every level. The levels of the log wait until its state has what the session has
-//! seen in either store; `session` and eventual levels join views until these have it. Not here:
-//! the token's form (`session_token`), and the views (`quorate_eventual`).
+//! A token constrains every level. Levels that the log serves wait until the committed state has all that the
+//! session has seen in either store. `session` and eventual levels merge views until the result has it. The
+//! token's format is in `session_token`, and views are in `quorate_eventual`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,39 +31,39 @@ use crate::request::session_token::{
 use crate::routing::leader::Unserved;
 use crate::strong::read_point::{CATCH_UP_MAX, ReadRequirement, ReadSnapshot};
 
-/// The token with which a session begins: nothing seen yet.
+/// The token that starts a new session.
 const SESSION_BEGIN: &[u8] = &[0];
-/// Before a replica's log is looked at again.
+/// Polling interval while waiting for a replica's log.
 const COVER_PAUSE: Duration = Duration::from_millis(5);
 
-/// What an answer of a log's replica shows beside its revision.
+/// The data that a response from committed state reveals, besides its revision.
 #[derive(Clone, Copy)]
 pub(crate) enum Saw<'a> {
-    /// That a write was committed.
+    /// Only that a write was committed.
     Nothing,
-    /// One key, of which the log knows these dots.
+    /// One key, for which the log has these dots.
     Key(&'a Dots),
-    /// Values whose dots the revision stands for: a write elsewhere cannot tell what it replaces
-    /// before it has caught up.
+    /// Values whose dots are represented only by the revision. A write on another replica cannot tell which
+    /// values it replaces until that replica has caught up.
     Values,
 }
 
-/// What a request's session has seen before, if it belongs to one.
+/// The session state of a request, which may belong to no session.
 #[derive(Clone)]
 pub(crate) struct Session {
     binding: Binding,
     token: Option<SessionToken>,
     unproven: Unproven,
-    /// As the client sent it.
+    /// The token as the client sent it.
     sealed: Bytes,
-    /// Whether less than what was seen is better than an error.
+    /// Whether the client prefers state older than the session to an error.
     best_available: bool,
-    /// Whether the log's state shows writes that it did not name itself.
+    /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
 }
 
 impl Session {
-    /// Of a request that carries no token.
+    /// The session of a request without a token.
     pub(crate) fn none(binding: Binding) -> Session {
         Session {
             binding,
@@ -103,10 +103,10 @@ impl Session {
         })
     }
 
-    /// On the wire, with these rungs.
+    /// The protobuf consistency field for this session with `rungs`.
     pub(crate) fn consistency(&self, rungs: Vec<v1::Rung>) -> v1::Consistency {
         v1::Consistency {
-            // Done before.
+            // Any fence has already been executed.
             fence: false,
             rungs,
             session_token: self.sealed.clone(),
@@ -114,7 +114,7 @@ impl Session {
         }
     }
 
-    /// One level, of a session that begins with this request.
+    /// The consistency field for a read at `level` that starts a new session.
     pub(crate) fn anew(&self, level: ReadLevel) -> v1::Consistency {
         v1::Consistency {
             rungs: vec![consistency::read_rung_to_wire(level)],
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    /// Whether there is one.
+    /// Whether the request belongs to a session.
     pub(crate) fn is_some(&self) -> bool {
         self.token.is_some()
     }
@@ -134,19 +134,19 @@ impl Session {
         named.any(|(id, _)| id == range) || self.is_inferred(range)
     }
 
-    /// Whether some of what it wants of a range may have been seen in an unrelated one.
+    /// Whether part of its requirement for a range may come from an unrelated range.
     fn is_inferred(&self, range: RangeId) -> bool {
         let token = self.token.as_ref();
         self.has_unproven(range) || token.is_some_and(|token| token.is_at_floor(range))
     }
 
-    /// Whether it wants dots of a range that no write may replace, see [`Unproven`].
+    /// Whether it requires dots of a range that no write may replace; see [`Unproven`].
     pub(crate) fn has_unproven(&self, range: RangeId) -> bool {
         self.unproven.contains_key(&range)
     }
 
-    /// Its token, once the logs of ranges have committed as of these revisions all that it has seen
-    /// of them.
+    /// Its token after each range has committed, by the given revision, all writes that the session has seen
+    /// there.
     pub(crate) fn settled(&self, ranges: impl Iterator<Item = (RangeId, Revision)>) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
@@ -158,7 +158,7 @@ impl Session {
         token.encode(self.binding)
     }
 
-    /// What a replica of a range must have; nothing if there is no session.
+    /// The state that a replica of a range must have; empty if there is no session.
     pub(crate) fn wanted(&self, range: RangeId) -> Seen {
         let mut wanted = self.proven(range);
         if let Some(unproven) = self.unproven.get(&range) {
@@ -167,18 +167,18 @@ impl Session {
         wanted
     }
 
-    /// The part of it that is known to belong to the range.
+    /// The part of that state that is known to belong to the range.
     pub(crate) fn proven(&self, range: RangeId) -> Seen {
         let token = self.token.as_ref();
         token.map_or_else(Seen::default, |token| token.wanted(range))
     }
 
-    /// What a read at a level asks of a replica of the log.
+    /// The requirement on committed state for a read at `level`.
     pub(crate) fn want(&self, level: ReadLevel, range: RangeId) -> ReadRequirement {
         ReadRequirement::Level(level, self.wanted(range).revision)
     }
 
-    /// The same, of views.
+    /// The requirement on the eventual store's views.
     pub(crate) fn wanted_of_views(&self, range: RangeId, deadline: Instant) -> Wanted {
         Wanted {
             dots: self.wanted(range).all(),
@@ -186,7 +186,7 @@ impl Session {
         }
     }
 
-    /// What a write of views is to follow.
+    /// The writes that an eventual write must causally follow.
     pub(crate) fn seen_before(&self, range: RangeId) -> SeenBefore {
         let seen = self.wanted(range);
         SeenBefore {
@@ -195,17 +195,17 @@ impl Session {
         }
     }
 
-    /// How long a replica is given to catch up.
+    /// The deadline for a replica to catch up.
     fn patience(&self, deadline: Instant) -> Instant {
         let now = Instant::now();
         let left = deadline.saturating_duration_since(now);
-        // What is left after that must do for the answer.
+        // With `best_available`, leave time to serve the read anyway.
         let given = if self.best_available { left / 2 } else { left };
         now + given.min(CATCH_UP_MAX)
     }
 
-    /// The token after something was seen of a replica's log; empty if there is no session. To be
-    /// asked for after the replica was read.
+    /// The token after an access to a replica's committed state; empty if there is no session. Call it after
+    /// reading the replica.
     pub(crate) fn after_log(&self, group: &Group, revision: Revision, saw: Saw<'_>) -> Bytes {
         let seen = match saw {
             Saw::Nothing => Seen::default(),
@@ -215,8 +215,8 @@ impl Session {
                 ..Seen::default()
             },
         };
-        // What a transaction over several ranges has written is as old as its decision, and its name is
-        // that of a later entry.
+        // A write of a cross-range transaction has the revision of the decision, but the dot of a later
+        // entry.
         let newest = match saw {
             Saw::Values if self.is_mixed => group.last_committed(),
             _ => Revision::ZERO,
@@ -228,8 +228,8 @@ impl Session {
         self.after(group.range_id(), &seen, Some(group))
     }
 
-    /// The token after something was seen of a range; empty if there is no session. `group`: the
-    /// replica here, if there is one.
+    /// The token after the session has seen `seen` in a range; empty if there is no session. `group` is the
+    /// local replica, if any.
     pub(crate) fn after(&self, range: RangeId, seen: &Seen, group: Option<&Group>) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
@@ -239,20 +239,20 @@ impl Session {
         let dots = token.wanted(range).dots;
         if let Some(group) = group.filter(|_| dots.intervals() > RANGE_INTERVALS_KEPT) {
             let left = group.uncommitted(None, &dots);
-            // Read afterwards: as of it, the log has committed the others.
+            // Read the revision afterwards, so that it covers all dots that are dropped.
             token.forget(range, left, group.last_committed());
         }
         token.encode(self.binding)
     }
 
-    /// The token that has seen all that these have; empty if there is no session.
+    /// Merges `tokens` into this session's token; empty if there is no session.
     pub(crate) fn joined<'a>(&self, tokens: impl Iterator<Item = &'a Bytes>) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
         };
         let mut token = token.clone();
         for sealed in tokens.filter(|sealed| !sealed.is_empty()) {
-            // Ours or a peer's of this cluster, a moment ago; one that cannot be read adds nothing.
+            // This node or a peer has just issued these. One that cannot be decoded is skipped.
             if let Ok(other) = SessionToken::decode(self.binding, sealed) {
                 token.join(&other);
             }
@@ -261,7 +261,7 @@ impl Session {
     }
 }
 
-/// What is missing, in words.
+/// Describes missing writes, for a receipt or an error.
 pub(crate) fn in_words(missing: &Dots) -> String {
     if missing.is_empty() {
         String::new()
@@ -308,13 +308,13 @@ impl Gateway {
         }
     }
 
-    /// What tokens of a keyspace are bound to.
+    /// The cluster and keyspace identity that the keyspace's tokens are bound to.
     pub(crate) fn binding(&self, keyspace: &KeyspaceView) -> Binding {
         (self.cluster(), KeyspaceTag::of(&identity_of(keyspace)))
     }
 
-    /// As `read_point`, with at least what a session has seen in either store: of one key, or of the
-    /// range.
+    /// Like `stand`, but also waits for the writes that the session has seen in either store, for `key` or
+    /// for the whole range.
     pub(crate) async fn stand_in_session(
         &self,
         group: &Arc<Group>,
@@ -350,9 +350,8 @@ impl Gateway {
         }
     }
 
-    /// Waits until the log, as far as it is applied here, has committed what a session has seen of a
-    /// key, or of the range. Returns what it has not, in words, where the best that is there will
-    /// do.
+    /// Waits until the locally applied log has the writes that the session has seen, for `key` or for the
+    /// whole range. With `best_available`, returns a description of the missing writes instead of failing.
     pub(crate) async fn cover(
         &self,
         group: &Group,
@@ -368,7 +367,7 @@ impl Gateway {
         }
         let until = session.patience(deadline);
         if let Some(key) = key {
-            // Else it would be absorbed a little later. What this cannot do, time may.
+            // A fence speeds up absorption. If it fails, regular absorption may still be in time.
             let key = Bytes::copy_from_slice(key);
             if let Err(error) = self.eventual().fence(range, &key, until).await {
                 tracing::debug!(%range, %error, "a session's writes were not fenced");
@@ -393,7 +392,7 @@ impl Gateway {
     }
 }
 
-/// Whether the level promises something beside the session, which must be kept all the same.
+/// Whether the level has a guarantee beyond the session's, which `best_available` must not weaken.
 fn needs_more(want: ReadRequirement) -> bool {
     !matches!(
         want,
@@ -401,7 +400,7 @@ fn needs_more(want: ReadRequirement) -> bool {
     )
 }
 
-/// One level and a session, on the wire.
+/// The protobuf consistency field for one level and a session.
 pub(crate) fn consistency_of(level: ReadLevel, session: &Session) -> v1::Consistency {
     session.consistency(vec![consistency::read_rung_to_wire(level)])
 }

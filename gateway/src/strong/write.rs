@@ -1,5 +1,5 @@
-//! Writes of one key: put, delete, compare-and-set; and what all writes share, from the name to the
-//! receipt. The log decides; nothing here looks at a key to decide on it.
+//! Single-key writes (put, delete, compare-and-set) and the steps that all writes share, from the request ID
+//! to the receipt. Conditions are evaluated when the log entry is applied, never here.
 
 use std::sync::Arc;
 
@@ -34,15 +34,15 @@ use crate::routing::attempt::Prefer;
 use crate::routing::leader::{Errand, Unserved};
 use crate::strong::session::{Saw, Session};
 
-/// What a write needs besides its operation.
+/// The parameters of a write other than its operation.
 pub(crate) struct Write<'a> {
     pub(crate) range: &'a RangeView,
     pub(crate) key: Bytes,
     pub(crate) name: WriteName,
     pub(crate) session: Session,
-    /// Whether it looks at what is committed, which must have what the session has seen.
+    /// Whether it reads committed state, which must then include the writes that the session has seen.
     pub(crate) looks: bool,
-    /// Leases that it names.
+    /// The leases that it refers to.
     pub(crate) leases: Vec<LeaseId>,
     pub(crate) context: Context,
 }
@@ -59,19 +59,19 @@ impl Write<'_> {
         handle(self.range.id, &self.name)
     }
 
-    /// The name on the wire: the same on every attempt.
+    /// The protobuf request ID, which is the same on every attempt.
     pub(crate) fn request_id(&self) -> Option<v1::RequestId> {
         wire_name(&self.name)
     }
 
-    /// What a peer is asked for: the one level that writes have, and the session.
+    /// The consistency field for a peer: the default level, and the session.
     pub(crate) fn consistency(&self) -> Option<v1::Consistency> {
         self.session
             .is_some()
             .then(|| self.session.consistency(Vec::new()))
     }
 
-    /// An operation under the write's name, and by its author.
+    /// Wraps an operation in a command with the write's request ID, author and digest.
     pub(crate) fn command(&self, operation: command::Operation) -> Command {
         Command {
             author: self.context.author.0,
@@ -81,8 +81,8 @@ impl Write<'_> {
     }
 }
 
-/// Refuses a value in the place of a counter, a set or a map: their parts could not be read any more.
-/// Keys that Quorate itself keeps beside them are plain.
+/// Rejects a put to a counter, set or map, which would make its parts unreadable. Quorate's own reserved keys
+/// in such keyspaces hold plain values.
 pub(crate) fn takes_puts(key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     if !options.conflict.is_typed() || key.starts_with(RESERVED_PREFIX.as_bytes()) {
         return Ok(());
@@ -96,7 +96,7 @@ pub(crate) fn takes_puts(key: &[u8], options: &KeyspaceOptions) -> Result<(), Ga
 }
 
 impl Gateway {
-    /// The name of a write: its client's, or one of ours.
+    /// The client's request ID, or a new one if it sent none.
     pub(crate) fn name_of(&self, id: Option<&v1::RequestId>) -> Result<WriteName, GatewayError> {
         Ok(match validate::request_id(id, self.node().now())? {
             Some((id, first_tried)) => WriteName {
@@ -108,7 +108,7 @@ impl Gateway {
         })
     }
 
-    /// Checks the level of a write, and limits its time to what the level gives it.
+    /// Validates the level of a write, and shortens its deadline to the level's budget.
     pub(crate) fn write_context(
         keyspace: &KeyspaceView,
         operation: Operation,
@@ -147,7 +147,7 @@ impl Gateway {
         })
     }
 
-    /// Has the range's log decide a write, wherever its leader is.
+    /// Proposes a write to the range's log through its leader, which may be local or remote.
     pub(crate) async fn decide<T: Answer>(
         &self,
         write: &Write<'_>,
@@ -185,7 +185,7 @@ impl Gateway {
             }
             let proposed = match proposed {
                 Some(proposed) => proposed,
-                // Boxed: the rarer way should not make every write's future larger.
+                // Boxed, so that this rare path does not enlarge every write's future.
                 None => Box::pin(self.propose_checked(&group, command(), until)).await?,
             };
             let committed = self.committed(write, &group, proposed, spent);
@@ -194,7 +194,7 @@ impl Gateway {
                 answer(committed)
             });
             answered.map_err(|error| match error {
-                // It is committed; only what the answer was to show is gone.
+                // The write is committed, but the data for its response is no longer on this node.
                 GatewayError::RangeMoved { .. } => Unserved::Unknown,
                 error => Unserved::Refused(error),
             })
@@ -202,7 +202,7 @@ impl Gateway {
         self.route(&errand, here, request).await
     }
 
-    /// None of a prefix: it is the keyspace's own quota.
+    /// The error for the exhausted quota of `prefix`, or of the keyspace if that is `None`.
     fn quota_exceeded(&self, range: RangeId, prefix: Option<&PrefixFull>) -> GatewayError {
         let catalog = self.node().catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
@@ -220,8 +220,8 @@ impl Gateway {
         }
     }
 
-    /// Why a range never does a write, as its client is told; `leases`: those that it names. None: it
-    /// may come again.
+    /// The client's error for a range's final rejection of a write that refers to `leases`. `None` for the
+    /// other rejections, which the caller handles.
     pub(crate) fn refused(
         &self,
         refusal: &ApplyRefusal,
@@ -393,11 +393,11 @@ impl Gateway {
         self.decide(&write, operation, answer, resend).await
     }
 
-    /// Removes one key, or a step of a prefix.
+    /// Deletes one key, or runs one step of a prefix deletion.
     ///
     /// # Errors
     ///
-    /// `COMPARE_FAILED` where `if_revision` is another one; else see [`GatewayError`].
+    /// `COMPARE_FAILED` if `if_revision` does not match; else see [`GatewayError`].
     pub(crate) async fn delete(
         &self,
         mut request: v1::DeleteRequest,
@@ -451,11 +451,11 @@ impl Gateway {
         self.decide(&write, operation, answer, resend).await
     }
 
-    /// Writes one key if its present state is the expected one.
+    /// Writes one key if its current state is the expected one.
     ///
     /// # Errors
     ///
-    /// See [`GatewayError`]. A condition that does not hold is no error here.
+    /// See [`GatewayError`]. A failed condition is not an error here.
     pub(crate) async fn compare_and_set(
         &self,
         request: v1::CompareAndSetRequest,
@@ -518,7 +518,7 @@ impl Gateway {
     }
 }
 
-/// The rungs of a write that has a name of the eventual store; `None`: the log alone takes it.
+/// The plan of a write that the eventual store may serve; `None`: only the log serves it.
 fn eventual_plan(
     keyspace: &KeyspaceView,
     consistency: Option<&v1::Consistency>,
@@ -596,7 +596,7 @@ fn deleted(
         ApplyOutcome::Remembered {
             succeeded: false, ..
         } if !expected.is_none() => {
-            // What was there then is not remembered: what is there now must do.
+            // The revision at the time of the first attempt is not remembered, so report the current one.
             let current = committed.group.table().get(key).map_err(stored)?;
             let current = current.map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });

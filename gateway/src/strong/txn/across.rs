@@ -1,13 +1,14 @@
-//! Transactions over several ranges of a keyspace. The range of the last key decides, in one entry of
-//! its log; before that the others have reserved their keys, and afterwards they do their parts.
+//! Transactions over several ranges of a keyspace, using two-phase commit. The range of the last key is the
+//! home range, and commits the decision in one log entry. The other ranges reserve their keys before that,
+//! and apply their parts afterwards.
 //!
-//! The gateway beside the leader of that range drives it. A client is answered once it is decided:
-//! what is left to do then is done by whoever leads the ranges, also where this node is gone
+//! The gateway on the home range's leader coordinates. It responds to the client once the decision is
+//! committed. The leaders of the ranges complete the remaining work, even if this node fails
 //! (`background::transactions`).
 //!
-//! Reservations are made side by side. Where one meets another transaction's, all are lifted, and
-//! made again one after the other in the order of keys, each waiting for its turn: so nobody waits in
-//! a circle.
+//! Keys are first reserved concurrently. On a conflict with another transaction, all reservations are
+//! released and then made again one range at a time, in key order, waiting in a queue at each. This prevents
+//! deadlocks.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -40,18 +41,18 @@ use crate::routing::leader::{Unserved, decides};
 use crate::strong::operations::Prepared as Asked;
 use crate::strong::write::Write;
 
-/// How long a first attempt may last. Each later one lasts twice as long.
+/// Maximum duration of the first attempt. It doubles with each retry, up to `ATTEMPT_MAX`.
 const ATTEMPT_MIN: Duration = Duration::from_secs(2);
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
-/// Ranges that are asked at the same time.
+/// Maximum number of ranges that are asked at a time.
 const STEPS_MAX: usize = 16;
-/// How long a gateway tries to have parts done, before it leaves them to others.
+/// Maximum time that a gateway tries to finish the parts, before it leaves them to the ranges' leaders.
 const FINISH_MAX: Duration = Duration::from_secs(2);
 
-/// What a transaction does in one range.
+/// The part of a transaction that concerns one range.
 pub(super) struct Part<'a> {
     pub(super) range: &'a RangeView,
-    /// One of its keys there.
+    /// One of the transaction's keys in that range.
     key: Bytes,
     transaction: Transaction,
 }
@@ -80,14 +81,14 @@ pub(super) fn parts<'a>(keyspace: &'a KeyspaceView, ready: &Ready) -> Vec<Part<'
     parts.into_values().collect()
 }
 
-/// A transaction on its way.
+/// A cross-range transaction in flight.
 pub(super) struct Across<'a> {
     pub(super) keyspace: &'a KeyspaceView,
     pub(super) write: &'a Write<'a>,
     pub(super) ready: &'a Ready,
-    /// Of its last range.
+    /// The part of the last range, which decides.
     pub(super) home: &'a Part<'a>,
-    /// Of all others.
+    /// The parts of all other ranges.
     pub(super) others: &'a [Part<'a>],
 }
 
@@ -96,7 +97,7 @@ impl Across<'_> {
         self.keyspace.options.mode == Mode::Mixed
     }
 
-    /// What a session has seen of the other ranges.
+    /// The session tokens that record `revision` for the other ranges.
     fn tokens(&self, revision: Revision) -> Vec<Bytes> {
         let seen = Seen {
             revision,
@@ -108,14 +109,14 @@ impl Across<'_> {
     }
 }
 
-/// Why no decision could be asked for.
+/// Why the prepare phase failed.
 enum Missed {
     /// Another transaction has one of the keys, or the attempt took too long.
     Again,
     Failed(GatewayError),
 }
 
-/// What the home's log has made of an attempt.
+/// The outcome of an attempt in the home range's log.
 struct Decision {
     proposed: Proposed,
     prepared: Vec<Prepared>,
@@ -153,7 +154,7 @@ impl Gateway {
             let _permit = group.admit_write(context.arrived, context.deadline).await;
             let attempt = self.new_attempt(tries);
             let _driven = self.attempts().drive(attempt);
-            // The first one is fast where nobody is in the way, the others take their turns.
+            // The first attempt is fast if there is no conflict. Later ones queue for their keys.
             match self.try_across(group, across, attempt, tries).await {
                 Ok(Some(decision)) => break decision,
                 Ok(None) => tries += 1,
@@ -199,8 +200,8 @@ impl Gateway {
         complete(response, ran).map_err(Unserved::Refused)
     }
 
-    /// What a session has seen of the other ranges of a mixed keyspace once their parts are done. Their
-    /// eventual stores know what was written by the entries that did it, which come after the decision.
+    /// The session tokens for the other ranges of a mixed keyspace, once their parts are applied. Their
+    /// eventual stores identify the writes by the entries that applied them, which follow the decision.
     async fn tokens_of_mixed(
         &self,
         across: &Across<'_>,
@@ -215,13 +216,13 @@ impl Gateway {
             let newest = Some(session.anew(ReadLevel::Linearizable));
             Box::pin(self.get_of(across, one, newest, 0))
         });
-        // It is done; only what its session has seen cannot be told now.
+        // The transaction is committed, but its session token cannot be built now.
         let got = try_join_all(gets).await.map_err(|_| Unserved::Unknown)?;
         let receipts = got.into_iter().filter_map(|got| got.receipt);
         Ok(receipts.map(|receipt| receipt.session_token).collect())
     }
 
-    /// Reads the key of an operation, wherever it lies.
+    /// Reads the key of an operation, from any range.
     async fn get_of(
         &self,
         across: &Across<'_>,
@@ -242,7 +243,7 @@ impl Gateway {
         self.get(get, context).await
     }
 
-    /// One attempt. None: another one may do it.
+    /// Makes one attempt. `None`: retry.
     async fn try_across(
         &self,
         group: &Group,
@@ -284,7 +285,7 @@ impl Gateway {
             Box::pin(self.try_checked(group, command, (&lists, Some(attempt)), deadline)).await
         };
         let proposed = match proposed {
-            // It may be decided still: then its parts must be there.
+            // The decision may still commit, so the reservations must stay.
             Err(Unserved::Unknown) if !is_planted(Bug::LiftUndecided) => {
                 return Err(Unserved::Unknown);
             }
@@ -309,7 +310,7 @@ impl Gateway {
         Ok(Some(Decision { proposed, prepared }))
     }
 
-    /// Has all other ranges reserve their keys.
+    /// The prepare phase: all other ranges reserve their keys.
     async fn prepare_all(
         &self,
         across: &Across<'_>,
@@ -343,7 +344,7 @@ impl Gateway {
                         .take_step_since(part.range, &step, began, deadline)
                         .await
                     {
-                        // It keeps what it has, and waits for its turn.
+                        // The transaction keeps its other reservations, and waits for its turn.
                         Ok(Answer::Reserved(_)) if queues && Instant::now() < deadline => {}
                         taken => return taken,
                     }
@@ -374,8 +375,8 @@ impl Gateway {
         Ok(prepared)
     }
 
-    /// A range refuses its part. Before the client hears that nothing was done, the name is closed: an
-    /// earlier copy of the request may still be under way.
+    /// Handles a range's rejection of its part. The request ID is closed before the client is told that
+    /// nothing was applied, because an earlier copy of the request may still be in flight.
     async fn give_up(
         &self,
         group: &Group,
@@ -384,7 +385,7 @@ impl Gateway {
     ) -> Result<Option<Decision>, Unserved> {
         if !error.reason().is_some_and(decides) {
             return Err(match error {
-                // Whoever has sent it on comes again, and finds the ranges that have the keys now.
+                // The forwarding gateway retries, and finds the successor ranges.
                 GatewayError::RangeEnded { .. } if across.write.context.forwarded.is_some() => {
                     Unserved::NotNow(GatewayError::TimedOut)
                 }
@@ -411,7 +412,7 @@ impl Gateway {
         }
     }
 
-    /// Has the other ranges do their parts, or lift them, while the client goes on.
+    /// Applies or releases the other ranges' parts in the background.
     fn finish_aside(
         &self,
         others: &[Part<'_>],
@@ -429,8 +430,8 @@ impl Gateway {
         });
     }
 
-    /// Has the ranges of these keys do their parts of an attempt; none decided: lift them. Says whether
-    /// all have.
+    /// Makes the ranges of `keys` apply their parts of an attempt, or release them if `decided` is `None`.
+    /// Returns whether all succeeded.
     pub(crate) async fn finish(
         &self,
         keys: &[Bytes],
@@ -457,8 +458,8 @@ impl Gateway {
         are_done
     }
 
-    /// What the operations of a transaction found that was decided before: a home remembers no more
-    /// than its revision, so history tells it.
+    /// Reconstructs from history the results of a transaction that was decided earlier, since the home range
+    /// remembers only its revision.
     async fn remembered_across(
         &self,
         across: &Across<'_>,
@@ -494,7 +495,7 @@ impl Gateway {
                     result.error = Some(error.into());
                 }
                 Err(GatewayError::RevisionCollected { .. }) => {}
-                // It is done; only what it found cannot be told now.
+                // The transaction is committed, but its results cannot be read now.
                 Err(_) => return Err(Unserved::Unknown),
             }
             if is_write {
@@ -503,14 +504,14 @@ impl Gateway {
             budget.fit(std::slice::from_mut(&mut result));
             results.push(result);
         }
-        // It is done; a later attempt can tell what it found.
+        // The transaction is committed; a retry can return its results.
         let load = budget.check_load(Effect::Unknown);
         load.map(|()| results).map_err(|_| Unserved::Unknown)
     }
 }
 
-/// Charges what a range has found. Fails if a list that may still run has too many results: nothing is
-/// decided yet, so the transaction is refused without effect.
+/// Charges a range's results to the budgets. Fails if the results of a list that may still run are too large.
+/// Nothing is decided yet, so the transaction is rejected without effect.
 fn fit_prepared(prepared: &mut Prepared, budgets: &mut Budgets) -> Result<(), GatewayError> {
     if !prepared.holds {
         prepared.then.clear();
@@ -526,7 +527,7 @@ fn fit_prepared(prepared: &mut Prepared, budgets: &mut Budgets) -> Result<(), Ga
     Ok(())
 }
 
-/// What the operations that ran have found, in the order of the request.
+/// The results of the operations that ran, in request order.
 fn results(
     across: &Across<'_>,
     ran: &[Asked],
@@ -551,7 +552,7 @@ fn results(
         }
         if let Some(entry) = &mut result.entry {
             entry.key = operation.user_key();
-            // Put by the same list.
+            // The same list wrote this version.
             if entry.revision == 0 {
                 entry.revision = revision.0;
             }
@@ -561,7 +562,7 @@ fn results(
     results.collect()
 }
 
-/// The transaction as a peer is sent it.
+/// Builds the request for forwarding the transaction to a peer.
 pub(super) fn resend(request: &v1::TxnRequest, write: &Write<'_>) -> Request {
     Request::Txn(v1::TxnRequest {
         consistency: write.consistency(),

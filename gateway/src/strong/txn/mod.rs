@@ -1,5 +1,5 @@
-//! Transactions: compare, then one of two lists of operations, atomically. Where all keys lie in one
-//! range it is one entry of that range's log; where they lie in several, see `across`.
+//! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
+//! one range, a transaction is one entry of that range's log. Otherwise see `across`.
 
 mod across;
 pub(crate) mod step;
@@ -31,7 +31,7 @@ use crate::routing::leader::Errand;
 use crate::strong::operations::{Attach, Prepared, results, take_puts};
 use crate::strong::write::{Committed, Write};
 
-/// A transaction with its keys as they are stored.
+/// A transaction with encoded keys.
 struct Ready {
     compare: Vec<v1::Compare>,
     then: Vec<Prepared>,
@@ -43,8 +43,8 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `RANGES_SPANNED` where not all nodes know of those over several ranges; else see [`GatewayError`]. A
-    /// compare that fails is no error.
+    /// `RANGES_SPANNED` if the keys span ranges and not all nodes support that; else see [`GatewayError`]. A
+    /// failed compare is not an error.
     pub(crate) async fn txn(
         &self,
         request: v1::TxnRequest,
@@ -142,7 +142,7 @@ impl Gateway {
 }
 
 impl Ready {
-    /// The ranges of all keys, in their order.
+    /// The ranges of all keys, in key order.
     fn ranges<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<&'a RangeView> {
         let compared = self.compare.iter().map(|compare| &compare.key);
         let operated = self.then.iter().chain(&self.otherwise).map(|one| &one.key);

@@ -1,5 +1,6 @@
-//! The steps of transactions and linearizable reads over several ranges, and of unique indexes, each taken by
-//! the leader of one range, here or on another node. All can be taken again: who has lost an answer asks once more.
+//! The steps of cross-range transactions, cross-range linearizable reads and unique indexes. Each step runs
+//! on one range, normally on its leader, which may be local or remote. All steps are idempotent, so the
+//! caller resends one whose response is lost.
 
 use std::time::Duration;
 
@@ -28,19 +29,19 @@ use crate::routing::attempt::{self, Policy, Prefer};
 use crate::routing::leader::Unserved;
 use crate::strong::linearizable_snapshot::mark_here;
 
-/// How long one answer is waited for: a step whose answer is lost is taken again.
+/// Maximum time to wait for one response before the step is resent.
 const ANSWER_MAX: Duration = Duration::from_millis(1_500);
-/// How long a reservation waits for a scan's pause of writes. The transaction then lifts its other
-/// reservations and starts again, because the scan may be waiting for them.
+/// Maximum time that a reservation waits for a scan's write pause. The transaction then releases its other
+/// reservations and restarts, because the scan may be waiting for them.
 const PAUSE_WAIT_MAX: Duration = Duration::from_millis(5);
 
 impl Gateway {
-    /// Has the leader of a range take a step.
+    /// Runs a step on the leader of a range.
     ///
     /// # Errors
     ///
-    /// `RangeEnded`: others have the keys. Else why it was refused for good, or who could not be
-    /// reached; the step may have been taken then.
+    /// `RangeEnded`: the range was split or merged. Otherwise a final rejection, or a failure to reach the
+    /// leader, in which case the step may have run.
     pub(crate) async fn take_step(
         &self,
         range: &RangeView,
@@ -89,7 +90,7 @@ impl Gateway {
         Err(why.unwrap_or(GatewayError::TimedOut))
     }
 
-    /// The same for the range that has a key now, if there is one.
+    /// Like `take_step`, on the range that currently has `key`.
     pub(crate) async fn take_step_at(
         &self,
         key: &[u8],
@@ -170,7 +171,7 @@ impl Gateway {
         }
     }
 
-    /// What another node's gateway asks of a range that is led here.
+    /// Serves a step that another node's gateway sent to this node.
     pub(crate) async fn step_for_peer(
         &self,
         range: RangeId,
@@ -258,7 +259,7 @@ impl Gateway {
             Step::Ask(attempt) => {
                 let asked = Attempt::from(&attempt);
                 let mut verdict = group.verdict(asked, deadline).await?;
-                // Who drove it has lost this range, or is gone: nobody will have it decided any more.
+                // Its coordinator has lost the leadership or failed, so it will never be decided: abort it.
                 if verdict == Decided::Open && !self.attempts().is_driven(asked) {
                     let given_up = Finish {
                         attempt: Some(attempt),
@@ -361,7 +362,7 @@ fn all_found(results: &[TxnResult]) -> Vec<v1::OperationResult> {
     results.iter().map(found).collect()
 }
 
-/// As it travels: with the key as it is stored.
+/// Converts a result to protobuf, keeping the encoded key.
 fn found(result: &TxnResult) -> v1::OperationResult {
     let entry = result.version.clone();
     v1::OperationResult {
