@@ -1,7 +1,7 @@
-//! Waiting until all primaries hold what a session or a context names, and, beside a log, that has
-//! committed it on each of them.
+//! Waits until all primaries hold the writes of a session token or a causal context. In a mixed keyspace,
+//! each primary's log must also have committed them.
 //!
-//! Nothing is moved here: spreading, hints, repair and absorption do that by themselves.
+//! This module only waits. Replication, hinted handoff, repair and absorption move the data.
 
 use std::time::Duration;
 
@@ -23,24 +23,24 @@ use crate::request::session_token::Seen;
 use crate::request::validate;
 use crate::strong::session::{Session, in_words};
 
-/// Replicas that are asked at the same time.
+/// Maximum number of replicas that are asked at a time.
 const ASKED_MAX: usize = 64;
-/// A replica is given this long before it says what it lacks.
+/// Maximum time that a replica waits before it reports the writes it lacks.
 const HERE_MAX: Duration = Duration::from_millis(500);
-/// Before a replica looks again at what it has.
+/// Interval at which a replica rechecks its state.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// Before a replica that could not say is asked again.
+/// Pause before a replica that did not confirm is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(50);
 
-/// What is waited for, of one range.
+/// The awaited writes of one range.
 struct Named<'a> {
     range: &'a RangeView,
     seen: Seen,
-    /// The encoded key, of a context.
+    /// The encoded key, if a context is awaited.
     key: Option<Bytes>,
 }
 
-/// The whole request.
+/// The awaited writes of all ranges.
 struct Awaited<'a> {
     keyspace: &'a KeyspaceView,
     session: Session,
@@ -48,11 +48,11 @@ struct Awaited<'a> {
 }
 
 impl Gateway {
-    /// Waits until all primaries hold what is named.
+    /// Waits until all primaries hold the writes of the request's token or context.
     ///
     /// # Errors
     ///
-    /// `NOT_CONVERGED`, which says who lacks what; a token or context that cannot be used.
+    /// `NOT_CONVERGED`, which lists the missing writes by primary; an invalid token or context.
     pub(crate) async fn await_converged(
         &self,
         request: v1::AwaitConvergedRequest,
@@ -106,7 +106,7 @@ impl Gateway {
         Ok(self.converged(&awaited, &ranges, &nodes))
     }
 
-    /// What a request names.
+    /// Decodes the request's token or context.
     fn awaited<'a>(
         &self,
         keyspace: &'a KeyspaceView,
@@ -175,7 +175,7 @@ impl Gateway {
         replicas.sort_unstable();
         replicas.dedup();
         let revision = ranges.iter().map(|(_, revision)| revision.0).max();
-        // Without a log there is no revision that would say what the dots do.
+        // Without a log, there is no revision that could replace the dots.
         let token = match awaited.keyspace.options.mode {
             Mode::Strong | Mode::Mixed => awaited.session.settled(ranges.iter().copied()),
             Mode::Eventual => awaited.session.settled(std::iter::empty()),
@@ -191,8 +191,7 @@ impl Gateway {
         }
     }
 
-    /// Asks one primary until it holds what is named. Returns as of which revision its log says
-    /// so.
+    /// Polls one primary until it holds the awaited writes. Returns its log's revision at that point.
     async fn ask_until(
         &self,
         awaited: &Awaited<'_>,
@@ -249,7 +248,7 @@ impl Gateway {
         }
     }
 
-    /// Waits until this node holds what is named of its ranges.
+    /// Waits until the local replicas hold the awaited writes.
     async fn all_here<'a>(
         &self,
         awaited: &Awaited<'_>,
@@ -289,7 +288,7 @@ impl Gateway {
         }
     }
 
-    /// What this node lacks of a range, in words, and as of which revision of its log.
+    /// Describes the writes of a range that this node lacks, and returns its log's revision.
     fn lacks(
         &self,
         keyspace: &KeyspaceView,

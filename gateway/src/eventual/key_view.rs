@@ -1,7 +1,7 @@
-//! What clients are told of a key of both stores: its values, what they come to, and its context;
-//! what they say to have seen; and fences, which bring what is seen in one store to the other.
+//! The client's view of a key in either store: its values, their resolved result and its causal context. Also
+//! decodes the contexts that clients send, and runs fences, which commit eventual writes to the log.
 //!
-//! Not here: who is asked (`read`, `eventual`), and what a value means (`quorate_types::causal`).
+//! `read` and `eventual` choose the replicas, and `quorate_types::causal` evaluates values.
 
 use bytes::Bytes;
 use prost::Message;
@@ -26,26 +26,26 @@ use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, identity_of, range_of};
 use crate::strong::write::Write;
 
-/// What clients are told of a key.
+/// A key as it is returned to clients.
 #[derive(Default)]
 pub(crate) struct KeyView {
     pub(crate) entry: Option<v1::KeyValue>,
     pub(crate) siblings: Vec<v1::KeyValue>,
-    /// Live values beside the first.
+    /// The number of live values besides the first.
     pub(crate) beside: usize,
     pub(crate) typed: Option<v1::TypedValue>,
     pub(crate) context: Bytes,
-    /// What the context says, of a key as the log has committed it.
+    /// The dots of the context, if the key was read from committed state.
     pub(crate) seen: Option<Dots>,
 }
 
 impl KeyView {
-    /// What its reader sends back with its next write.
+    /// The causal context, which the reader sends back with its next write.
     pub(crate) fn context(self) -> Bytes {
         self.context
     }
 
-    /// As a row of a scan, which has room for one value.
+    /// Converts it to a scan row, which holds only one value.
     pub(crate) fn row(self) -> v1::KeyValue {
         let value = self.typed.as_ref().map(typed::row_value);
         let row = self.entry.unwrap_or_default();
@@ -73,7 +73,7 @@ impl KeyView {
         self
     }
 
-    /// As the answer of a get.
+    /// Converts it to the response of a get.
     ///
     /// # Errors
     ///
@@ -97,8 +97,8 @@ impl KeyView {
 }
 
 impl Gateway {
-    /// Whether the log has not committed yet what was read of a key. Where this node is no replica
-    /// of the range it cannot tell.
+    /// Whether `state` differs from the key's committed state. A node without a replica of the range cannot
+    /// tell, and reports any live value as tentative.
     pub(crate) fn is_tentative(
         &self,
         place: &KeyRef<'_>,
@@ -113,12 +113,12 @@ impl Gateway {
         Ok(differs.unwrap_or(state.live().len() > 0))
     }
 
-    /// Does what a request's fence asks for, if it has one.
+    /// Runs the request's fence, if it has one.
     ///
     /// # Errors
     ///
-    /// A fence where there is none to be had, or that is not committed in time: without an effect
-    /// but that the log may know more.
+    /// The mode or level does not allow a fence, or the fence was not committed in time. The only possible
+    /// effect is that the log has absorbed more writes.
     pub(crate) async fn fence(
         &self,
         keyspace: &KeyspaceView,
@@ -144,7 +144,7 @@ impl Gateway {
         let fenced = self.eventual().fence(range.id, &key, context.deadline);
         match fenced.await {
             Ok(_) => Ok(()),
-            // Whatever was committed of it, the request itself was not begun.
+            // Even if the fence was committed, the request itself has not started.
             Err(EventualError::NotCommitted { range, .. }) => {
                 let unmet = EventualError::TooFewAnswers {
                     range,
@@ -157,8 +157,8 @@ impl Gateway {
         }
     }
 
-    /// The dots that the client of a strong write says to have seen, as its entry carries them:
-    /// in its context, or else in its session.
+    /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
+    /// causal context, or else from its session.
     pub(crate) fn seen_of(
         &self,
         keyspace: &KeyspaceView,
@@ -171,7 +171,7 @@ impl Gateway {
             let wanted = write.session.proven(write.range.id);
             let mut seen = wanted.dots;
             if is_mixed {
-                // So that what the session had not seen is counted.
+                // Include the revision, so that replaced values that the session had not seen can be counted.
                 seen.insert_all(Actor::LOG, &Intervals::up_to(wanted.revision.0));
             }
             return Ok(if seen.is_empty() {
@@ -194,12 +194,12 @@ impl Gateway {
             return Ok(Dots::new().to_bytes());
         }
         let seen = Seen(sealed.clone()).open(&binding);
-        // What the log has committed is replaced anyway; of that too it is counted what was not seen.
+        // Committed values are replaced anyway, but those that the client had not seen are counted.
         Ok(seen.map_err(EventualError::from)?.to_bytes())
     }
 
-    /// A key of a mixed keyspace as the log has committed it: its values, and the context that its
-    /// reader sends back with its next write, in either store.
+    /// The committed state of a key in a mixed keyspace: its values, and the context that the reader sends
+    /// back with its next write to either store.
     pub(crate) fn committed_key(
         &self,
         place: &KeyRef<'_>,
@@ -244,7 +244,7 @@ impl Gateway {
         })
     }
 
-    /// What clients are told of a version of a key.
+    /// The client's view of a version of a key.
     pub(crate) fn shown_version(
         &self,
         place: &KeyRef<'_>,
@@ -253,7 +253,7 @@ impl Gateway {
         self.shown_version_at(place, version, self.node().now())
     }
 
-    /// The same for readers at another time.
+    /// Like `shown_version`, evaluated at the time `now`.
     pub(crate) fn shown_version_at(
         &self,
         place: &KeyRef<'_>,
@@ -275,14 +275,14 @@ impl Gateway {
             .map_err(crate::request::errors::range::stored)?;
         let state = KeyState::of(live, Dots::new());
         let mut shown = self.shown_at(place, &state, now)?;
-        // All stand in one version, and compare by its revision.
+        // All values are stored in one version, so compares use that version's revision.
         for value in shown.entry.iter_mut().chain(&mut shown.siblings) {
             value.revision = revision;
         }
         Ok(shown)
     }
 
-    /// What clients are told of a key, but for its context.
+    /// The client's view of a key, without its context.
     pub(crate) fn shown(
         &self,
         place: &KeyRef<'_>,

@@ -1,5 +1,5 @@
-//! Ladders of writes at nodes that do not hold the range: who climbs them, and what a client that
-//! says nothing replaces. Not here: the climbing (`quorate_eventual`).
+//! Write ladders on nodes without a replica of the range: which node runs the ladder, and which values a
+//! write without a context replaces. `quorate_eventual` runs the rungs.
 
 use bytes::Bytes;
 use quorate_eventual::{ReadRequest, Wanted};
@@ -13,7 +13,7 @@ use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 
-/// What a node that does not hold a key has found out about it.
+/// The state of a key, as discovered by a node without a replica.
 pub(crate) struct Found {
     /// The dots that a write replaces.
     pub(crate) dots: Dots,
@@ -22,9 +22,9 @@ pub(crate) struct Found {
 }
 
 impl Gateway {
-    /// Whether this node climbs a ladder itself though it does not hold the range: a holder that
-    /// was cut off a moment ago would take the whole deadline with it, and what it has done with
-    /// the write could not be told. Changes of typed keys need what a holder knows.
+    /// Whether this node runs a ladder itself although it has no replica of the range. Forwarding to a
+    /// replica that has just become unreachable would use up the deadline and leave the outcome unknown.
+    /// Updates of typed keys are still forwarded, because they need a replica's state.
     pub(crate) fn climbs_here(&self, write: &EventualWrite<'_>, context: &Context) -> bool {
         let is_plain = match write.update {
             Update::Put(_) | Update::Delete => true,
@@ -37,8 +37,8 @@ impl Gateway {
         };
         let is_holder = write.place.range.replicas.contains(&self.node_id());
         let is_ladder = !write.plan.strong.is_empty();
-        // Names that stand for others tell what a holder must know, not what was seen. Asked last:
-        // it copies what the session has seen.
+        // Coarse dots only tell which writes a replica needs, not which were seen. Checked last, because it
+        // copies the session's dots.
         let is_told = || !write.session.seen_before(write.place.range.id).is_coarse;
         is_plain
             && is_ladder
@@ -48,9 +48,9 @@ impl Gateway {
             && is_told()
     }
 
-    /// What a ladder's write replaces whose client did not say what it had seen, at a node that
-    /// does not hold the key: what the log has committed, and what a holder shows, as far as both
-    /// can be heard within half of the first budget.
+    /// Finds the values that a ladder's write without a context replaces, on a node without a replica. It
+    /// reads the committed state and one replica's view, and uses the responses that arrive within half of
+    /// the first rung's budget.
     pub(crate) async fn look_around(
         &self,
         write: &EventualWrite<'_>,

@@ -1,5 +1,5 @@
-//! The eventual store's requests: which node coordinates, what its answer means for the client,
-//! and contexts in their sealed form. Holding, spreading and joining are `quorate_eventual`'s.
+//! Requests to the eventual store: chooses the coordinator, builds the client's response, and encodes and
+//! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
 pub(crate) mod converge;
 pub(crate) mod key_view;
@@ -40,20 +40,20 @@ use crate::routing::coordinator::{Again, after_lost};
 use crate::strong::session::{Session, in_words};
 use crate::{metrics, planted_bugs};
 
-/// Before a range that has begun in another one's place is asked again.
+/// Pause before a write is retried on a successor range.
 const HEIR_PAUSE: Duration = Duration::from_millis(5);
-/// Operations of one batch that are in work at once.
+/// Maximum number of operations of one batch that run at a time.
 const BATCH_OPERATIONS_SERVED_MAX: usize = 64;
-/// A batch has room for the names of so many operations.
+/// The number of sequence numbers that are reserved for the operations of one batch.
 const BATCH_NAMES: u64 = 1 << 16;
-/// What tells the names of a batch's operations from those that its client gives itself.
+/// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
 const BATCH_CLIENT: u64 = 0xba7c_4000_0000_0000;
 
-/// A read of views.
+/// The parameters of a read of the eventual store.
 pub(crate) struct Views<'a> {
-    /// What the receipt names.
+    /// The level that the receipt reports.
     pub(crate) level: ReadLevel,
-    /// How many.
+    /// How many replicas' views are merged.
     pub(crate) copies: Copies,
     pub(crate) session: &'a Session,
 }
@@ -64,19 +64,19 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) session: Session,
     pub(crate) plan: &'a EventualPlan,
     pub(crate) update: Update,
-    /// Sealed, if the client sent one.
+    /// The encoded causal context, if the client sent one.
     pub(crate) context: Option<&'a Bytes>,
-    /// Microseconds; zero: none.
+    /// The TTL in microseconds; zero: none.
     pub(crate) ttl: u64,
     pub(crate) name: WriteName,
-    /// The client has named it, and so wants it made once or to hear that nobody knows.
+    /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
     pub(crate) once: bool,
 }
 
-/// What the client asked, for the node that coordinates instead.
+/// A request and its consistency field, kept for forwarding to another coordinator.
 type Asked<R> = (Option<v1::Consistency>, R);
 
-/// What a write came to, with what clients are told of it.
+/// The result of an eventual write.
 pub(crate) struct EventualWritten {
     pub(crate) dot: String,
     pub(crate) state: KeyState,
@@ -85,8 +85,8 @@ pub(crate) struct EventualWritten {
     pub(crate) receipt: v1::Receipt,
 }
 
-/// What a session has seen once a write is answered. A change of a typed key is answered by what
-/// the key has come to.
+/// The writes that a session has seen once a write returns. An update of a typed key returns the key's
+/// resulting value, so it also counts as a read.
 fn seen_by_writer(update: &Update, done: &WriteDone) -> SessionSeen {
     let mut seen = SessionSeen {
         revision: done.committed.unwrap_or(Revision::ZERO),
@@ -129,8 +129,8 @@ impl Gateway {
         source?.shown
     }
 
-    /// Why a range did not serve a read. Where it has ended meanwhile, others have its keys, and the
-    /// request goes on there.
+    /// Converts a read error. If the range has ended meanwhile, returns `RangeEnded`, so that the request is
+    /// retried on its successors.
     pub(crate) fn or_ended(&self, error: EventualError, range: RangeId) -> GatewayError {
         let is_final = matches!(
             error,
@@ -148,7 +148,7 @@ impl Gateway {
         }
     }
 
-    /// Whether a range has ended, here or as others say.
+    /// Whether a range has ended, according to the local replica or the catalog.
     fn has_ended(&self, range: RangeId) -> bool {
         let group = self.node().group(range);
         group.is_some_and(|group| group.has_ended()) || self.node().catalog().has_ended(range)
@@ -204,8 +204,8 @@ impl Gateway {
         answer: impl FnOnce(EventualWritten) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let place = &write.place;
-        // Another coordinator would give it another dot, which nobody who has seen the first one
-        // replaces.
+        // Another coordinator would assign another dot, and a client that has seen only the first dot would
+        // not replace that copy.
         let again = if write.update.is_repeatable() && !write.once {
             Again::WhenLost
         } else {
@@ -264,8 +264,8 @@ impl Gateway {
         answer(self.written(&write, &done, shown, context)?)
     }
 
-    /// Holds a write back while this node's disk is behind. One of a `mixed` keyspace that the log may
-    /// take is held there.
+    /// Applies backpressure while this node's disk is behind. A write of a `mixed` keyspace with a
+    /// linearizable rung is throttled by the log instead.
     async fn hold_eventual_writer(
         &self,
         request: &WriteRequest,
@@ -279,14 +279,14 @@ impl Gateway {
         held.map_err(|full| GatewayError::memory_full(full.limit_bytes))
     }
 
-    /// Writes, and again where the range ends meanwhile: this node knows under which name it has taken
-    /// the write in, and no other one does.
+    /// Writes, and retries if the range is split or merged meanwhile. The retry must happen here, because
+    /// only this node knows which dot it gave the write.
     pub(crate) async fn write_through_splits(
         &self,
         mut request: WriteRequest,
         context: &Context,
     ) -> Result<WriteDone, EventualError> {
-        // Of an attempt that a range may have taken in before it ended.
+        // The error of an attempt that a range may have accepted before it ended.
         let mut lost: Option<EventualError> = None;
         loop {
             let error = match self.eventual().write(&request).await {
@@ -296,10 +296,10 @@ impl Gateway {
             let catalog = self.node().catalog();
             let found = catalog.range(request.range);
             let lineage = found.map(|(_, range)| &range.lineage);
-            // It has begun in another one's place, and is not open here yet.
+            // The range is a successor that is not open on this node yet.
             let begins = matches!(error, EventualError::Filling(_))
                 && lineage.is_some_and(|lineage| !lineage.parents.is_empty());
-            // Its table ends a moment before this node goes by that.
+            // A range's table ends shortly before this node's routing reflects that.
             let ends = matches!(error, EventualError::NoRange(_))
                 && lineage.is_some_and(|lineage| lineage.is_changing());
             let goes_on = begins || ends || self.has_ended(request.range);
@@ -484,7 +484,7 @@ impl Gateway {
             consistency::write_plan(&keyspace.name, mode, Operation::Write, consistency.as_ref())?;
         let plan = match plan {
             WritePlan::Eventual(plan) => plan,
-            // A name is needed all the same: the log decides on deltas.
+            // The write still needs a dot, because the log commits it as a delta.
             WritePlan::Strong(budget) if mode == Mode::Mixed => EventualPlan {
                 strong: vec![budget],
                 rungs: Vec::new(),
@@ -525,7 +525,7 @@ impl Gateway {
         self.eventual_write(write, &context, resend, answer).await
     }
 
-    /// What a typed key has come to, where its coordinator knows.
+    /// The resulting value of a typed key, as far as its coordinator knows.
     pub(crate) fn typed_after(
         &self,
         keyspace: &KeyspaceView,
@@ -546,7 +546,7 @@ impl Gateway {
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
-        // A read changes nothing: what became of an earlier attempt is all one.
+        // A read has no effect, so lost attempts do not matter.
         let lost = AtomicBool::new(false);
         if let Some(got) = self
             .elsewhere(place.range, context, Again::WhenSlow, &lost, request)
@@ -603,7 +603,7 @@ impl Gateway {
         Ok(answer)
     }
 
-    /// The operations of a batch in the eventual store, each on its own.
+    /// Runs a batch in the eventual store, each operation independently.
     pub(crate) async fn eventual_batch(
         &self,
         keyspace: &KeyspaceView,
@@ -616,7 +616,7 @@ impl Gateway {
         let mut served = Vec::with_capacity(request.operations.len());
         for (place, operation) in request.operations.iter().enumerate() {
             let name = request.request_id.map(|id| v1::RequestId {
-                // Each operation is a write of its own, under a name of its own.
+                // Each operation is a separate write with its own request ID.
                 client: id.client ^ BATCH_CLIENT,
                 sequence: id
                     .sequence
@@ -740,7 +740,8 @@ impl Gateway {
                 };
                 let mut got: v1::GetResponse = self.one_of_many(Request::Get(get), context).await?;
                 if !got.siblings.is_empty() || got.typed.is_some() {
-                    // What is kept of a peer's response must not keep the rest of its buffer.
+                    // Copy the parts that are kept, so that they do not keep the peer's whole response in
+                    // memory.
                     (got.entry, got.receipt) = (got.entry.map(detached), got.receipt.map(detached));
                 }
                 let result = v1::OperationResult {

@@ -17,8 +17,7 @@ use crate::strong::range_page::{Bounds, MORE, PageLimit, Scan};
 use crate::strong::session::in_words;
 
 impl Gateway {
-    /// One page of one range in the eventual store. A page of nothing but deleted keys is not
-    /// shown: the next one is read.
+    /// Reads one page of one range in the eventual store. Pages with only deleted keys are skipped.
     pub(crate) async fn eventual_page(
         &self,
         scan: &Scan<'_>,
@@ -40,7 +39,7 @@ impl Gateway {
             for (key, state) in &done.rows {
                 entries.extend(self.eventual_row(scan, key, state)?);
             }
-            // Nodes that hold different keys come to more than each was asked for.
+            // Merging replicas with different keys can yield more rows than each was asked for.
             let more = done.resume.is_some() || entries.len() > limit.rows;
             entries.truncate(limit.rows);
             if entries.is_empty()
@@ -68,7 +67,8 @@ impl Gateway {
         }
     }
 
-    /// A row of a scan: the value that a get shows first. Of a counter, its sum; of other typed keys, the key alone.
+    /// A scan row: the first value that a get would return, a counter's sum, or, for other typed keys, only
+    /// the key.
     fn eventual_row(
         &self,
         scan: &Scan<'_>,
@@ -102,7 +102,7 @@ impl Gateway {
         Ok(row)
     }
 
-    /// What a page of views has delivered.
+    /// The receipt of a page from the eventual store.
     pub(crate) fn receipt_of_views(
         &self,
         scan: &Scan<'_>,

@@ -1,5 +1,5 @@
-//! Where the two stores meet: the eventual path's view of other nodes and of the catalog, made of
-//! what the Raft node has. Neither crate knows the other.
+//! Connects the two stores: implements the eventual store's traits for peers, placement and committed state
+//! on top of the Raft node. Neither crate depends on the other.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -28,10 +28,11 @@ use tokio::time::Instant;
 
 use crate::request::request_ids::unnamed;
 
-/// Starts a node's eventual path beside its Raft groups: same log, same engine, same connections.
+/// Starts a node's eventual store, which shares the log, engine and connections of its Raft groups.
 ///
 /// # Errors
-/// [`EventualError`] where what is stored cannot be read.
+///
+/// [`EventualError`] if the stored state cannot be read.
 pub async fn start_eventual(
     raft: &RaftNode,
     options: EventualOptions,
@@ -57,7 +58,7 @@ pub async fn start_eventual(
     Ok(eventual)
 }
 
-/// Peers by the connections of the Raft node.
+/// Reaches peers over the Raft node's connections.
 struct RaftPeers(RaftNode);
 
 #[tonic::async_trait]
@@ -113,7 +114,7 @@ impl Peers for RaftPeers {
         let catalog = self.0.catalog();
         let present = catalog.nodes().iter().filter(|node| !node.removed);
         let is_near = |node: &NodeId| {
-            // The lower end: values must not be removed early by a clock that may be ahead.
+            // Uses the offset's lower bound: a clock that may be ahead must not remove values early.
             let offset = self.0.peer_clock_offset(*node);
             let heard = self.0.peer_reachable(*node);
             *node == self.0.node_id() || heard && offset.is_some_and(|offset| !is_far(offset.lower))
@@ -129,10 +130,10 @@ impl Peers for RaftPeers {
     }
 }
 
-/// Before a replica that has no leader asks again.
+/// Pause before a replica without a leader retries its read barrier.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(5);
 
-/// What logs have committed, by this node's replicas of them.
+/// Reads committed state from this node's Raft replicas.
 struct RaftCommittedState(RaftNode);
 
 #[tonic::async_trait]
@@ -190,7 +191,7 @@ impl CommittedState for RaftCommittedState {
         }
         Some(match group.joined() {
             None => Ending::Split,
-            // While a parent is here, an heir is open only if it has begun from both.
+            // While a parent is still on this node, the successor is open only if it was built from both.
             Some((neighbour, heir)) if self.0.group(heir).is_some() => Ending::Joined(neighbour),
             Some(_) => Ending::Ahead,
         })
@@ -280,21 +281,21 @@ impl CommittedState for RaftCommittedState {
     }
 }
 
-/// What a catalog says, worked out once.
+/// The placements derived from one catalog, cached.
 #[derive(Default)]
 struct Known {
-    /// Which one. That a range has ended may be heard of before the catalog says it.
+    /// The source catalog. A node may learn that a range has ended before the catalog records it.
     catalog: Arc<CatalogView>,
     places: HashMap<RangeId, Arc<RangePlacement>>,
-    /// Of ranges that have ended, or wait for another one's end.
+    /// The placements of ranges that have ended, or that are waiting for another range to end.
     aside: HashMap<RangeId, Arc<RangePlacement>>,
-    /// Ranges held here that have taken the place of others, which are not forgotten yet.
+    /// Local successor ranges whose parents are still in the catalog.
     begun: Vec<RangeId>,
-    /// Those that are to be joined, and have no heir yet.
+    /// Ranges that are to be merged and have no successor yet.
     merging: Vec<RangeId>,
 }
 
-/// Placements by the Raft node's cached catalog.
+/// Derives placements from the Raft node's cached catalog.
 struct CatalogPlaces {
     raft: RaftNode,
     known: RwLock<Known>,
@@ -401,7 +402,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
             };
             let place = RangePlacement {
                 holders,
-                // One that has lost its disk since has to be filled.
+                // An initial member that has since lost its disk must be filled like a new replica.
                 founders: range.replicas.iter().copied().filter(founds).collect(),
                 comes: range.moves.current.map(|current| NodeId(current.to)),
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
@@ -431,7 +432,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
     known
 }
 
-/// How far a range is on its way to be joined, if it is.
+/// The progress of a range's merge, if it is being merged.
 fn merge_of(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
     let Some(merge) = &range.lineage.merge else {
         let parents = catalog.joins(*range.lineage.heirs.first()?)?;
@@ -454,7 +455,7 @@ fn merge_of(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
     })
 }
 
-/// The walk's nodes that do not hold the range, in its order; those that are being drained last.
+/// The nodes without a replica of the range, in ring order, with draining nodes last.
 fn stand_ins(catalog: &CatalogView, ring: &Ring, range: &RangeView) -> Vec<NodeId> {
     let primaries = &range.replicas;
     let replication = u8::try_from(primaries.len()).unwrap_or(u8::MAX);
@@ -465,7 +466,7 @@ fn stand_ins(catalog: &CatalogView, ring: &Ring, range: &RangeView) -> Vec<NodeI
     nodes
 }
 
-/// Answers peers as long as the eventual path is there.
+/// Serves peers' requests for as long as the eventual store exists.
 struct Answers(WeakEventualNode);
 
 impl EventualHandler for Answers {

@@ -1,16 +1,16 @@
-//! What the live writes of a key come to, as it travels: values, counters, sets and maps.
+//! Converts the resolved value of a key to protobuf: plain values, counters, sets and maps.
 //!
-//! Not here: changes of them (`quorate_proto::changes`).
+//! Updates of these types are in `quorate_proto::changes`.
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, typed_value};
 use quorate_types::causal::{Field, Reading, Shown};
 
-/// The plain values of a key, the one that reads show first.
+/// The plain values of a key, starting with the one that reads return.
 pub fn values(key: &Bytes, reading: &Reading) -> Vec<v1::KeyValue> {
     match reading {
         Reading::Siblings(shown) => shown.iter().map(|one| entry(key, one)).collect(),
-        // The losers stay live until a write that saw them; receipts count them.
+        // The losing values stay live until a write that has seen them replaces them. Receipts count them.
         Reading::Latest { shown, .. } => vec![entry(key, shown)],
         Reading::Absent | Reading::Counter(_) | Reading::Set(_) | Reading::Map(_) => Vec::new(),
     }
@@ -27,7 +27,7 @@ fn entry(key: &Bytes, shown: &Shown) -> v1::KeyValue {
     }
 }
 
-/// What a typed key comes to; `None`: it is no typed key, or absent.
+/// The value of a typed key; `None` if the key is plain or absent.
 pub fn value(reading: &Reading) -> Option<v1::TypedValue> {
     let value = match reading {
         Reading::Absent | Reading::Siblings(_) | Reading::Latest { .. } => return None,
@@ -42,8 +42,8 @@ pub fn value(reading: &Reading) -> Option<v1::TypedValue> {
     Some(v1::TypedValue { value: Some(value) })
 }
 
-/// What a row of a scan shows of a typed key: a counter's sum in decimal digits. Of a set or a map a get tells
-/// what is in it.
+/// The value of a typed key in a scan row: a counter's sum in decimal. It is empty for a set or a map, whose
+/// contents a get returns.
 pub fn row_value(typed: &v1::TypedValue) -> Bytes {
     match &typed.value {
         Some(typed_value::Value::Counter(sum)) => Bytes::from(sum.to_string()),
