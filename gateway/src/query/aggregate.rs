@@ -1,8 +1,8 @@
-//! Aggregates beside the data: a replica of each range reads its keys and tells only what they come to.
-//! Where the level allows it, that is a follower.
+//! Aggregation pushdown: a replica of each range reads its keys and returns only the aggregated groups. If
+//! the level allows it, that replica is a follower.
 //!
-//! A page is a bounded piece of work for some ranges side by side. Its token names the spans of keys that
-//! are still to be read, so ranges may split and move between pages.
+//! A page is a bounded amount of work on several ranges concurrently. Its token lists the key spans that
+//! remain to be read, so ranges may split and move between pages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,23 +35,23 @@ use crate::routing::leader::Unserved;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::scan::{bounds_of, joined, ranges_within};
 
-/// Ranges that work for one page.
+/// Maximum number of pieces in one page. A piece is a span of keys within one range.
 const PIECES_MAX: usize = 8;
-/// A replica answers after so long, after so many keys, or once its groups take so many bytes.
+/// A replica responds once it reaches this time, this number of keys, or this size of groups.
 const PIECE_TIME: Duration = Duration::from_millis(200);
 const PIECE_KEYS_MAX: usize = 200_000;
 const PIECE_MAX_BYTES: usize = 1 << 20;
-/// What it reads without a break; requests behind that wait.
+/// The amount that a replica reads without yielding to other requests.
 const STEP: PageLimit = PageLimit {
     rows: 256,
     bytes: 256 << 10,
 };
-/// Longest term that travels, bytes.
+/// Maximum size of a term in a response.
 const TERM_MAX_BYTES: usize = 4 << 10;
 /// Above this size, the expressions for a value are evaluated one at a time.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
-/// What is asked of each key.
+/// The expressions that are evaluated for each key.
 struct Question {
     group_by: Vec<Expression>,
     summarize: Vec<Expression>,
@@ -109,14 +109,14 @@ fn term_of(expression: &Expression, row: &Row<'_>) -> Result<Option<Term>, Gatew
     }
 }
 
-/// Keys that are alike.
+/// One group: the keys with equal `group_by` terms.
 struct Alike {
     terms: Vec<Option<Term>>,
     keys: u64,
     summaries: Vec<Summary>,
 }
 
-/// What some keys come to, by their terms.
+/// The groups of a set of keys, indexed by their terms.
 #[derive(Default)]
 struct Groups {
     all: BTreeMap<Vec<u8>, Alike>,
@@ -125,7 +125,7 @@ struct Groups {
 }
 
 impl Groups {
-    /// The group of these terms. 1 and 1.0 are not the same here: whoever asks may tell them apart.
+    /// The group with these terms. 1 and 1.0 are different groups, because the client may distinguish them.
     fn of(&mut self, terms: Vec<Option<Term>>, summaries: usize) -> &mut Alike {
         self.name.clear();
         for term in &terms {
@@ -197,7 +197,8 @@ impl Groups {
     }
 }
 
-/// The first pieces of some spans of encoded keys, each within one range, and the spans that are left then.
+/// Splits spans of encoded keys into pieces within one range each. Returns the first pieces and the remaining
+/// spans.
 fn pieces<'a>(
     scan: &Scan<'_>,
     (ranges, bounds): (&[&'a RangeView], &Bounds),
@@ -222,7 +223,7 @@ fn pieces<'a>(
     (pieces, Vec::new())
 }
 
-/// The user's keys of a piece, which lies in one bucket.
+/// The user key bounds of a piece, which is within one bucket.
 fn bounds_of_piece(keyspace: &KeyspaceView, piece: &KeyInterval) -> Bounds {
     let (bucket, start) = piece
         .start
@@ -235,7 +236,7 @@ fn bounds_of_piece(keyspace: &KeyspaceView, piece: &KeyInterval) -> Bounds {
 }
 
 impl Gateway {
-    /// Says what some of the keys of a prefix or an interval come to.
+    /// Returns one page of the aggregate over a prefix or an interval.
     ///
     /// # Errors
     ///
@@ -291,7 +292,7 @@ impl Gateway {
         .await
     }
 
-    /// The encoded keys that are still to be read, and the snapshot of the pages before.
+    /// The encoded key spans that remain to be read, and the snapshot revision of the earlier pages.
     fn spans_left(
         &self,
         keyspace: &KeyspaceView,
@@ -310,7 +311,7 @@ impl Gateway {
         ))
     }
 
-    /// One page, and the spans that it leaves.
+    /// Computes one page, and returns it with the remaining spans.
     async fn side_by_side(
         &self,
         scan: &Scan<'_>,
@@ -349,7 +350,7 @@ impl Gateway {
         Ok((page, left))
     }
 
-    /// What the first keys within some bounds of one range come to. The token is the user's key to go on from.
+    /// Aggregates the first keys of one range within `bounds`. The token is the user key to resume from.
     async fn piece(
         &self,
         scan: &Scan<'_>,
@@ -393,7 +394,7 @@ impl Gateway {
         (range, mut bounds): (&RangeView, Bounds),
         mut at: Option<Revision>,
     ) -> Result<v1::AggregateResponse, GatewayError> {
-        // As if it were sent here: no row is to come from another replica of the log.
+        // Mark the request as forwarded, so that no committed row is read from another replica.
         let forwarded = Some(Forwarded {
             from: self.node_id(),
             range: range.id,
@@ -449,7 +450,7 @@ impl Gateway {
     }
 }
 
-/// Of all that must be the same on every page.
+/// Hashes the parameters that must be the same on every page.
 fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
     let fixed = v1::AggregateRequest {
         page_token: Bytes::new(),

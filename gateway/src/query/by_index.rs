@@ -1,5 +1,5 @@
-//! Keys by an index. Each range has the entries of its own keys, so all ranges that the request's keys lie
-//! in are asked, and their rows are merged by term and key. All pages are of one snapshot, as those of a scan.
+//! Index queries. Each range indexes its own keys, so a query asks all ranges within its key bounds and
+//! merges their rows by term and key. As in a scan, all pages come from one snapshot.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -27,13 +27,13 @@ use crate::strong::range_page::{PageLimit, Scan};
 use crate::strong::scan::{RANGES_ASKED_MAX, bounds_of, joined, ranges_within, row_bytes};
 use crate::strong::surplus::{Surplus, beyond_page};
 
-/// Ranges that one page asks again, after all have been asked once.
+/// Maximum number of follow-up fetches for one page, after every range was asked once.
 const ASKED_AGAIN_MAX: usize = 32;
 
-/// What one range has told, and is not in the page yet.
+/// The rows that one range has returned and that are not in the page yet.
 struct Source {
     rows: VecDeque<(IndexPlace, v1::KeyValue, v1::Term)>,
-    /// Where it goes on.
+    /// The position at which the range resumes.
     next: Option<IndexPlace>,
 }
 
@@ -52,7 +52,7 @@ impl Source {
         })
     }
 
-    /// Nothing that it may still bring lies before this.
+    /// A lower bound on the position of the range's remaining rows.
     fn head(&self) -> Option<IndexPlace> {
         let first = self.rows.front().map(|(place, ..)| place);
         first.or(self.next.as_ref()).cloned()
@@ -72,7 +72,7 @@ fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
 }
 
 impl Gateway {
-    /// Reads a page of the keys that an index has under some terms.
+    /// Reads a page of the keys that an index lists under the requested terms.
     ///
     /// # Errors
     ///
@@ -91,7 +91,7 @@ impl Gateway {
         self.query_of(keyspace, index, &request, context).await
     }
 
-    /// The same of an index in any state.
+    /// Like `query`, for an index in any state.
     pub(crate) async fn query_of(
         &self,
         keyspace: &KeyspaceView,
@@ -135,7 +135,8 @@ impl Gateway {
         .await
     }
 
-    /// Where a page begins, and the snapshot of those before it. Between gateways a token is the place alone.
+    /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
+    /// token is only the position.
     fn place_of(
         &self,
         request: &v1::QueryRequest,
@@ -155,7 +156,7 @@ impl Gateway {
         Ok((place, token.at))
     }
 
-    /// The rows of all ranges from a place on, and where to go on.
+    /// Merges the rows of all ranges from a position, and returns the position to resume from.
     async fn merged(
         &self,
         scan: &Scan<'_>,
@@ -217,7 +218,7 @@ impl Gateway {
     }
 }
 
-/// The index that a request names, if it can answer.
+/// The requested index, if it is ready for queries.
 fn ready_index<'a>(
     keyspace: &'a KeyspaceView,
     request: &v1::QueryRequest,
@@ -225,7 +226,7 @@ fn ready_index<'a>(
 ) -> Result<&'a IndexView, GatewayError> {
     let index = keyspace.index(&request.index);
     let building = || GatewayError::IndexBuilding(request.index.clone());
-    // The gateway that asks has judged its state; this replica has it, or not yet.
+    // The forwarding gateway has checked the index's state. This replica may not know the index yet.
     if context.forwarded.is_some() {
         return index
             .filter(|it| it.kept.id == request.index_id)
@@ -256,7 +257,7 @@ fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
     Ok(spans.collect::<Result<_, _>>()?)
 }
 
-/// Of all that must be the same on every page.
+/// Hashes the parameters that must be the same on every page.
 fn fingerprint_of(request: &v1::QueryRequest, keyspace: &KeyspaceView, index: &IndexView) -> u64 {
     let fixed = v1::QueryRequest {
         limit: 0,

@@ -1,7 +1,7 @@
-//! Questions about values, answered where the replicas are: keys by an index (`by_index`, and for one range
-//! `range_rows`), aggregates (`aggregate`), and whether a write may bring a term of a unique index (`unique`).
+//! Queries over values, executed on the replicas: index lookups (`by_index`, and `range_rows` for one range),
+//! aggregates (`aggregate`), and uniqueness checks for writes (`unique`).
 //!
-//! Levels and snapshots are those of scans (`strong::scan`).
+//! Levels and snapshots work as in scans (`strong::scan`).
 
 pub(crate) mod aggregate;
 pub(crate) mod by_index;
@@ -17,11 +17,12 @@ use crate::strong::range_page::Scan;
 use crate::strong::scan::no_history;
 
 impl Gateway {
-    /// The revision at which all ranges are read, where they do not choose it themselves, or have none.
+    /// The revision at which all ranges are read; `None` if the only range chooses it, or if there is no
+    /// snapshot.
     ///
     /// # Errors
     ///
-    /// The level promises a snapshot, and the keyspace has no history for one.
+    /// The level guarantees a snapshot, but the keyspace keeps no history.
     async fn revision_of_all(
         &self,
         scan: &Scan<'_>,
@@ -41,7 +42,7 @@ impl Gateway {
     }
 }
 
-/// The range that another gateway asks about.
+/// The target range, if the request was forwarded.
 fn forwarded_range<'a>(scan: &Scan<'a>) -> Result<Option<&'a RangeView>, GatewayError> {
     let Some(range) = scan.context.forwarded.map(|forwarded| forwarded.range) else {
         return Ok(None);

@@ -1,7 +1,7 @@
-//! The rows that an index has of one range: read here, or asked of a node that holds it.
+//! Reads the index rows of one range, locally or from a node that has a replica.
 //!
-//! An entry only says where to look. The key is read as the level reads it, and shown if one of its live
-//! values has the entry's term. So an index never names a value that a get at that level would not show.
+//! An index entry is only a pointer. The key is read at the requested level, and returned if one of its live
+//! values has the entry's term. An index therefore never returns a value that a get at that level would not.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,16 +31,16 @@ use crate::strong::read_point::ReadSnapshot;
 use crate::strong::scan::row_bytes;
 use crate::strong::session::Saw;
 
-/// Entries that are looked at without a break; requests behind them wait.
+/// Maximum number of entries that are processed without yielding to other requests.
 const STEP_ENTRIES: usize = 256;
-/// Steps of one answer beside those that bring rows. It may be empty after them.
+/// Maximum number of steps without rows in one response. The response may then be empty.
 const EMPTY_STEPS_MAX: usize = 16;
 
-/// What is asked of an index, in all ranges.
+/// An index lookup, which is the same for all ranges.
 pub(crate) struct Lookup<'a> {
     index: &'a IndexView,
     spans: Vec<TermSpan>,
-    /// The same as encoded terms, and as stored ones: the first, and the first behind.
+    /// The spans as encoded terms and as stored terms: inclusive start, exclusive end.
     encoded: Vec<(Bytes, Bytes)>,
     stored: Vec<(Bytes, Bytes)>,
     pub(super) bounds: Bounds,
@@ -67,7 +67,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The first place of interest at or behind one, and the stored term at which its span ends.
+    /// The first position at or after `from` that is within a span, and the stored term that ends that span.
     fn next_from(&self, from: IndexPlace) -> Option<(IndexPlace, Bytes)> {
         let (start, end) = self.stored.iter().find(|(_, end)| from.term < *end)?;
         let first = IndexPlace {
@@ -77,7 +77,8 @@ impl<'a> Lookup<'a> {
         Some((from.max(first), end.clone()))
     }
 
-    /// The row of an entry, if a value that is shown of its key has its term, and that term is asked for.
+    /// The row for an entry, if one of the key's visible values has the entry's term, and the query asks for
+    /// it.
     fn row(&self, stored_term: &Bytes, key: KeyView) -> Option<(v1::KeyValue, Term)> {
         let siblings = u32::try_from(key.beside).unwrap_or(u32::MAX);
         let others = key.siblings.into_iter().filter(|_| !self.first_values);
@@ -93,7 +94,7 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Bytes of a term in an answer.
+/// The size of a term in a response.
 pub(super) fn term_bytes(term: &v1::Term) -> usize {
     prost::Message::encoded_len(term)
 }
@@ -116,13 +117,13 @@ fn shorten_step(found: &mut IndexPage, states: &mut BTreeMap<Bytes, KeyState>) -
     true
 }
 
-/// The answer of one range, in the making. Its places have encoded keys.
+/// One range's response while it is being built. Its positions have encoded keys.
 struct Answering<'a> {
     scan: &'a Scan<'a>,
     lookup: &'a Lookup<'a>,
     range: &'a RangeView,
     keys: KeyInterval,
-    /// Where to go on, and the end of that span.
+    /// The position to resume from, and the end of its span.
     next: Option<(IndexPlace, Bytes)>,
     left: PageLimit,
     empty_steps: usize,
@@ -153,7 +154,7 @@ impl<'a> Answering<'a> {
         }
     }
 
-    /// What to ask of the index next; none: the answer is complete.
+    /// The next request to the index; `None`: the response is complete.
     fn request(&self, at: Option<Revision>) -> Option<IndexRequest> {
         let is_over = self.left.is_used_up() || self.empty_steps == EMPTY_STEPS_MAX;
         let (from, end_term) = self.next.clone().filter(|_| !is_over)?;
@@ -167,7 +168,7 @@ impl<'a> Answering<'a> {
         })
     }
 
-    /// Takes the rows of some entries, as long as there is room. `show` reads a key.
+    /// Adds the rows of some entries until the page is full. `show` reads a key.
     fn take(
         &mut self,
         (found, end_term): (IndexPage, Bytes),
@@ -204,11 +205,11 @@ impl<'a> Answering<'a> {
         Ok(())
     }
 
-    /// The answer. Its token is the place to go on from, with a user's key.
+    /// Completes the response. Its token is the position to resume from, with a user key.
     fn finish(mut self, at: Option<Revision>, receipt: v1::Receipt) -> v1::QueryResponse {
         let prefix_bytes = self.scan.keyspace.options.partitioning.prefix_bytes();
         if let Some((IndexPlace { mut term, key }, _)) = self.next {
-            // It may have come to a stop among the keys of other ranges.
+            // The lookup may have stopped at a key of another range.
             if key >= self.keys.end {
                 term = [&term[..], &[0]].concat().into();
             }
@@ -223,7 +224,7 @@ impl<'a> Answering<'a> {
 }
 
 impl Gateway {
-    /// Rows of one range from a place on: as of a revision, or else of one that the replica chooses.
+    /// Reads one range's rows from a position, at `at` or else at a revision that the replica chooses.
     pub(super) async fn range_rows(
         &self,
         scan: &Scan<'_>,
@@ -303,7 +304,8 @@ impl Gateway {
         Ok(answering.finish(at, receipt))
     }
 
-    /// Any of the replicas that are asked may name a key; what it holds is what they know of it together.
+    /// Reads rows from the eventual store. An entry on any of the queried replicas selects a key, whose value
+    /// is the merge of their states.
     async fn rows_of_views(
         &self,
         mut answering: Answering<'_>,

@@ -1,8 +1,8 @@
-//! Holds a write against the unique indexes of its keyspace, at the leader that proposes it.
+//! Checks a write against its keyspace's unique indexes, on the leader that proposes it.
 //!
-//! The leader shows the write's claims (`quorate_raft::Claim`), and asks the leaders of all ranges who else
-//! has these terms, or claims them. Where a key has one, the log refuses the write. Where another write
-//! claims one, this one steps back for a moment. Nothing is stored for it but the index itself.
+//! The leader publishes the write's claims (`quorate_raft::Claim`), and asks the leaders of all ranges
+//! whether other keys have or claim these terms. If a key has one, the log rejects the write. If another
+//! write claims one, this write backs off briefly. Nothing is stored except the index itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,17 +34,17 @@ use crate::request::errors::range::stored;
 use crate::routing::leader::Unserved;
 use crate::strong::scan::RANGES_ASKED_MAX;
 
-/// A writer that has met another one's claim waits for up to so long, and twice as long each further time.
+/// Maximum initial backoff after a conflict with another write's claim. It doubles with each retry.
 const STEP_BACK: Duration = Duration::from_millis(2);
 const STEP_BACK_DOUBLINGS_MAX: u32 = 7;
-/// Keys that a range names of one term. More than one have it only while an index is checked.
+/// Maximum number of keys that a range reports for one term. Duplicates exist only while an index is checked.
 const HOLDERS_MAX: usize = 4;
-/// Terms that are looked up without a break.
+/// The number of terms that are looked up without yielding.
 const STEP_CLAIMS: usize = 64;
-/// Most characters of a term in a refusal.
+/// Maximum number of characters of a term in an error message.
 const SHOWN_MAX_CHARACTERS: usize = 80;
 
-/// What each of a command's two lists leaves of the keys that it writes: a value, or none.
+/// For each of a command's two lists, the final value of each key that it writes; `None`: deleted.
 #[derive(Default)]
 pub(crate) struct Lists([BTreeMap<Bytes, Option<Bytes>>; 2]);
 
@@ -82,7 +82,7 @@ impl Lists {
         }
     }
 
-    /// The terms that the lists bring into unique indexes.
+    /// The terms that the lists add to unique indexes.
     fn wanted<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<Wanted<'a>> {
         let mut wanted = Vec::new();
         for (list, written) in self.0.iter().enumerate() {
@@ -120,7 +120,7 @@ fn claim(index: &IndexView, term: &Term, key: &Bytes) -> Claim {
     }
 }
 
-/// A term that one of the lists brings.
+/// A term that one of the lists adds.
 struct Wanted<'a> {
     list: usize,
     index: &'a IndexView,
@@ -128,7 +128,7 @@ struct Wanted<'a> {
     claim: Claim,
 }
 
-/// The beginning of a term, for people.
+/// Formats a term for a message, truncating it if it is long.
 pub(crate) fn shown(term: &Term) -> String {
     let whole = term.to_string();
     let mut shown: String = whole.chars().take(SHOWN_MAX_CHARACTERS).collect();
@@ -138,8 +138,8 @@ pub(crate) fn shown(term: &Term) -> String {
     shown
 }
 
-/// For each list why it is refused, if it is; none: another write is in the way. The other key is not named:
-/// the writer may have no right to know it.
+/// For each list, the reason to reject it, or an empty string. `None`: another write has a conflicting claim.
+/// The reason omits the other key, which the writer may not be permitted to see.
 fn verdict(lists: &Lists, wanted: &[Wanted<'_>], holders: &[Holder]) -> Option<[String; 2]> {
     let (mut refusals, mut is_contended) = ([String::new(), String::new()], [false; 2]);
     let mut refuse = |one: &Wanted<'_>, who: &str| {
@@ -166,13 +166,13 @@ fn verdict(lists: &Lists, wanted: &[Wanted<'_>], holders: &[Holder]) -> Option<[
     (!is_open(0) && !is_open(1)).then_some(refusals)
 }
 
-/// Whether the log wants a check that a write did not have.
+/// Whether the log rejected a write because it lacked a valid uniqueness check.
 pub(crate) fn is_unchecked(proposed: &Proposed) -> bool {
     proposed.applied.outcome == ApplyOutcome::Refused(ApplyRefusal::Unchecked)
 }
 
 impl Gateway {
-    /// Proposes a write of one range until the log has judged it with a check that holds.
+    /// Checks and proposes a single-range write, and retries until the log accepts the check as valid.
     pub(crate) async fn propose_checked(
         &self,
         group: &Group,
@@ -193,15 +193,15 @@ impl Gateway {
         Err(Unserved::NotNow(GatewayError::TimedOut))
     }
 
-    /// Waits for a time that other writers do not wait for.
+    /// Sleeps for a randomized exponential backoff.
     pub(crate) async fn step_back(&self, tries: u32, deadline: Instant) {
         let longest = self.node().time_for(STEP_BACK) * (1 << tries.min(STEP_BACK_DOUBLINGS_MAX));
         let pause = longest.mul_f64(self.node().random() as f64 / u64::MAX as f64);
         tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
     }
 
-    /// Checks and proposes once. None: it had no effect, and is to come again. A transaction over several
-    /// ranges has reserved its keys by now, and gives the lists of all of them.
+    /// Checks and proposes once. `None`: no effect; retry. A cross-range transaction has already reserved its
+    /// keys, and passes the lists of all its ranges.
     pub(crate) async fn try_checked(
         &self,
         group: &Group,
@@ -248,7 +248,8 @@ impl Gateway {
         Ok(Some(proposed?).filter(|proposed| !is_unchecked(proposed)))
     }
 
-    /// What all ranges of a keyspace answer; none: one has ended, and others have to be asked.
+    /// Collects the holders from all ranges of a keyspace. `None`: a range has ended, so its successors must
+    /// be asked.
     async fn holders(
         &self,
         keyspace: &KeyspaceView,
@@ -276,7 +277,8 @@ impl Gateway {
         Ok(Some(holders))
     }
 
-    /// Which other keys of a range that is led here have some terms, or may be about to.
+    /// On a range's leader, finds the other keys that have the given terms, or pending writes that claim
+    /// them.
     pub(crate) async fn holders_here(
         &self,
         group: &Group,
@@ -299,7 +301,7 @@ impl Gateway {
                 (Some((_, index)), Ok(Some(term))) => {
                     asked.push((number, index, claim(index, &term, &one.key), term));
                 }
-                // It was dropped.
+                // The index was dropped.
                 (None, _) if catalog.epoch() >= question.epoch => {}
                 _ => return Err(Unserved::NotNow(GatewayError::CatalogUnknown)),
             }
@@ -361,7 +363,7 @@ fn question(wanted: &[Wanted<'_>], attempt: Option<Attempt>, epoch: u64) -> Step
     })
 }
 
-/// The other keys of a range that have the term of a claim now.
+/// The other keys of a range that currently have the term of a claim.
 fn keys_with(
     group: &Group,
     index: &IndexView,
@@ -391,14 +393,14 @@ fn keys_with(
     Ok(keys)
 }
 
-/// The two guards that all ranges get, one after the other, for an index that is checked from an epoch on.
-/// A write that was checked under the first may have missed a put that needed no check yet; the second
-/// refuses it.
+/// The two guards that all ranges receive, in order, for an index that is enforced from `epoch` on. A write
+/// that was checked under the first may have missed a put that needed no check yet. The second guard rejects
+/// such a write.
 pub(crate) fn guards(epoch: u64) -> [u64; 2] {
     [epoch * 2, epoch * 2 + 1]
 }
 
-/// The epoch of the catalog that names all indexes which a guard is for.
+/// The epoch of the catalog that has all indexes that a guard covers.
 fn epoch_of(guard: u64) -> u64 {
     guard / 2
 }
