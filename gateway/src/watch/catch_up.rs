@@ -1,10 +1,8 @@
-//! Events from before the window of recent ones, read from a range's history in the order of its
-//! log.
+//! Reads events that are older than the window of recent events from a range's history, in log order.
 //!
-//! History is sorted by keys, so the earliest events behind a place are found by looking at all
-//! that came behind it. Such a read goes in steps, so that others come in between, and few are
-//! done at a time. What was found is kept for a while: others who watch the same keys, and the one
-//! who asked when it comes for more, find it there.
+//! History is sorted by key, so finding the earliest events after a position means scanning all changes since
+//! that position. Such a read yields between steps, and only a few run at a time. The results are cached, for
+//! the same watch's next page and for other watches of the same keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,22 +17,22 @@ use super::earliest::Earliest;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::stored;
 
-/// Reads of history for watches at the same time on one node.
+/// Maximum number of concurrent history reads for watches on one node.
 const READS_MAX: usize = 2;
-/// Keys looked at in one step of such a read.
+/// Maximum number of keys in one step of such a read.
 const STEP_KEYS_MAX: usize = 512;
-/// The event that makes keys and values of one read reach this is the last one of it.
+/// Maximum bytes of keys and values that one read returns, unless its only event is larger.
 const STRETCH_BYTES_MAX: usize = 4 << 20;
-/// Bytes of keys and values that are kept on one node.
+/// Maximum bytes of keys and values in one node's cache.
 const KEPT_BYTES_MAX: usize = 32 << 20;
-/// Reads that are kept on one node.
+/// Maximum number of reads in one node's cache.
 const KEPT_MAX: usize = 64;
 
-/// Reads of history, and what they have brought.
+/// Limits the history reads of a node, and caches their results.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     reads: Semaphore,
-    /// The one that was used last stands last.
+    /// An LRU cache; the most recently used entry is last.
     kept: Mutex<VecDeque<Arc<Stretch>>>,
 }
 
@@ -47,7 +45,7 @@ impl Default for CatchUp {
     }
 }
 
-/// All events of an interval between two places.
+/// All events of a key interval between two positions.
 #[derive(Debug)]
 struct Stretch {
     range: RangeId,
@@ -59,7 +57,7 @@ struct Stretch {
 }
 
 impl Stretch {
-    /// Whether it knows what comes next behind a place.
+    /// Whether it has the events that directly follow `from`.
     fn covers(&self, range: RangeId, interval: &KeyInterval, from: &EventPosition) -> bool {
         let reaches = |place: &EventPosition, other: &EventPosition| match place
             .revision
@@ -78,7 +76,7 @@ impl Stretch {
             && !reaches(from, &self.to)
     }
 
-    /// What a watch wants of it.
+    /// The events after `from` that a watch wants, and the position after them.
     fn page(&self, from: &EventPosition, wanted: Wanted<'_>) -> (Vec<Event>, EventPosition) {
         let passed = |event: &Event| !from.is_before(event.revision, &event.key);
         let first = self.events.partition_point(passed);
@@ -97,12 +95,12 @@ impl Stretch {
 }
 
 impl CatchUp {
-    /// The next events behind a place, of those up to `through`, and the place behind them. Reads
-    /// `events_max` at a time.
+    /// Returns the next events after `from`, up to `through`, and the position after them. A cache miss reads
+    /// up to `events_max` events from history.
     ///
     /// # Errors
     ///
-    /// [`GatewayError::EventsCollected`]; or what the table could not do.
+    /// [`GatewayError::EventsCollected`], or a storage error.
     pub(super) async fn read(
         &self,
         group: &Group,
@@ -117,7 +115,7 @@ impl CatchUp {
         }
         let turn = self.reads.acquire().await;
         let _turn = turn.map_err(|_| GatewayError::internal("reads of history are closed"))?;
-        // Somebody may have read it meanwhile.
+        // Another watch may have read it meanwhile.
         if let Some(stretch) = self.kept(range, interval, from) {
             return Ok(stretch.page(from, wanted));
         }

@@ -1,4 +1,4 @@
-//! The earliest events of many that come in any order: as many as fit. Plain code over values.
+//! Selects the earliest events, up to a limit, from events that arrive in any order. Pure logic.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ pub(super) struct Earliest {
     bytes: usize,
     events_max: usize,
     bytes_max: usize,
-    /// Events behind the last one held were left out.
+    /// Whether events after the last one held were dropped.
     is_cut: bool,
 }
 
 impl Earliest {
-    /// Room for so many events, and bytes of their keys and values, but for one event always.
+    /// Holds up to `events_max` events and `bytes_max` of keys and values, but always at least one event.
     pub(super) fn new(events_max: usize, bytes_max: usize) -> Earliest {
         Earliest {
             events: BTreeMap::new(),
@@ -38,7 +38,7 @@ impl Earliest {
         last.is_none_or(|((last, last_key), _)| (revision, key) < (*last, last_key.as_ref()))
     }
 
-    /// Holds an event, in the place of later ones if need be.
+    /// Adds an event, and evicts the latest ones if a limit is exceeded.
     pub(super) fn hold(&mut self, event: Event) {
         self.bytes += event.bytes();
         let place = (event.revision, event.key.clone());
@@ -56,8 +56,8 @@ impl Earliest {
         }
     }
 
-    /// The events in order, and the place behind them: behind `through`, up to which all were
-    /// offered, if none was left out.
+    /// Returns the events in order, and the position after them. If none was dropped, that is the position
+    /// after `through`, up to which all events were offered.
     pub(super) fn finish(self, through: Revision) -> (Vec<Event>, EventPosition) {
         let last = self.events.last_key_value().map(|(_, event)| event.place());
         let place = match last.filter(|_| self.is_cut) {
@@ -86,7 +86,7 @@ mod tests {
         events.iter().map(name).collect()
     }
 
-    /// All events, read in pages of that many, each page from all events in another order.
+    /// Reads all events in pages, offering them in a different order for each page.
     fn paged(all: &[Event], events_max: usize, bytes_max: usize) -> Vec<String> {
         let mut place = EventPosition::default();
         let mut read = Vec::new();

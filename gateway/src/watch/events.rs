@@ -1,4 +1,4 @@
-//! The events of one range behind a place, at a replica of this node: read, or waited for.
+//! Reads, or waits for, the events of one range after a position, on a local replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,58 +29,58 @@ use crate::request::errors::range::stored;
 use crate::request::key::KeyRef;
 use crate::request::response::key_value;
 
-/// Longest time that a peer may have this node wait for events.
+/// Maximum time that a peer may ask this node to wait for events.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long a replica is given to learn what "now" is.
+/// Maximum time for a replica to determine the current position.
 const NOW_MAX: Duration = Duration::from_secs(2);
-/// How often a replica that waits looks whether it still hears from a leader.
+/// Interval at which a waiting replica checks that it can still reach a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A place in a range that rests is brought up so often within the time that history is kept.
+/// How many times per history retention period the position of an idle range is advanced.
 const PLACES_PER_HISTORY: u32 = 4;
-/// So many subscribers of one range wait a little for more events, once there are some. Fewer would
-/// ask for less than a millisecond, and timers know nothing shorter.
+/// From this many subscribers of one range on, they wait briefly to batch events. With fewer, the wait would
+/// be under a millisecond, which is the timer's resolution.
 const GATHER_COMPANY_MIN: usize = 50;
-/// How long, for each of them.
+/// The batching delay per subscriber.
 const GATHER_TIME_EACH: Duration = Duration::from_micros(20);
-/// And at the most.
+/// Maximum batching delay.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(20);
-/// Full messages that one read of history brings.
+/// The number of full messages that one history read fetches.
 const STRETCH_MESSAGES: usize = 16;
-/// What an event may come to with the value that it replaced: the message has other fields.
+/// Maximum size of an event with its previous value. It leaves space for the message's other fields.
 const EVENT_BYTES_MAX: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
-/// What is asked of one range.
+/// A request for one range's events.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
-    /// User keys; an empty end: none.
+    /// The interval of user keys; an empty end means unbounded.
     pub(crate) start: Bytes,
     pub(crate) end: Bytes,
-    /// None: from now on.
+    /// The position to resume after; `None`: start from now.
     pub(crate) after: Option<EventPosition>,
     pub(crate) events_max: usize,
     pub(crate) bytes_max: usize,
     pub(crate) no_puts: bool,
     pub(crate) no_deletes: bool,
     pub(crate) previous: bool,
-    /// None: tentative events are not wanted.
+    /// `None`: tentative events are not requested.
     pub(crate) tentative: Option<TentativeAsked>,
     /// How long to wait for the first event.
     pub(crate) wait: Duration,
 }
 
-/// Events of one range, and the place behind them.
+/// Events of one range, and the position after them.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    /// Tentative ones first.
+    /// Tentative events come first.
     pub(crate) events: Vec<v1::WatchEvent>,
     pub(crate) place: EventPosition,
-    /// Where tentative events were asked for.
+    /// Set if tentative events were requested.
     pub(crate) tentative: Option<TentativeFound>,
-    /// The replica hears from no leader.
+    /// Whether the replica cannot reach a leader, or its disk is stalled.
     pub(crate) is_cut_off: bool,
 }
 
-/// A range and its keys that are read.
+/// A range, and the interval of its keys that is read.
 pub(super) struct Reading<'a> {
     pub(super) keyspace: &'a KeyspaceView,
     pub(super) range: &'a RangeView,
@@ -118,7 +118,7 @@ impl<'a> Reading<'a> {
 }
 
 impl Gateway {
-    /// What another node's gateway asks of a replica here.
+    /// Serves another gateway's request for events from a local replica.
     pub(crate) async fn events_for_peer(
         &self,
         range: RangeId,
@@ -171,7 +171,7 @@ impl Gateway {
             .await
     }
 
-    /// The next events at this node, if it has a replica.
+    /// The next events from the local replica, if there is one.
     pub(super) async fn watch_page_here(
         &self,
         (keyspace, range): (&KeyspaceView, &RangeView),
@@ -181,7 +181,8 @@ impl Gateway {
         if keyspace.options.mode == Mode::Eventual {
             return self.visible_here((keyspace, range), asked, until).await;
         }
-        // Whoever comes from before a restore may have seen what is gone. etcd's clients are told by its counter.
+        // A client that resumes from before a restore may have seen data that is gone. etcd clients detect
+        // that through the etcd revision.
         if let (Some(restore), Some(after)) = (&keyspace.restore, &asked.after)
             && after.whole() < restore.ended
             && keyspace.options.api == Api::Quorate
@@ -198,7 +199,7 @@ impl Gateway {
             .await
     }
 
-    /// The next events at a replica of this node; none if none came until then.
+    /// The next events from a local replica; an empty page if none arrive by `until`.
     async fn events_here(
         &self,
         group: &Arc<Group>,
@@ -207,7 +208,7 @@ impl Gateway {
         until: Instant,
     ) -> Result<Page, GatewayError> {
         let reading = Reading::new(keyspace, range, asked);
-        // Before anything else: what is committed or visible from here on is in the windows.
+        // Subscribe first, so that the windows retain everything that is committed or visible from now on.
         let subscriber = group.subscribe();
         let mut reader = self.visible_reader(range.id, asked)?;
         let mut applied = group.watch_applied();
@@ -230,11 +231,11 @@ impl Gateway {
                 tokio::task::yield_now().await;
                 continue;
             }
-            // All that it had is told, and others have what comes.
+            // All of the range's events have been delivered, and its successors have the later ones.
             if at.has_ended {
                 return Err(GatewayError::RangeMoved { range: range.id });
             }
-            // A range that is busy with other keys must say how far it has come, too.
+            // A range that is busy with other keys must also report its progress.
             let now = Instant::now();
             let look = until.min(now + LEADER_CHECK_INTERVAL);
             let mut is_cut_off = false;
@@ -246,7 +247,7 @@ impl Gateway {
                 Err(_) => {
                     is_cut_off = self.is_cut_off(group);
                     if !is_cut_off && self.is_old(group, keyspace) {
-                        // Where nobody can do that, the place stays old.
+                        // If that fails, the position stays old.
                         let _ = self.bring_up(group).await;
                     }
                 }
@@ -262,7 +263,7 @@ impl Gateway {
         }
     }
 
-    /// The next events behind a place as far as this replica has come, the place behind them, and
+    /// Returns the next events after `place` that this replica has applied, the position after them, and
     /// whether there may be more.
     async fn behind(
         &self,
@@ -278,9 +279,9 @@ impl Gateway {
                 place,
                 more,
             } => Ok((events, place, more)),
-            // The window has gone on, and what it has dropped is about to be told of.
+            // The window has moved on, but `at` does not cover the dropped events yet. It soon will.
             Found::Behind if at.closed <= place.whole() => Ok((Vec::new(), place.clone(), false)),
-            // Nothing has changed since then, though it lies before the window.
+            // The position is older than the window, but nothing has changed since.
             Found::Behind
                 if at.last_change <= place.whole() || is_planted(Bug::WatchSkipsHistory) =>
             {
@@ -296,7 +297,7 @@ impl Gateway {
         }
     }
 
-    /// The place behind everything that was acknowledged before the call.
+    /// The position after all writes that were acknowledged before the call.
     async fn now_at(&self, group: &Group, keyspace: &KeyspaceView) -> Result<Page, GatewayError> {
         let range = group.range_id();
         let refused = |error| match error {
@@ -324,8 +325,8 @@ impl Gateway {
         })
     }
 
-    /// Whether the range has rested for so long that a place in it would soon lie before what
-    /// history keeps, though nothing has happened: the next write would make it so.
+    /// Whether the range has been idle for so long that the next write could soon put its position outside
+    /// the retained history, although the watch has missed nothing.
     fn is_old(&self, group: &Group, keyspace: &KeyspaceView) -> bool {
         let history = keyspace.options.history;
         let age = self
@@ -335,20 +336,20 @@ impl Gateway {
         !history.is_zero() && age > history / PLACES_PER_HISTORY
     }
 
-    /// Has the range say that nothing has happened until lately.
+    /// Advances the range's closed timestamp to a recent time.
     async fn bring_up(&self, group: &Group) -> Result<(), ReadError> {
         let lately = self.node().now().saturating_sub(CLOCK_OFFSET_MAX);
         let limit = Instant::now() + NOW_MAX;
         group.close_at(Revision(lately.0), limit).await
     }
 
-    /// Whether a replica here hears from nobody who leads.
+    /// Whether the local replica cannot reach a leader, or its disk is stalled.
     fn is_cut_off(&self, group: &Group) -> bool {
         let hears = |leader| leader == self.node_id() || self.node().peer_reachable(leader);
         !group.leader().is_some_and(hears) || self.node().is_disk_stalled()
     }
 
-    /// As many of the events as fit into a message with what they replaced, as they travel.
+    /// Converts events to protobuf, as many as fit into a message together with their previous values.
     fn events_page(
         &self,
         group: &Group,
@@ -378,7 +379,7 @@ impl Gateway {
         })
     }
 
-    /// An event as it travels, and bytes of keys and values in it.
+    /// Converts an event to protobuf, and returns it with the bytes of its keys and values.
     fn told_event(
         &self,
         group: &Group,
@@ -424,7 +425,7 @@ impl Gateway {
                     user_key: &user_key,
                     key: key.clone(),
                 };
-                // As it was shown when it was committed, whatever has expired since.
+                // Evaluate it at its commit time, even if values have expired since.
                 let shown = self
                     .shown_version_at(&place, Some(version), Timestamp(revision.0))?
                     .fit_event();
@@ -445,8 +446,8 @@ impl Gateway {
     }
 }
 
-/// Lets more events come together for one message, where many wait for them: each message costs
-/// each of them as much as some events do.
+/// Waits briefly to batch more events into one message if a range has many subscribers, because each message
+/// costs each subscriber as much as several events.
 async fn gather(company: usize) {
     if company >= GATHER_COMPANY_MIN {
         let company = u32::try_from(company).unwrap_or(u32::MAX);
@@ -457,8 +458,8 @@ async fn gather(company: usize) {
     }
 }
 
-/// The names of writes of the eventual store whose values a version is the first to show; where
-/// what was there before is collected: of all that it shows.
+/// The dots of the eventual writes whose values first appear in this version. If the previous version was
+/// garbage-collected, returns the dots of all of its eventual values.
 fn new_names(group: &Group, key: &Bytes, version: &Version) -> Result<Vec<String>, GatewayError> {
     let before = match group
         .table()
@@ -476,7 +477,7 @@ fn new_names(group: &Group, key: &Bytes, version: &Version) -> Result<Vec<String
     Ok(new.map(|dot| dot.to_string()).collect())
 }
 
-/// Adds what an event replaced, and says how many bytes that is.
+/// Adds the previous value to an event, and returns its size in bytes.
 fn previous(
     group: &Group,
     told: &mut v1::WatchEvent,
@@ -505,13 +506,13 @@ fn previous(
     }
 }
 
-/// Whether what was there before an event is what etcd's clients have compacted.
+/// Whether the version before an event was removed by an etcd compaction.
 fn is_oldest_in_etcd(keyspace: &KeyspaceView, group: &Group, revision: Revision) -> bool {
     keyspace.options.api == Api::Etcd
         && group.etcd(|revisions| revisions.at(revision) <= revisions.compacted())
 }
 
-/// A delete in an etcd keyspace, whose clients count revisions in their own way.
+/// A delete event in an etcd keyspace, which has its own revision numbers.
 fn deleted_in_etcd(group: &Group, key: Bytes, revision: Revision) -> v1::KeyValue {
     let row = mvccpb::KeyValue {
         mod_revision: group.etcd(|revisions| revisions.at(revision)),
@@ -530,7 +531,7 @@ pub(super) fn user_key(keyspace: &KeyspaceView, key: &Bytes) -> Bytes {
     key.slice(prefix_bytes.min(key.len())..)
 }
 
-/// The first revision that a place wants.
+/// The first revision that a watch needs to resume at a position.
 pub(super) fn first_wanted(place: &EventPosition) -> Revision {
     Revision(place.whole().0.saturating_add(1))
 }

@@ -1,4 +1,4 @@
-//! How many watches a node serves, and on one connection.
+//! Limits on watches, per node and per connection.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use quorate_types::Effect;
 use crate::request::errors::GatewayError;
 use crate::watch::catch_up::CatchUp;
 
-/// Open watches on one connection.
+/// Maximum number of open watches on one connection.
 pub const WATCHES_PER_CONNECTION_MAX: usize = 1024;
 
-/// Open watches on one node.
+/// Maximum number of open watches on one node.
 pub const WATCHES_MAX: usize = 16_384;
 
 /// Maximum number of ranges that all watches of a node follow together. A watch has one pending
@@ -35,7 +35,7 @@ fn refused(what: &'static str, limit: String) -> GatewayError {
     }
 }
 
-/// What all watches of a node share.
+/// The state that all watches of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     open: Arc<Mutex<Open>>,
@@ -43,11 +43,11 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
-    /// Counts one more watch.
+    /// Registers a new watch.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`: there are too many, here or on the connection.
+    /// `OVERLOADED`: the node or the connection has too many.
     pub(crate) fn open(&self, connection: Option<SocketAddr>) -> Result<Opened, GatewayError> {
         let mut open = self.open.lock();
         if open.all >= WATCHES_MAX {
@@ -71,7 +71,7 @@ impl Watches {
     }
 }
 
-/// Open watches, by the connections that they are on.
+/// Counts of open watches, in total and by connection.
 #[derive(Debug, Default)]
 pub(crate) struct Open {
     all: usize,
@@ -80,7 +80,7 @@ pub(crate) struct Open {
     on: HashMap<Option<SocketAddr>, usize>,
 }
 
-/// An open watch; given back when dropped.
+/// The permit of an open watch; released when dropped.
 #[derive(Debug)]
 pub(crate) struct Opened {
     open: Arc<Mutex<Open>>,

@@ -1,19 +1,16 @@
-//! Watches: all puts and deletes of a key, a prefix or an interval, as the log decides them.
+//! Watches: streams of all committed puts and deletes of a key, a prefix or an interval.
 //!
-//! A watch knows, of each range that it covers, a place in the order of the range's events, and
-//! asks for what lies behind it: at the replica of this node if there is one, else at another
-//! node's (`source`). A replica answers from the window of recent events that all its subscribers
-//! share, or from history where the place lies before that (`events`, `catch_up`), or waits. So
-//! nothing is kept of a watch but its places: whoever serves the next page, after whatever leader
-//! or gateway was lost, goes on exactly there. The stream of one client is `stream`; what is
-//! refused before it begins is here.
+//! A watch has a position in the event order of each range that it covers, and requests the events after it
+//! from the local replica, or else from another node's (`source`). A replica serves them from the window of
+//! recent events that its subscribers share, or from history if the position is older (`events`, `catch_up`),
+//! or waits for new ones. The positions are the only state of a watch, so any replica can resume it exactly
+//! after a leader or gateway fails. `stream` runs one client's stream; this module validates its request.
 //!
-//! Of a keyspace with an eventual store a watch may also want to hear of writes as they become
-//! visible at the replica that serves it (`tentative`). Of that no place outlives the replica's
-//! process, so it is told at best, each write once, and never behind what the log made of it
-//! (`uncommitted`).
+//! In a keyspace with an eventual store, a watch may also ask for writes as they become visible on the
+//! serving replica (`tentative`). Positions in those events do not survive a restart of the replica, so
+//! delivery is best effort: each write at most once, and never after its committed event (`uncommitted`).
 //!
-//! Nobody waits for a watch: a client that does not read stands still at its places, and holds one
+//! A watch never blocks other work. A client that does not read stays at its positions, and holds one
 //! message.
 
 mod catch_up;
@@ -44,38 +41,38 @@ pub(crate) use self::events::{Asked, Page};
 use self::places::{Source, resumed};
 pub use self::stream::WatchService;
 
-/// The event that makes a message's keys and values reach this is the last one in it.
+/// A message ends with the event that brings its keys and values to this size.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 128 << 10;
-/// The same for what a watch of many ranges asks of each.
+/// The minimum of that limit for each range of a watch that covers many.
 const SHARE_BYTES_MIN: usize = 4 << 10;
 
 /// Maximum number of positions in a request: more than a cluster has ranges.
 const POSITIONS_MAX: usize = 32_768;
 
-/// What a watch is of, as long as it lasts.
+/// The parameters of a watch, which are fixed for its lifetime.
 #[derive(Clone, Debug)]
 pub(crate) struct Watched {
     keyspace: String,
-    /// Another keyspace of the same name is another one.
+    /// Distinguishes the keyspace from another one with the same name.
     incarnation: u64,
-    /// User keys; an empty end: none.
+    /// The interval of user keys; an empty end means unbounded.
     start: Bytes,
     end: Bytes,
     no_puts: bool,
     no_deletes: bool,
     previous: bool,
-    /// Also what is visible in the eventual store.
+    /// Whether to include writes that are visible in the eventual store.
     tentative: bool,
     /// Whether the keyspace has no log.
     is_eventual: bool,
     progress_interval: Duration,
 }
 
-/// Where each range of a watch begins.
+/// The start position of each range of a watch.
 type Begins = Vec<Source>;
 
 impl Watched {
-    /// The keys that are asked for, of an etcd keyspace.
+    /// A watch of the requested keys in an etcd keyspace.
     pub(crate) fn keys(keyspace: &KeyspaceView, asked: &Asked) -> Watched {
         Watched {
             keyspace: keyspace.name.clone(),
@@ -91,12 +88,11 @@ impl Watched {
         }
     }
 
-    /// What a request asks for, and where its ranges begin.
+    /// Validates a request, and returns its parameters and the start positions of its ranges.
     ///
     /// # Errors
     ///
-    /// Fields that are not what they may be, or that the keyspace's mode has no answer to;
-    /// positions of another keyspace.
+    /// A field is invalid or not supported by the keyspace's mode, or a position belongs to another keyspace.
     fn of(
         request: &v1::WatchRequest,
         keyspace: &KeyspaceView,
@@ -124,13 +120,13 @@ impl Watched {
         Ok((watched, begins))
     }
 
-    /// Its keys in a range, as they are stored.
+    /// The encoded interval of the watched keys in a range.
     fn interval(&self, keyspace: &KeyspaceView, range: &RangeView) -> KeyInterval {
         interval_within(keyspace, range, &self.start, &self.end)
     }
 }
 
-/// Refuses what the keyspace's mode cannot tell of.
+/// Rejects options that the keyspace's mode does not support.
 fn fits_mode(request: &v1::WatchRequest, keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     let name = &keyspace.name;
     let refused = |field, problem| Err(GatewayError::field(field, problem));
@@ -166,7 +162,7 @@ fn fits_mode(request: &v1::WatchRequest, keyspace: &KeyspaceView) -> Result<(), 
     }
 }
 
-/// User keys in a range, as they are stored.
+/// The encoded interval of user keys within a range.
 fn interval_within(
     keyspace: &KeyspaceView,
     range: &RangeView,
@@ -180,7 +176,7 @@ fn interval_within(
     user_interval(keyspace.id, bucket, start, end).intersect(&range.interval)
 }
 
-/// The keys of a watch: one, or a prefix and an interval, what lies in both.
+/// The watched interval: one key, or the intersection of a prefix and an interval.
 fn interval_of(
     request: &v1::WatchRequest,
     options: &KeyspaceOptions,
@@ -250,7 +246,7 @@ fn begins_of(
     let mut begins = Vec::new();
     for range in covered {
         let resumed = resumed(range, watched.interval(keyspace, range), &told);
-        // Places of ranges of long ago do not matter where there are later ones.
+        // Positions of forgotten ancestor ranges do not matter if later positions cover the range.
         if let (None, Some(range)) = (&resumed, unknown) {
             let problem = format!(
                 "range {range} is none of keyspace `{}`; was it dropped and made again? \

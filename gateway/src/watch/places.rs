@@ -1,9 +1,9 @@
-//! How far a watch has come in each range, also where ranges were joined: then the one range has events
-//! of keys for which the watch has come to different places. The parts that are behind are read first, up
-//! to the place of the one that is furthest; from there on the range is read as a whole.
+//! A watch's position in each range, across splits and merges. A merged range has keys for which the watch
+//! has reached different positions. The lagging parts are read first, up to the most advanced position. From
+//! there on the range is read as a whole.
 //!
-//! Clients know places by the range that had the keys at the time. Until a range is read as a whole, they
-//! are told the places of the parts, under those names.
+//! Clients identify a position by the range that had the keys at the time. Until a merged range is read as a
+//! whole, they receive the positions of its parts under those range IDs.
 
 use std::cmp::Ordering;
 
@@ -15,10 +15,10 @@ use quorate_types::{KeyInterval, RangeId, Revision};
 
 use super::events::Page;
 
-/// Keys of a range, and the place to which a watch has come for them.
+/// Some keys of a range, and the watch's position for them.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Part {
-    /// The range that had them at the time, by which the client knows the place.
+    /// The range that had the keys at the time, whose ID the client uses for the position.
     pub(super) known_as: RangeId,
     /// Encoded keys.
     pub(super) keys: KeyInterval,
@@ -29,17 +29,17 @@ pub(super) struct Part {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Source {
     pub(super) range: RangeId,
-    /// The place of all keys but those of the parts behind. None: it is not known yet where "now" is.
+    /// The position of all keys except the lagging parts. `None`: the current position is not known yet.
     pub(super) place: Option<EventPosition>,
-    /// Parts that are not there yet.
+    /// The parts that have not reached `place` yet.
     pub(super) behind: Vec<Part>,
-    /// Others have its keys.
+    /// Whether the range has ended.
     pub(super) is_over: bool,
-    /// And the watch goes on in all of them.
+    /// Whether the watch has also moved on to all of its successors.
     pub(super) is_gone: bool,
 }
 
-/// Places in their order.
+/// Orders two positions.
 fn compare(one: &EventPosition, other: &EventPosition) -> Ordering {
     let by_key = || match (&one.key, &other.key) {
         (None, None) => Ordering::Equal,
@@ -51,7 +51,7 @@ fn compare(one: &EventPosition, other: &EventPosition) -> Ordering {
 }
 
 impl Source {
-    /// A range that is read from one place on.
+    /// A range that is read from a single position.
     pub(super) fn new(range: RangeId, place: Option<EventPosition>) -> Source {
         Source {
             range,
@@ -62,7 +62,7 @@ impl Source {
         }
     }
 
-    /// A range of whose keys the watch has come to several places.
+    /// A range whose parts are at different positions.
     fn of_parts(range: RangeId, parts: Vec<Part>) -> Source {
         let places = parts.iter().map(|part| &part.place);
         let furthest = places.max_by(|one, other| compare(one, other)).cloned();
@@ -74,7 +74,7 @@ impl Source {
         }
     }
 
-    /// Where it is to be read next, and of which keys; `None`: of all.
+    /// The position to read from next, and the keys to read; `None`: all keys.
     pub(super) fn next(&self) -> (Option<EventPosition>, Option<KeyInterval>) {
         match self.behind.first() {
             Some(part) => (Some(part.place.clone()), Some(part.keys.clone())),
@@ -82,8 +82,8 @@ impl Source {
         }
     }
 
-    /// Takes note of a page. What lies beyond the place of the others comes again with them. Returns the
-    /// place to tell the client with its events, and under which name.
+    /// Advances past a page. Events of a lagging part beyond the common position are dropped, and read again
+    /// with the other keys. Returns the range ID and position to send with the events.
     pub(super) fn take(&mut self, page: &mut Page) -> (RangeId, EventPosition) {
         let Some(part) = self.behind.first_mut() else {
             self.place = Some(page.place.clone());
@@ -102,7 +102,7 @@ impl Source {
             page.events.retain(|event| !is_beyond(event));
             page.place = until.clone();
         }
-        // Clients are promised the order of events within one range.
+        // Event order is only guaranteed within a range, so label the events with the part's range.
         let events = page.events.iter_mut();
         events.for_each(|event| event.range = part.known_as.0);
         part.place = page.place.clone();
@@ -113,7 +113,7 @@ impl Source {
         told
     }
 
-    /// The places that a client goes on from, each under the name of its range.
+    /// The positions from which a client resumes, each with its range ID.
     pub(super) fn told(&self) -> Vec<(RangeId, EventPosition)> {
         if self.behind.is_empty() {
             let place = self.place.iter().cloned();
@@ -125,7 +125,7 @@ impl Source {
             .collect()
     }
 
-    /// Up to where all of its events were sent.
+    /// The revision up to which all of its events were sent.
     pub(super) fn complete(&self) -> Revision {
         let behind = self.behind.iter().map(|part| part.place.whole());
         let place = self
@@ -135,7 +135,7 @@ impl Source {
         behind.chain([place]).min().unwrap_or_default()
     }
 
-    /// What it knows of some of its keys; `None`: nothing yet.
+    /// Its positions for `keys`; `None` if they are not known yet.
     fn parts_of(&self, keys: &KeyInterval) -> Option<Vec<Part>> {
         let place = self.place.clone()?;
         let mut rest = vec![keys.clone()];
@@ -153,10 +153,10 @@ impl Source {
     }
 }
 
-/// Bytes of an encoded key that name its keyspace. Keyspaces whose ranges are joined have no others.
+/// The length of the keyspace prefix of an encoded key. Keyspaces whose ranges merge have no other prefix.
 pub(super) const KEYSPACE_BYTES: usize = 4;
 
-/// Takes the keys of a part from those of which no place is known yet.
+/// Moves the keys of `part` from `rest`, the keys without a known position, to `parts`.
 fn cover(rest: &mut Vec<KeyInterval>, parts: &mut Vec<Part>, part: &Part) {
     for keys in std::mem::take(rest) {
         let both = keys.intersect(&part.keys);
@@ -178,8 +178,8 @@ fn cover(rest: &mut Vec<KeyInterval>, parts: &mut Vec<Part>, part: &Part) {
     }
 }
 
-/// Where a watch begins in a range, of whose keys it has been told places by the ranges that had them.
-/// `None`: of some of its keys it was told none.
+/// Where a watch resumes in a range, given the client's positions in that range or its ancestors. `None`:
+/// some of its keys have no position.
 pub(super) fn resumed(
     range: &RangeView,
     keys: KeyInterval,
@@ -195,7 +195,7 @@ pub(super) fn resumed(
             })
         })
         .collect();
-    // A later range has a higher number, and its place is the later one.
+    // A later range has a higher ID and a later position.
     named.sort_by_key(|part| std::cmp::Reverse(part.known_as));
     let (mut rest, mut parts) = (vec![keys], Vec::new());
     for part in &named {
@@ -204,9 +204,9 @@ pub(super) fn resumed(
     (rest.is_empty() && !parts.is_empty()).then(|| Source::of_parts(range.id, parts))
 }
 
-/// The ranges in which a watch can go on, now that one of its ranges is over: those all of whose keys were
-/// in ranges that are over. Takes note of which of these are not needed any more. `covered`: the keys that
-/// are watched of a range.
+/// The ranges in which a watch can continue after one of its ranges has ended: those whose keys all come from
+/// ranges that are over. Marks the ended ranges that are no longer needed. `covered` returns the watched keys
+/// of a range.
 pub(super) fn successors(
     sources: &mut [Source],
     keyspace: &KeyspaceView,
@@ -220,7 +220,7 @@ pub(super) fn successors(
             let keys = range.keys_from(source.range)?.intersect(&watched);
             (!keys.is_empty()).then_some(keys)
         };
-        // The latest first: an earlier one's keys are in them.
+        // Latest range first: it has taken over the keys of earlier ones.
         let mut formers: Vec<(&Source, KeyInterval)> = sources
             .iter()
             .filter(|source| !source.is_gone)
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(source.take(&mut first).0, RangeId(1));
         assert_eq!(first.events.len(), 2);
         assert_eq!(source.told(), [(RangeId(1), first.place)]);
-        // The last one comes again with the others' of its revision and later.
+        // The last event is dropped here, and read again with the events of the other keys.
         let mut second = page(40, &[("b", 30), ("c", 35)]);
         source.take(&mut second);
         assert_eq!(second.events.len(), 1);

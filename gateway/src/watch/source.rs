@@ -1,7 +1,7 @@
-//! Where a watch gets the next events of one range: from the replica of this node, or from a node
-//! that has one; from another one if that does not answer, or hears from no leader.
+//! Fetches the next events of one range for a watch, from the local replica or a remote one. Tries another
+//! replica if one does not respond or cannot reach a leader.
 //!
-//! Asking changes nothing, and who is asked keeps nothing, so any replica may be asked next.
+//! Requests have no effect and replicas keep no state for them, so any replica may serve the next one.
 
 use std::time::Duration;
 
@@ -21,19 +21,19 @@ use crate::request::errors::GatewayError;
 use crate::routing::attempt::{Policy, Prefer};
 use crate::routing::leader::Unserved;
 
-/// Longest time that a replica is asked to wait for events, before it says how far it has come.
+/// Maximum time that a replica is asked to wait for events before it reports its progress.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// How much longer its answer may take.
+/// Additional time allowed for its response.
 const ANSWER_GRACE: Duration = Duration::from_secs(2);
-/// How long a range may be without anybody who answers before its watch ends: the client then goes
-/// on at another gateway.
+/// Maximum time without a response from any replica of a range. The watch then ends, and the client resumes
+/// at another gateway.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause after a round over replicas none of which has answered.
+/// Pause after a round in which no replica responded.
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
-/// Pause after a round over replicas that hear from no leader.
+/// Pause after a round in which the replicas could not reach a leader.
 const CUT_OFF_PAUSE: Duration = Duration::from_millis(100);
 
-/// Whether another replica, or a later moment, may give the page that one has refused.
+/// Classifies an error by whether another replica, or a later retry, may return the page.
 fn unserved(error: GatewayError) -> Unserved {
     match error.reason() {
         None
@@ -50,8 +50,8 @@ fn unserved(error: GatewayError) -> Unserved {
 }
 
 impl Gateway {
-    /// The next events of a range behind a place, from whichever replica has them. An empty page
-    /// after a while: nothing has come.
+    /// The next events of a range after a position, from any replica. Returns an empty page if none arrive in
+    /// time.
     pub(crate) async fn next_page(
         &self,
         watched: &Watched,
@@ -182,7 +182,7 @@ fn find<'a>(
             handle: None,
         });
     }
-    // This node has started again, and does not know yet that the range serves.
+    // This node has restarted, and does not know yet that the range is serving.
     if same.is_some_and(|keyspace| keyspace.aside.iter().any(|view| view.id == range)) {
         return Err(GatewayError::RangeMoved { range });
     }
@@ -195,7 +195,8 @@ fn find<'a>(
     })
 }
 
-/// What a watch of so many ranges asks of each behind a place. `within`: of these encoded keys alone.
+/// Builds the request for one range of a watch that covers `ranges` ranges. `within` restricts it to these
+/// encoded keys.
 pub(super) fn asked_of(
     watched: &Watched,
     (after, within): (Option<EventPosition>, Option<KeyInterval>),
@@ -204,7 +205,7 @@ pub(super) fn asked_of(
     events_max: usize,
 ) -> Asked {
     let share = super::MESSAGE_BYTES_MAX * 2 / ranges.max(1);
-    // They lie within the watch's.
+    // These keys are within the watched interval.
     let user_key = |key: &Bytes| key.slice(KEYSPACE_BYTES.min(key.len())..);
     let (start, end) = match &within {
         Some(keys) => (user_key(&keys.start), user_key(&keys.end)),

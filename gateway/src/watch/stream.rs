@@ -1,6 +1,6 @@
-//! The stream of one watch: pages of its ranges as they come, and marks of how far it has come.
+//! The stream of one watch: pages of events from its ranges, and progress notifications.
 //!
-//! At most one message waits for the client. While it does, nothing is asked for.
+//! At most one message is buffered for the client. While it waits, no more pages are requested.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -35,9 +35,9 @@ use crate::request::key::keyspace;
 use crate::server::secure::address_of;
 use crate::watch::limits::Opened;
 
-/// How often a stream without events says how far it has come, unless its client wants otherwise.
+/// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-/// The shortest and longest that a client may want.
+/// The intervals that a client may request.
 const PROGRESS_INTERVAL_MS: std::ops::RangeInclusive<u32> = 100..=600_000;
 
 /// The `Watch` service of one node.
@@ -47,7 +47,7 @@ pub struct WatchService {
 }
 
 impl WatchService {
-    /// The service of a gateway.
+    /// Creates the service for a gateway.
     pub fn new(gateway: Gateway) -> WatchService {
         WatchService { gateway }
     }
@@ -80,7 +80,7 @@ impl Watch for WatchService {
         let opened = self.gateway.watches().open(connection)?;
         let name = &request.get_ref().keyspace;
         self.gateway.learn_keyspace(name).await;
-        // From the place of a range that had their keys before, it would tell again what the heirs have told.
+        // With a stale catalog, the watch would resume in an ancestor and repeat its successors' events.
         let told = request.get_ref().positions.iter();
         if let Some(youngest) = told.map(|position| RangeId(position.range)).max() {
             self.gateway.learn_range(youngest).await?;
@@ -91,7 +91,7 @@ impl Watch for WatchService {
 }
 
 impl Gateway {
-    /// Begins a watch; it ends when its messages are dropped.
+    /// Starts a watch, which ends when the returned stream is dropped.
     pub(crate) fn watch(
         &self,
         request: v1::WatchRequest,
@@ -109,8 +109,8 @@ impl Gateway {
             let forget = |source: &mut Source| *source = Source::new(source.range, None);
             begins.iter_mut().for_each(forget);
         }
-        // A place that a client has been told is one that a node had come to: a clock that is behind
-        // here does not make it one of the future.
+        // A position from the client is one that some node had reached. Do not reject it as being in the
+        // future just because the local clock is behind.
         let is_told = |range: RangeId| request.positions.iter().any(|one| one.range == range.0);
         for source in begins.iter().filter(|source| !is_told(source.range)) {
             if let Some(place) = &source.place {
@@ -141,17 +141,17 @@ fn progress_interval(millis: u32) -> Result<Duration, GatewayError> {
     }
 }
 
-/// A watch while it runs.
+/// The state of a running watch.
 struct Running {
     gateway: Gateway,
     watched: Arc<Watched>,
     ranges: Vec<Source>,
-    /// How far it has come in what becomes visible, of each range.
+    /// For each range, the position in its tentative events.
     visible: Vec<Option<VisiblePlace>>,
     uncommitted: Uncommitted,
-    /// Ranges whose places the client was not told since they moved.
+    /// Ranges whose position has advanced since it was last sent to the client.
     moved: BTreeSet<usize>,
-    /// Ranges of which it is not known yet where "now" is.
+    /// The number of ranges whose current position is not known yet.
     unknown: usize,
 }
 
@@ -163,7 +163,7 @@ impl Running {
             gateway,
             visible: vec![None; begins.len()],
             uncommitted: Uncommitted::default(),
-            // Where there is no log there are no places.
+            // A keyspace without a log has no positions.
             moved: (0..begins.len()).filter(|_| !watched.is_eventual).collect(),
             unknown: begins
                 .iter()
@@ -191,7 +191,7 @@ impl Running {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_opened = false;
         loop {
-            // Nothing is read for a client that does not take what is there.
+            // Backpressure: read nothing until the client has received the previous message.
             let Ok(permit) = sender.reserve().await else {
                 return;
             };
@@ -210,19 +210,19 @@ impl Running {
                     _ = progress.tick(), if is_opened => break Ok(self.mark()),
                 };
                 match page {
-                    // What it was told of uncommitted writes is known by the range's name. A client that
-                    // asks again is told of all that is committed since.
+                    // Reported uncommitted writes are tracked by range ID, so the watch cannot continue. A
+                    // client that reconnects receives everything that was committed since.
                     Err(GatewayError::RangeEnded { range, .. }) if self.watched.tentative => {
                         break Err(GatewayError::RangeMoved { range });
                     }
                     Err(error @ GatewayError::RangeEnded { .. }) => {
                         let heirs = self.go_on_in_heirs(at);
-                        // A range that is joined with this one is not over yet, and is told to the end.
+                        // The other parent of a merge has not ended yet, and must be read to its end first.
                         let waits = is_opened && !self.ranges[at].is_gone;
                         if heirs.is_empty() && !waits {
                             break Err(error);
                         }
-                        // Before the watch is open only those are asked that look for "now".
+                        // Before the watch is open, only ranges without a position are asked.
                         let asked =
                             heirs.filter(|at| is_opened || self.ranges[*at].place.is_none());
                         pages.extend(asked.map(|at| self.ask(at)));
@@ -247,8 +247,8 @@ impl Running {
         }
     }
 
-    /// Goes on in the ranges that have the keys of one that has ended: at its place, since they have its
-    /// history as well. Returns where they stand among the watch's ranges.
+    /// Continues in the successors of a range that has ended, at its position, since they inherit its
+    /// history. Returns their indexes among the watch's ranges.
     fn go_on_in_heirs(&mut self, at: usize) -> Range<usize> {
         let catalog = self.gateway.node().catalog();
         let ended = &mut self.ranges[at];
@@ -281,7 +281,7 @@ impl Running {
         Box::pin(async move { (at, gateway.next_page(&watched, range, &asked).await) })
     }
 
-    /// Moves a range on, and makes the message of its events, if there are any.
+    /// Advances a range past a page, and builds the message for its events, if there are any.
     fn take(&mut self, at: usize, mut page: Page) -> Option<v1::WatchResponse> {
         let settled = self.take_visible(at, &mut page);
         let tentative_skipped = std::mem::take(&mut self.uncommitted.skipped);
@@ -300,7 +300,7 @@ impl Running {
         if page.events.is_empty() && settled.is_empty() && tentative_skipped == 0 {
             return None;
         }
-        // Of parts that were joined the others are told with the next mark.
+        // For a part of a merged range, the other parts' positions follow in the next progress message.
         if range == source.range {
             self.moved.remove(&at);
         }
@@ -317,8 +317,8 @@ impl Running {
         Some(message)
     }
 
-    /// Leaves of a page's tentative events those that the client is to be told of, and says which
-    /// of those that it was told of are settled.
+    /// Filters a page's tentative events to those that the client should receive. Returns the dots of earlier
+    /// tentative events that are now settled.
     fn take_visible(&mut self, at: usize, page: &mut Page) -> Vec<String> {
         let (Some(found), range) = (page.tentative.take(), &self.ranges[at].range) else {
             return Vec::new();
@@ -336,7 +336,7 @@ impl Running {
         self.uncommitted.settle(*range, &committed)
     }
 
-    /// A message that says how far the watch has come.
+    /// Builds a progress notification.
     fn mark(&mut self) -> v1::WatchResponse {
         let moved = std::mem::take(&mut self.moved);
         let told = moved.into_iter().flat_map(|at| self.ranges[at].told());
@@ -349,9 +349,9 @@ impl Running {
         }
     }
 
-    /// Up to where all events of all ranges were sent.
+    /// The revision up to which all events of all ranges were sent.
     fn complete(&self) -> Revision {
-        // Those that are over count until others go on from their places.
+        // Ended ranges count until their successors have taken over their positions.
         let served = self.ranges.iter().filter(|source| !source.is_gone);
         served.map(Source::complete).min().unwrap_or(Revision::ZERO)
     }

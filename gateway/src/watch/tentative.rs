@@ -1,7 +1,7 @@
-//! Writes as they become visible in the eventual store, at a replica of this node: read from the
-//! window that all its subscribers share, and told unless the log has committed them already.
+//! Tentative events: writes as they become visible in the eventual store of a local replica. They are read
+//! from the window that its subscribers share, and skipped if the log has already committed them.
 //!
-//! Not here: which of them a client was told of before (`uncommitted`).
+//! `uncommitted` tracks which of them a client has already received.
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_eventual::{VisiblePlace, VisibleSubscriber, VisibleWrite};
@@ -19,25 +19,25 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::KeyRef;
 
-/// What a page is to bring of the eventual store.
+/// The part of a page request that concerns tentative events.
 #[derive(Clone, Debug)]
 pub(crate) struct TentativeAsked {
-    /// None: from now on.
+    /// The position to resume after; `None`: start from now.
     pub(crate) after: Option<VisiblePlace>,
-    /// Writes wait to be said to be committed.
+    /// Whether the client has tentative writes that are waiting to be reported as committed.
     pub(crate) waits: bool,
 }
 
-/// What a page says of it beside its events.
+/// A page's metadata about tentative events.
 #[derive(Clone, Debug)]
 pub(crate) struct TentativeFound {
     pub(crate) place: VisiblePlace,
     pub(crate) missed: u64,
-    /// Of these dots the log has committed all, as far as the page's place; none: not said.
+    /// Dots that the log has committed as of the page's position; `None`: not reported.
     pub(crate) committed: Option<Dots>,
 }
 
-/// Reads on from a place.
+/// A cursor over a replica's tentative events.
 pub(super) struct Reader {
     subscriber: VisibleSubscriber,
     place: VisiblePlace,
@@ -63,28 +63,28 @@ impl Reader {
     }
 }
 
-/// What lies beside the log of a range at some moment.
+/// The tentative events of a range at one moment.
 #[derive(Default)]
 pub(super) struct Beside {
     pub(super) visible: Vec<v1::WatchEvent>,
-    /// Whether that was looked at.
+    /// Whether the tentative events were read.
     pub(super) is_read: bool,
-    /// What the log has committed all of, and up to which revision; none: nobody waits for it.
+    /// The dots that the log has committed, and its last revision; `None`: no write is waiting for that.
     committed: Option<(Dots, Revision)>,
 }
 
 impl Beside {
-    /// Whether it may settle what the client waits for.
+    /// Whether it may settle writes that the client is waiting for.
     pub(super) const fn settles(&self) -> bool {
         self.committed.is_some()
     }
 
-    /// Puts it into a page of what the log has committed after that moment.
+    /// Adds it to a page of committed events that was read after that moment.
     pub(super) fn into_page(self, mut page: Page, reader: Option<&Reader>) -> Page {
         page.events.splice(..0, self.visible);
         let committed = self.committed;
         page.tentative = reader.map(|reader| {
-            // Not before the client has all that the log made of it.
+            // Report them only once the client has received their committed events.
             let told = committed.filter(|(_, last)| page.place.whole() >= *last);
             reader.found(told.map(|(dots, _)| dots))
         });
@@ -108,8 +108,8 @@ pub(super) async fn changed(
 }
 
 impl Gateway {
-    /// What is visible beside the log now. To be asked before what the log has committed, so that
-    /// what is committed meanwhile comes behind it.
+    /// Reads the current tentative events. Call it before reading committed events, so that a write that is
+    /// committed meanwhile follows its tentative event.
     pub(super) fn look_beside(
         &self,
         group: &Group,
@@ -118,7 +118,7 @@ impl Gateway {
         at: AppliedAt,
         place: &EventPosition,
     ) -> Result<Beside, GatewayError> {
-        // A replica that is not as far as the client cannot know what that was told.
+        // A replica that lags behind the client cannot know which events the client has received.
         let is_far = at.closed >= place.revision;
         let visible = match reader.as_deref_mut().filter(|_| is_far) {
             Some(reader) => self.visible_events(Some(group), reading, reader)?,
@@ -133,7 +133,7 @@ impl Gateway {
         })
     }
 
-    /// Who reads what becomes visible here, where a page wants that. From here on it is kept.
+    /// Subscribes to local tentative events, if requested. They are retained from this call on.
     pub(super) fn visible_reader(
         &self,
         range: RangeId,
@@ -151,7 +151,7 @@ impl Gateway {
         }))
     }
 
-    /// The next events of writes that the log has not committed. `group`: where the range has a log.
+    /// The next events of uncommitted writes. `group` is set if the range has a log.
     fn visible_events(
         &self,
         group: Option<&Group>,
@@ -191,7 +191,7 @@ impl Gateway {
         };
         let mut shown = self.shown(&place, &write.state)?.fit_event();
         for value in shown.entry.iter_mut().chain(&mut shown.siblings) {
-            // There is none to begin from.
+            // A tentative write has no revision to resume from.
             value.revision = 0;
         }
         let is_delete = write.state.live().len() == 0 || shown.entry.is_none();
@@ -211,8 +211,8 @@ impl Gateway {
         })
     }
 
-    /// The next events at a replica of this node of a range without a log; none if none came until
-    /// then.
+    /// The next events from the local replica of a range without a log; an empty page if none arrive by
+    /// `until`.
     pub(super) async fn visible_here(
         &self,
         (keyspace, range): (&KeyspaceView, &RangeView),
@@ -226,7 +226,7 @@ impl Gateway {
         let reading = Reading::new(keyspace, range, asked);
         let mut reader = self.visible_reader(range.id, asked)?.ok_or(moved)?;
         let mut events = Vec::new();
-        // Where it begins is to be known at once.
+        // A request without a position returns the start position immediately.
         while asked.after.is_some() {
             events = self.visible_events(None, &reading, &mut reader)?;
             let is_over = !events.is_empty() || Instant::now() >= until;
@@ -265,7 +265,7 @@ pub(super) fn found_to_wire(found: &TentativeFound) -> wire::TentativeFound {
     }
 }
 
-/// None: what is there does not decode.
+/// Returns `None` if the message cannot be decoded.
 pub(super) fn found_of_wire(found: &wire::TentativeFound) -> Option<TentativeFound> {
     let committed = found.committed.as_ref().map(Dots::from_bytes);
     Some(TentativeFound {

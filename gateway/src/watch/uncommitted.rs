@@ -1,5 +1,5 @@
-//! What one watch has told of writes that the log had not committed: each at most once, and none
-//! without a word on what became of it. Plain code over values.
+//! Tracks the uncommitted writes that one watch has reported, so that each is reported at most once and its
+//! outcome always follows. Pure logic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,24 +8,23 @@ use quorate_proto::v1::watch_event::State;
 use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Dot, Dots};
 
-/// Writes of one watch that wait for the log. Past it tentative events are left out.
+/// Maximum number of one watch's writes that are waiting for the log. Further tentative events are skipped.
 const UNDECIDED_MAX: usize = 16_384;
 
-/// Of one watch.
+/// The state of one watch.
 #[derive(Debug, Default)]
 pub(super) struct Uncommitted {
-    /// Told, and not committed as far as the client was told.
+    /// Writes that were reported as tentative, and not yet as committed.
     waiting: BTreeSet<(RangeId, Dot)>,
     /// Committed in one range, and not reported yet because another range has a write with the same dot.
     withheld: BTreeSet<Dot>,
-    /// Of ranges without a log.
+    /// Deduplication state for ranges without a log.
     sources: BTreeMap<RangeId, Source>,
-    /// Events left out since the client was told of any.
+    /// The number of events skipped since the last report to the client.
     pub(super) skipped: u64,
 }
 
-/// Which start of which node tells of a range, and the highest names that were told: by it, and by
-/// those before it.
+/// The node incarnation that serves a range, and the highest dots reported by it and by earlier sources.
 #[derive(Debug)]
 struct Source {
     actor: Actor,
@@ -38,15 +37,15 @@ fn dots_of(event: &v1::WatchEvent) -> impl Iterator<Item = Dot> + '_ {
 }
 
 impl Uncommitted {
-    /// Whether writes of a range wait.
+    /// Whether any write of a range is waiting for the log.
     pub(super) fn waits(&self, range: RangeId) -> bool {
         let first = (range, Dot::new(Actor::LOG, 0));
         let next = self.waiting.range(first..).next();
         next.is_some_and(|(of, _)| *of == range)
     }
 
-    /// Takes tentative writes out of a page that the client was told of, or cannot be; and notes what
-    /// the other events decide. For a range with a log.
+    /// For a range with a log: removes the tentative events that were already reported or exceed the limit,
+    /// and stops tracking the writes of committed events.
     pub(super) fn admit(&mut self, range: RangeId, events: &mut Vec<v1::WatchEvent>) {
         events.retain_mut(|event| {
             if event.state() != State::Tentative {
@@ -67,8 +66,8 @@ impl Uncommitted {
         });
     }
 
-    /// The writes that waited, of those that the log has committed by now. The client gets dots without
-    /// their range, so a dot is reported only once no range of the watch has a write waiting under it.
+    /// Returns the waiting writes that the log has now committed. The client gets dots without their range,
+    /// so a dot is reported only once no range of the watch has a write waiting under it.
     pub(super) fn settle(&mut self, range: RangeId, committed: &Dots) -> Vec<String> {
         self.waiting.retain(|(of, dot)| {
             let is_settled = *of == range && committed.contains(*dot);
@@ -84,8 +83,8 @@ impl Uncommitted {
         settled.iter().map(ToString::to_string).collect()
     }
 
-    /// As `admit`, for a range without a log, where nothing is ever committed: who tells of it after
-    /// another source is believed to repeat what is not beyond all that was told before.
+    /// Like `admit`, for a range without a log, where nothing is ever committed. After the source changes,
+    /// dots up to the highest ones that earlier sources reported are treated as duplicates.
     pub(super) fn admit_from(
         &mut self,
         range: RangeId,
@@ -187,7 +186,7 @@ mod tests {
             (uncommitted.waiting.len(), uncommitted.skipped),
             (UNDECIDED_MAX, 1)
         );
-        // One that is left out is told of when it is committed, like any other.
+        // A skipped write is reported when it is committed, like any other.
         assert!(admitted(
             &mut uncommitted,
             State::Committed,
