@@ -1,4 +1,4 @@
-//! The `Admin` service: from gRPC calls to the gateway and back, nothing else.
+//! The `Admin` gRPC service: a thin adapter over the gateway.
 
 use std::pin::Pin;
 
@@ -17,24 +17,24 @@ use crate::gateway::Gateway;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
 
-/// Steps of a replacement that wait for their reader.
+/// Maximum number of progress messages of a node replacement that are buffered for the client.
 const REPLACE_STEPS_MAX: usize = 64;
 
-/// The service of one node.
+/// The `Admin` service of one node.
 #[derive(Clone, Debug)]
 pub struct AdminService {
     gateway: Gateway,
 }
 
 impl AdminService {
-    /// The service of a gateway.
+    /// Creates the service for a gateway.
     pub fn new(gateway: Gateway) -> AdminService {
         AdminService { gateway }
     }
 }
 
 impl AdminService {
-    /// Checks what a request needs, before anything is done for it.
+    /// Checks the caller's permissions for a request, before any work is done.
     fn permit<T: Demands>(&self, request: &Request<T>) -> Result<(), GatewayError> {
         let asker = Asker::of_call(request.extensions());
         self.gateway.permit(&asker, request.get_ref())
@@ -186,7 +186,7 @@ impl Admin for AdminService {
         self.permit(&request)?;
         let name = &request.get_ref().keyspace;
         self.gateway.learn_keyspace(name).await;
-        // By the catalog that has come.
+        // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
         Ok(Response::new(self.gateway.ranges(request.get_ref()).await?))
     }
@@ -285,7 +285,7 @@ impl Admin for AdminService {
         self.permit(&request)?;
         let name = &request.get_ref().keyspace;
         self.gateway.learn_keyspace(name).await;
-        // By the catalog that has come.
+        // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
         let mut answer = self.gateway.explain(request.get_ref())?;
         if let Some(key) = &request.get_ref().key {
@@ -303,7 +303,7 @@ impl Admin for AdminService {
         self.permit(&request)?;
         let ranges = self.gateway.ranges_to_repair(&request.get_ref().keyspace)?;
         let gateway = self.gateway.clone();
-        // It ends when its reader leaves: the next range is not begun.
+        // If the client disconnects, the repair stops before the next range.
         let steps = futures::stream::unfold((gateway, ranges), |(gateway, mut ranges)| async {
             let step = gateway.repair_next(&mut ranges).await?;
             Some((Ok(step), (gateway, ranges)))
@@ -325,7 +325,7 @@ impl Admin for AdminService {
         let (old, with) = (NodeId(request.node), NodeId(request.with));
         let with = (request.with > 0).then_some(with);
         let (sender, steps) = mpsc::channel(REPLACE_STEPS_MAX);
-        // The work goes on when its reader leaves: half a replacement helps nobody.
+        // The replacement continues if the client disconnects, because half of one is useless.
         tokio::spawn(replace(self.gateway.clone(), old, with, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(steps))))
     }
@@ -344,13 +344,13 @@ async fn replace(
     loop {
         tokio::select! {
             step = steps.recv() => match step {
-                // Nobody need listen.
+                // The client may have disconnected.
                 Some(step) => { let _ = told.try_send(Ok(progress(step))); }
                 None => break,
             },
             ended = &mut replacing, if result.is_none() => result = Some(ended),
         }
-        // The sender lives inside the call: once that has ended, what is queued is the rest.
+        // The call owns the sender, so once it has returned, only the queued steps remain.
         if result.is_some() {
             while let Ok(step) = steps.try_recv() {
                 let _ = told.try_send(Ok(progress(step)));

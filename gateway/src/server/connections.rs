@@ -1,8 +1,8 @@
-//! The connections of one port: at most so many are open. Past that a new one takes the place of
-//! the one that has been silent longest; where none is silent, the new one is hung up on.
+//! Limits the open connections of one port. At the limit, a new connection evicts the one that has been idle
+//! longest. If none is idle, the new one is closed.
 //!
-//! So neither clients that connect and say nothing, nor any number of them, take memory without
-//! bound, or keep others out. Not here: what is said on a connection (`admission`, `pipeline`).
+//! Idle clients, however many, therefore cannot use unbounded memory or lock others out. Requests are limited
+//! in `admission` and `pipeline`.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,8 +22,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::transport::server::TcpIncoming;
 
-/// A connection that was read from within this time is in use: it is not closed for another one.
-/// Peers say that they live more often.
+/// A connection that was read from within this time is in use, and is not evicted. Peers send heartbeats more
+/// often than this.
 const IN_USE: Duration = Duration::from_secs(1);
 
 /// The open connections of one port.
@@ -38,11 +38,11 @@ pub(crate) struct Connections {
 
 #[derive(Debug, Default)]
 struct Open {
-    /// When it was last read from, microseconds since the port's origin.
+    /// When it was last read from, in microseconds since the port's `origin`.
     heard: AtomicU64,
     is_closed: AtomicBool,
     reader: AtomicWaker,
-    /// What its caller has proved to be, with TLS.
+    /// The client's verified certificate chain, with TLS.
     chain: OnceLock<Vec<CertificateDer<'static>>>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Held {
 }
 
 impl Connections {
-    /// None yet. `port` is what metrics call it.
+    /// Creates an empty set. `port` is the label in metrics.
     pub(crate) fn new(port: &'static str, max: usize) -> Arc<Connections> {
         Arc::new(Connections {
             port,
@@ -67,7 +67,7 @@ impl Connections {
         })
     }
 
-    /// Connections as they come in, without those that were hung up on.
+    /// The incoming connections, except those that were rejected.
     pub(crate) fn limit(
         self: Arc<Self>,
         incoming: TcpIncoming,
@@ -81,7 +81,7 @@ impl Connections {
         })
     }
 
-    /// Takes a connection, in place of a silent one if there are too many. `None`: it is dropped.
+    /// Accepts a connection, evicting an idle one if the port is full. `None`: it was rejected.
     fn hold(self: &Arc<Self>, stream: TcpStream) -> Option<Held> {
         let number = self.last.fetch_add(1, Ordering::Relaxed);
         let open = Arc::new(Open::default());
@@ -103,7 +103,7 @@ impl Connections {
         })
     }
 
-    /// Closes the connection that was silent longest. Returns whether one was silent.
+    /// Closes the connection that has been idle longest. Returns whether there was an idle one.
     fn close_silent(&self, all: &mut HashMap<u64, Arc<Open>>) -> bool {
         let heard =
             |(number, open): (&u64, &Arc<Open>)| (open.heard.load(Ordering::Relaxed), *number);
@@ -120,8 +120,8 @@ impl Connections {
         true
     }
 
-    /// Closes those whose callers have proved to be somebody who is not accepted. Takes a moment for each
-    /// caller: not for a thread that must not wait.
+    /// Closes the connections whose certificate chain `accepts` rejects. Verifying each chain takes time, so
+    /// call this only on a thread that may block.
     pub(crate) fn close_unless(&self, accepts: impl Fn(&[CertificateDer<'_>]) -> bool) {
         let all: Vec<_> = self.open.lock().values().cloned().collect();
         // Most callers have several connections.
@@ -152,12 +152,12 @@ impl Connections {
 }
 
 impl Held {
-    /// Where it comes from.
+    /// The remote address.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
 
-    /// Notes which certificates its caller has proved to hold. A second time nothing is noted.
+    /// Records the client's verified certificate chain. Later calls have no effect.
     pub(crate) fn prove(&self, chain: Vec<CertificateDer<'static>>) {
         let _ = self.open.chain.set(chain);
     }
@@ -166,7 +166,7 @@ impl Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let mut all = self.all.open.lock();
-        // One that was closed for another is not there any more.
+        // An evicted connection has already been removed.
         all.remove(&self.number);
         self.all.gauge(all.len());
     }
@@ -228,7 +228,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    /// A client's end and the held one.
+    /// Opens a connection, and returns its client and server ends.
     async fn pair(
         listener: &TcpListener,
         connections: &Arc<Connections>,

@@ -1,7 +1,6 @@
-//! The gRPC port: our services, health and reflection, with every limit of the transport set.
+//! The gRPC port: Quorate's services, health and reflection, with all transport limits set.
 //!
-//! Not here: opening sockets (node assembly does), and services of other parts, which node
-//! assembly adds to the same port.
+//! The code that assembles a node opens the sockets, and adds other crates' services to the same port.
 
 use std::time::Duration;
 
@@ -36,24 +35,24 @@ use crate::server::secure::Listener;
 use crate::server::unsent::count_unsent;
 use crate::watch::WatchService;
 
-/// Open connections of the gRPC port.
+/// Maximum number of open connections on the gRPC port.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// Calls at the same time on one connection.
+/// Maximum number of concurrent calls on one connection.
 const CONNECTION_STREAMS_MAX: u32 = 4096;
-/// What a client may send on one stream before we have read it.
+/// The HTTP/2 flow control window of one stream.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The same for all streams of a connection together.
+/// The HTTP/2 flow control window of one connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Bytes of one request's headers.
+/// Maximum size of one request's headers.
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// A client that says nothing for so long is asked whether it lives.
+/// Interval between HTTP/2 keepalive pings to an idle client.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// A client that does not answer that is gone: its streams end.
+/// Maximum time to wait for the response to a ping before the client's streams are closed.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often the health service learns whether the node serves.
+/// Interval at which the health service's status is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why the gRPC port is not served.
+/// Why serving the gRPC port failed.
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The transport failed.
@@ -67,8 +66,8 @@ pub enum ServeError {
     Descriptors(#[from] prost_reflect::DescriptorError),
 }
 
-/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection in both versions that clients
-/// ask for. Others may be added.
+/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection (v1
+/// and v1alpha). The caller may add others.
 ///
 /// # Errors
 ///
@@ -90,7 +89,7 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
     Ok(count_unsent(router, gateway.admission()).into())
 }
 
-/// Quorate's own services, behind their door: for callers in this process that act for somebody.
+/// Quorate's own services with the auth middleware, for in-process callers that act on behalf of a user.
 pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
     door_of(gateway).before(own_services(gateway)).prepare()
 }
@@ -127,7 +126,7 @@ fn door_of(gateway: &Gateway) -> Door {
     }
 }
 
-/// Serves routes on a listener until `stopped`, and then until the calls in work have ended.
+/// Serves routes on a listener until `stopped`, then waits for the calls in flight.
 ///
 /// # Errors
 ///
@@ -142,7 +141,7 @@ pub fn serve_grpc(
     Box::pin(serve_routes("grpc", routes, false, listener, stopped))
 }
 
-/// Serves routes as they are, over HTTP/2 and, where they are more than gRPC, over HTTP/1.1.
+/// Serves routes unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
 pub(crate) async fn serve_routes(
     port: &'static str,
     routes: Routes,
@@ -166,8 +165,8 @@ pub(crate) async fn serve_routes(
     Ok(())
 }
 
-/// A message over the limit is refused by the codec, which knows no details: they are added here,
-/// as every refusal has them. Errors of our own all have details.
+/// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have
+/// details, and are left unchanged.
 async fn name_refusal(response: AxumResponse) -> AxumResponse {
     let status = response.headers().get(Status::GRPC_STATUS);
     if status.is_none_or(|code| Code::from_bytes(code.as_bytes()) != Code::OutOfRange) {
@@ -179,7 +178,7 @@ async fn name_refusal(response: AxumResponse) -> AxumResponse {
     }
 }
 
-/// The same for a status.
+/// Like `name_refusal`, for a status.
 pub(crate) fn named(status: Status) -> Status {
     if status.code() != Code::OutOfRange || !status.details().is_empty() {
         return status;
@@ -201,7 +200,7 @@ async fn report_health(gateway: Gateway, reporter: HealthReporter) {
     watch_health(gateway, is_ready, tell).await;
 }
 
-/// Tells at first and with each change whether a port serves, until the node stops.
+/// Reports a port's readiness at the start and on every change, until the node stops.
 pub(crate) async fn watch_health(
     gateway: Gateway,
     is_ready: impl Fn(&Gateway) -> bool,

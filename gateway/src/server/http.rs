@@ -1,7 +1,8 @@
-//! The HTTP port: the console, metrics, health, readiness, and what the replicas here are doing.
+//! The HTTP port: the console, metrics, health, readiness, and the state of the local replicas.
 //!
-//! Everybody may ask whether the node lives and serves: those who probe it have no certificate. With TLS the other
-//! pages are for callers with one, and where rights are checked, for users, as `access::rules` says.
+//! Liveness and readiness are open to all, because probes have no certificate. With TLS, the other pages
+//! require a client certificate. With access control enabled, they require a user, as `access::rules`
+//! defines.
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,25 +36,25 @@ use crate::metrics::observe_admission;
 use crate::monitoring;
 use crate::server::secure::{Connection, Listener};
 
-/// Prometheus' own name for its text.
+/// The content type of the Prometheus text format.
 pub(crate) const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// How long a probe waits for replicas that are nearly there.
+/// Maximum time that a readiness probe waits for replicas to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-/// Open connections of the HTTP port.
+/// Maximum number of open connections on the HTTP port.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
-/// A port that cannot accept (no file descriptors are left, say) tries again after this.
+/// Pause after a failed accept, for example when file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 struct Shared {
     gateway: Gateway,
     metrics: PrometheusHandle,
-    /// Since the start. Once is enough: a busy node is always a little behind.
+    /// Whether the node has caught up since it started. Once is enough: a busy node always lags a little.
     has_caught_up: Arc<AtomicBool>,
 }
 
-/// The pages of one node.
+/// The HTTP routes of one node.
 pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
     Router::new()
         .route("/metrics", get(show_metrics))
@@ -69,11 +70,11 @@ pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
         .merge(console::router(gateway))
 }
 
-/// Serves the pages until `stopped`.
+/// Serves the HTTP routes until `stopped`.
 ///
 /// # Errors
 ///
-/// The listener's.
+/// An I/O error of the listener.
 pub fn serve_http(
     gateway: Gateway,
     metrics: PrometheusHandle,
@@ -96,7 +97,7 @@ pub fn serve_http(
     })
 }
 
-/// The port's connections, one after the other.
+/// Adapts the port's stream of connections to axum's listener trait.
 struct Connections {
     address: SocketAddr,
     incoming: BoxStream<'static, io::Result<Connection>>,
@@ -117,7 +118,7 @@ impl Incoming for Connections {
                     tracing::debug!(%error, "a connection is not accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
-                // A listener has no end.
+                // A listener's stream never ends.
                 None => std::future::pending().await,
             }
         }
@@ -128,7 +129,7 @@ impl Incoming for Connections {
     }
 }
 
-/// Who asks for a page.
+/// The client of an HTTP request.
 #[derive(Clone, Debug)]
 struct PageCaller(Caller);
 
@@ -138,15 +139,15 @@ impl Connected<IncomingStream<'_, Connections>> for PageCaller {
     }
 }
 
-/// What stands before the pages.
+/// The state of the auth middleware for HTTP pages.
 #[derive(Clone)]
 struct PageDoor {
     gateway: Gateway,
     is_secure: bool,
 }
 
-/// Refuses what is not for everybody: where rights are checked, to those who may not, and else, with TLS, to
-/// callers without a certificate.
+/// The auth middleware for pages that are not public. With access control enabled, it checks the user's
+/// permissions. Otherwise, with TLS, it requires a client certificate.
 async fn for_those_who_may(
     State(door): State<PageDoor>,
     ConnectInfo(PageCaller(caller)): ConnectInfo<PageCaller>,
@@ -199,7 +200,7 @@ async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
     )
 }
 
-/// The process lives: it answers.
+/// The liveness probe, which always succeeds.
 async fn show_health() -> &'static str {
     "ok\n"
 }

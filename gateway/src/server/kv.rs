@@ -1,4 +1,4 @@
-//! The `Kv` service: from gRPC calls to the gateway and back, nothing else.
+//! The `Kv` gRPC service: a thin adapter over the gateway.
 
 use futures::Stream;
 use quorate_proto::v1::kv_server::Kv;
@@ -10,19 +10,19 @@ use crate::gateway::Gateway;
 use crate::server::pipeline::{self, Answers};
 use crate::server::unary::unary;
 
-/// The service of one node.
+/// The `Kv` service of one node.
 #[derive(Clone, Debug)]
 pub struct KvService {
     gateway: Gateway,
 }
 
 impl KvService {
-    /// The service of a gateway.
+    /// Creates the service for a gateway.
     pub fn new(gateway: Gateway) -> KvService {
         KvService { gateway }
     }
 
-    /// Runs a pipeline over a stream of requests within the process: nobody's rights are asked.
+    /// Runs a pipeline over an in-process stream of requests, without permission checks.
     pub fn run_pipeline<Requests>(&self, requests: Requests) -> Answers
     where
         Requests: Stream<Item = Result<v1::PipelineRequest, Status>> + Send + Unpin + 'static,

@@ -1,4 +1,4 @@
-//! The `Lease` service: from gRPC calls to the gateway and back, nothing else.
+//! The `Lease` gRPC service: a thin adapter over the gateway.
 
 use std::pin::Pin;
 
@@ -14,20 +14,20 @@ use crate::request::context::Context;
 use crate::request::deadline;
 use crate::server::unary::{served, unary};
 
-/// Keep-alives of one stream in work at the same time; more are not read.
+/// Maximum number of keep-alives of one stream in flight. At the limit, the stream is not read.
 const KEEP_ALIVES_IN_WORK_MAX: usize = 64;
 
-/// The service of one node.
+/// The `Lease` service of one node.
 #[derive(Clone, Debug)]
 pub struct LeaseService {
     gateway: Gateway,
 }
 
-/// The answers of a stream of keep-alives, in the order in which they come.
+/// The responses to a stream of keep-alives, in order of completion.
 type Kept = Pin<Box<dyn Stream<Item = Result<v1::LeaseKeepAliveResponse, Status>> + Send>>;
 
 impl LeaseService {
-    /// The service of a gateway.
+    /// Creates the service for a gateway.
     pub fn new(gateway: Gateway) -> LeaseService {
         LeaseService { gateway }
     }
@@ -52,7 +52,7 @@ impl Lease for LeaseService {
         let asker = Asker::of_call(request.extensions()).for_each();
         let mut stopping = gateway.watch_stop();
         let stopped = async move {
-            // The client goes on with another node.
+            // The client reconnects to another node.
             let _ = stopping.wait_for(|stop| *stop).await;
         };
         let requests = request.into_inner().take_until(stopped);

@@ -1,6 +1,6 @@
-//! The doors of a node: gRPC and HTTP services, their connections, the pipeline of requests, and what
-//! other gateways send on. They hand requests to [`crate::gateway::Gateway`] and know of no operation.
-//! Watches (`watch::stream`) and etcd's port (`etcd::serve`) have doors of their own.
+//! A node's entry points: the gRPC and HTTP services, their connections, request pipelines, and requests that
+//! other gateways forward. They pass requests to [`crate::gateway::Gateway`] and implement no operation.
+//! Watches (`watch::stream`) and the etcd port (`etcd::serve`) have their own entry points.
 
 pub(crate) mod admin;
 pub(crate) mod connections;

@@ -1,5 +1,5 @@
-//! Requests that other nodes' gateways send on: executed here, once, and answered with the error
-//! inside the answer, and who may lead where this node does not.
+//! Serves requests that other gateways forward. Each is attempted once, locally. Errors are returned inside
+//! the response, with a leader hint if this node is not the leader.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::gateway::{Gateway, WeakGateway};
 use crate::request::context::{Context, Forwarded};
 use crate::request::errors::GatewayError;
 
-/// Serves what others send on. Holds its gateway weakly: the node that holds the handler is held
-/// by the gateway.
+/// The handler of forwarded requests. It holds a weak reference to avoid a cycle: the gateway owns the node,
+/// which owns the handler.
 pub struct Handler {
     gateway: WeakGateway,
 }
 
 impl Handler {
-    /// A handler that serves as long as the gateway is there.
+    /// Creates a handler that serves for as long as the gateway exists.
     pub fn new(gateway: &Gateway) -> Handler {
         Handler {
             gateway: gateway.downgrade(),

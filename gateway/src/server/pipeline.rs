@@ -1,10 +1,11 @@
-//! Pipelines: one bidirectional stream with many requests in flight, answered out of order by id.
+//! Pipelines: one bidirectional stream with many requests in flight, whose responses are matched by ID and
+//! may arrive out of order.
 //!
-//! A task for each stream reads requests, runs them all, and queues their answers. What one stream
-//! can hold is bounded twice: by requests that were read and whose answers were not taken, and by
-//! the bytes of those answers. At the first limit nothing more is read, so the client feels it as
-//! flow control; at the second, reads are answered with `RESOURCE_EXHAUSTED`. A client that reads
-//! nothing therefore holds some memory of its own stream and nothing of anybody else's.
+//! One task per stream reads requests, runs them concurrently, and queues their responses. Two limits bound a
+//! stream's memory: the number of requests whose responses the client has not received, and the size of those
+//! responses. At the first limit the task stops reading, so the client sees flow control. At the second,
+//! responses with keys or values are replaced by `RESOURCE_EXHAUSTED`. A client that does not read therefore
+//! holds bounded memory of its own stream, and none of any other.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,27 +28,27 @@ use crate::request::errors::GatewayError;
 use crate::request::response::{effect_of, is_read_only_batch, payload_bytes};
 use crate::server::grpc::named;
 
-/// Requests of one stream that were read and whose answers were not taken.
+/// Maximum number of requests of one stream that were read and whose responses were not yet received.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 1024;
-/// Bytes of keys and values in one stream's answers that were not taken.
+/// Maximum bytes of keys and values in one stream's queued responses.
 pub const PIPELINE_ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// A response before it is queued.
 struct Answered {
     response: v1::PipelineResponse,
-    /// What its request did, should the response be dropped.
+    /// The request's effect, for the error in case the response is dropped.
     effect: Effect,
     place: OwnedSemaphorePermit,
 }
 
-/// An answer in the queue, with what it holds of the stream's limits.
+/// A queued response, with its share of the stream's limits.
 struct Queued {
     response: v1::PipelineResponse,
     _place: OwnedSemaphorePermit,
     _bytes: Untaken,
 }
 
-/// Bytes of an answer that waits for its reader.
+/// Counts the bytes of a queued response until dropped.
 struct Untaken {
     all: Arc<AtomicUsize>,
     bytes: usize,
@@ -59,7 +60,7 @@ impl Drop for Untaken {
     }
 }
 
-/// The answers of one pipeline.
+/// The response stream of one pipeline.
 pub struct Answers {
     queue: mpsc::Receiver<Result<Queued, Status>>,
 }
@@ -68,14 +69,14 @@ impl Stream for Answers {
     type Item = Result<v1::PipelineResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
-        // Taking an answer gives back its place and its bytes.
+        // Dequeuing a response releases its permit and its bytes.
         self.queue
             .poll_recv(task)
             .map(|next| next.map(|item| item.map(|queued| queued.response)))
     }
 }
 
-/// Runs a pipeline until its client has sent all, or is gone.
+/// Runs a pipeline until the client has finished sending or has disconnected.
 pub(crate) fn run<Requests>(gateway: Gateway, asker: Asker, requests: Requests) -> Answers
 where
     Requests: Stream<Item = Result<v1::PipelineRequest, Status>> + Send + Unpin + 'static,
@@ -109,7 +110,7 @@ async fn drive<Requests>(
             request = requests.next(), if open && place.is_some() => match (request, place.take()) {
                 (Some(Ok(request)), Some(place)) => running.push(answer(&gateway, &asker, request, place)),
                 (Some(Err(status)), _) => {
-                    // What cannot be read ends the stream, after the answers that are due.
+                    // A read error ends the stream, after the responses that are already queued.
                     open = false;
                     let _ = queue.try_send(Err(named(status)));
                 }
@@ -117,13 +118,13 @@ async fn drive<Requests>(
             },
             Some(answered) = running.next() => {
                 let queued = queued(answered, &untaken);
-                // There is a place in the queue for each place in flight: only a closed queue fails.
+                // The queue has a slot for every permit, so this fails only if it is closed.
                 if queue.try_send(Ok(queued)).is_err() {
                     return;
                 }
             }
             () = queue.closed() => return,
-            // The answers that are due still go out; the client goes on with another node.
+            // Pending responses are still sent. The client reconnects to another node.
             _ = stopping.wait_for(|stop| *stop), if open => open = false,
         }
     }
@@ -166,7 +167,7 @@ async fn served(
     gateway.serve_for(asker, request, context).await
 }
 
-/// Queues an answer, or in its place that its stream is full of answers.
+/// Prepares a response for the queue, or replaces it with an error if the stream's byte limit is exceeded.
 fn queued(answered: Answered, untaken: &Arc<AtomicUsize>) -> Queued {
     let Answered {
         mut response,

@@ -1,8 +1,7 @@
-//! Connections of a port as its services get them: in the clear, or with TLS by callers that are known.
+//! Accepts a port's connections for its services, in plaintext or with TLS.
 //!
-//! Handshakes run beside each other. After a change of certificates, connections whose caller would now be refused
-//! are closed. Not here: how many connections there are (`connections`), what TLS is
-//! (`quorate-tls`).
+//! Handshakes run concurrently. When the certificates change, connections whose client would now be rejected
+//! are closed. `connections` limits the number of connections, and `quorate-tls` implements TLS.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +17,7 @@ use tonic::transport::server::{Connected, TcpIncoming};
 
 use crate::server::connections::{Connections, Held};
 
-/// Where a port listens, and how it accepts connections there.
+/// A port's TCP listener and its optional TLS acceptor.
 #[derive(Debug)]
 pub struct Listener {
     tcp: TcpListener,
@@ -26,19 +25,19 @@ pub struct Listener {
 }
 
 impl From<TcpListener> for Listener {
-    /// In the clear.
+    /// A plaintext listener.
     fn from(tcp: TcpListener) -> Listener {
         Listener { tcp, tls: None }
     }
 }
 
 impl Listener {
-    /// With TLS, if there is an acceptor for it.
+    /// Creates a listener that uses TLS if `tls` is set.
     pub fn new(tcp: TcpListener, tls: Option<Acceptor>) -> Listener {
         Listener { tcp, tls }
     }
 
-    /// Whether callers prove who they are.
+    /// Whether the port uses TLS.
     pub(crate) fn is_secure(&self) -> bool {
         self.tls.is_some()
     }
@@ -47,7 +46,7 @@ impl Listener {
         self.tcp.local_addr()
     }
 
-    /// Connections that can be served, at most `max` at a time. `port` is what metrics call it.
+    /// Established connections, at most `max` at a time. `port` is the label in metrics.
     pub(crate) fn connections(
         self,
         port: &'static str,
@@ -67,7 +66,7 @@ impl Listener {
     }
 }
 
-/// Makes of a connection one that can be served. `None`: its caller was refused.
+/// Performs the TLS handshake, if the port uses TLS. `None`: the client was rejected.
 async fn open(
     port: &'static str,
     held: io::Result<Held>,
@@ -81,7 +80,7 @@ async fn open(
         return Some(Ok(Connection::Clear(held)));
     };
     let address = held.address();
-    // Signatures take their time, and other connections wait in this task.
+    // Spawned, because signatures are CPU-intensive and other connections wait in this task.
     let shaken = tokio::spawn(async move {
         let stream = tls.accept(held).await?;
         Connection::known(stream, address, &tls)
@@ -96,7 +95,7 @@ async fn open(
     }
 }
 
-/// Closes what would be refused now, each time that the certificates in use have changed.
+/// Whenever the certificates change, closes the connections that would now be rejected.
 async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
     let mut changes = tls.changes();
     let connections = {
@@ -110,17 +109,17 @@ async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
         };
         let tls = tls.clone();
         let closing = move || connections.close_unless(|chain| tls.still_accepts(chain));
-        // It ends with the runtime at the latest.
+        // The task ends with the runtime at the latest.
         let _ = tokio::task::spawn_blocking(closing).await;
     }
 }
 
-/// Where a call comes from.
+/// The remote address of a call.
 pub(crate) fn address_of(call: &tonic::Extensions) -> Option<SocketAddr> {
     call.get::<Caller>()?.address
 }
 
-/// A connection that is served.
+/// An established connection.
 pub(crate) enum Connection {
     /// Without TLS.
     Clear(Held),
@@ -145,7 +144,7 @@ impl Connection {
         if let Some((certificate, chain)) = Acceptor::certificates(&stream) {
             caller.certificate = Some(Arc::new(certificate));
             stream.get_ref().0.get_ref().prove(chain.clone());
-            // Whoever closes connections with old certificates has not seen this one, or sees it now.
+            // Check again: the certificates may have changed before the chain was recorded above.
             if !tls.still_accepts(&chain) {
                 return Err(io::Error::other("the certificate is not accepted any more"));
             }
@@ -154,7 +153,7 @@ impl Connection {
         Ok(Connection::Secure { stream, caller })
     }
 
-    /// Who is at the other end.
+    /// The client's address and certificate.
     pub(crate) fn caller(&self) -> Caller {
         match self {
             Connection::Clear(held) => Caller {

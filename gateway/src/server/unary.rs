@@ -1,4 +1,4 @@
-//! Calls with one answer, of every service: from gRPC to the gateway and back.
+//! The adapter between the unary gRPC calls of all services and the gateway.
 
 use quorate_proto::v1::pipeline_request::Request;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ pub(crate) async fn unary<T, A: Answer>(
     Ok(Response::new(answer))
 }
 
-/// Serves a request whose answer is of this kind.
+/// Serves a request whose response has the type `A`.
 pub(crate) async fn served<A: Answer>(
     gateway: &Gateway,
     asker: &Asker,
