@@ -1,5 +1,5 @@
-//! Who did what: which requests have a line in the node's audit log, and what it says. Never in it: values,
-//! passwords and tokens. Where the lines go is the process's part.
+//! The audit log: selects the requests to log and formats their lines. Values, passwords and tokens are never
+//! logged. The server process decides where the lines are written.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,30 +19,30 @@ use crate::gateway::Gateway;
 use crate::metrics::code_name;
 use crate::request::errors::GatewayError;
 
-/// Needs of one call that are told; a transaction may have thousands.
+/// Maximum number of required permissions listed in one line. A transaction may have thousands.
 const TOLD_MAX: usize = 32;
 
-/// Takes the lines of an audit log.
+/// A destination for audit log lines.
 pub trait AuditSink: fmt::Debug + Send + Sync {
-    /// Takes a JSON object, without waiting.
+    /// Writes one line, a JSON object. Must not block.
     fn write(&self, line: String);
 }
 
-/// Which requests have a line: each kind those before it, too.
+/// The audit level. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audited {
-    /// None.
+    /// No requests.
     Off,
-    /// Those that need admin: keyspaces, nodes, users and roles.
+    /// Requests that need the admin permission: changes to keyspaces, nodes, users and roles.
     Admin,
-    /// Those that change keys.
+    /// Also requests that change keys.
     Writes,
-    /// Those that read.
+    /// Also reads.
     All,
 }
 
 impl Audited {
-    /// What must be audited for a request of this permission to have a line.
+    /// Returns the lowest audit level that logs a request needing this permission.
     fn least(permission: Permission) -> Audited {
         match permission {
             Permission::Read => Audited::All,
@@ -71,13 +71,13 @@ impl FromStr for Audited {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
-    /// None: all keyspaces.
+    /// `None` matches all keyspaces.
     keyspace: Option<String>,
     prefix: Bytes,
     audited: Audited,
 }
 
-/// What is audited, by keyspace and prefix of keys: the longest prefix counts. The default: nothing.
+/// Audit levels by keyspace and key prefix. The longest matching prefix wins. By default nothing is audited.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditPolicy {
     rules: Vec<Rule>,
@@ -86,7 +86,7 @@ pub struct AuditPolicy {
 impl FromStr for AuditPolicy {
     type Err = FieldError;
 
-    /// Such as `admin,orders=writes,orders/pay/=all`.
+    /// Parses a policy such as `admin,orders=writes,orders/pay/=all`.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let rule = |text: &str| {
             let (place, audited) = text.rsplit_once('=').unwrap_or(("", text));
@@ -103,7 +103,7 @@ impl FromStr for AuditPolicy {
 }
 
 impl AuditPolicy {
-    /// Whether anything is.
+    /// Whether the policy audits nothing.
     pub fn is_off(&self) -> bool {
         self.rules.iter().all(|rule| rule.audited == Audited::Off)
     }
@@ -133,7 +133,7 @@ impl AuditPolicy {
         let closest = around
             .into_iter()
             .max_by_key(|rule| (rule.keyspace.is_some(), rule.prefix.len()));
-        // A wider call reaches into them.
+        // Rules for narrower prefixes also apply if the call's keys overlap them.
         let mut inside = others.into_iter().filter(|rule| keys.meets(&rule.prefix));
         closest.is_some_and(|rule| rule.audited >= least)
             || inside.any(|rule| rule.audited >= least)
@@ -147,19 +147,19 @@ pub(crate) struct Audit {
     sink: Arc<dyn AuditSink>,
 }
 
-/// What has turned out about a call, told once it is over.
+/// Details collected during a call and logged when it ends.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     pub(super) needs: Vec<Need<'static>>,
-    /// What it changes, where its needs do not say that.
+    /// A description of the change, if the required permissions do not convey it.
     pub(super) about: Option<String>,
-    /// The call's line is written, or its requests are logged one by one. Nothing more is noted.
+    /// Set once the call is logged, or if its requests are logged individually. Stops further collection.
     pub(super) is_told: bool,
-    /// Why it was refused, where etcd's clients are told another code.
+    /// The actual refusal code. etcd clients may receive a different one.
     pub(super) refusal: Option<Code>,
 }
 
-/// The line of a call but for who made it, and its end.
+/// The fields of an audit line, except the caller and the result.
 pub(super) struct Line<'a> {
     pub(super) call: &'a str,
     pub(super) needs: &'a [Need<'static>],
@@ -167,7 +167,7 @@ pub(super) struct Line<'a> {
 }
 
 impl Gateway {
-    /// Writes an audit log from now on. Once for each gateway: later calls do nothing.
+    /// Enables the audit log. Only the first call on a gateway has an effect.
     pub fn audit_to(&self, policy: AuditPolicy, sink: Arc<dyn AuditSink>) {
         let _ = self.audit_place().set(Audit { policy, sink });
     }
@@ -176,11 +176,11 @@ impl Gateway {
         self.audit_place().get()
     }
 
-    /// What a request needs, if that has a line.
+    /// Returns the permissions that a request needs, or `None` if there is no audit log.
     pub(super) fn audited(&self, request: &impl Demands) -> Option<Vec<Need<'static>>> {
         self.audit()?;
         let mut needs = Vec::new();
-        // What is asked here refuses nothing.
+        // The callback only collects permissions, so this cannot fail.
         let _ = request.demand(&mut |need| {
             needs.push(need.into_owned());
             Ok(())
@@ -188,7 +188,7 @@ impl Gateway {
         Some(needs)
     }
 
-    /// Adds the line of a call whose needs were found out on its way.
+    /// Logs a call using the details collected while it ran.
     pub(super) fn tell_noted(&self, asker: &Asker, call: &str, (began, code): (Instant, Code)) {
         let Some(mut notes) = asker.noted.as_ref().map(|noted| noted.lock()) else {
             return;
@@ -201,7 +201,7 @@ impl Gateway {
         self.tell_audit(asker, &Line { call, needs, about }, end);
     }
 
-    /// Adds the line of a call that is over, if it is to have one.
+    /// Logs a finished call if the policy selects it or access was denied.
     pub(super) fn tell_audit(
         &self,
         asker: &Asker,
@@ -212,7 +212,7 @@ impl Gateway {
             return;
         };
         let needs = line.needs;
-        // Whatever is audited.
+        // Denied calls are logged regardless of the policy.
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         if !is_refused && !needs.iter().any(|need| audit.policy.wants(need)) {
             return;
@@ -237,7 +237,7 @@ impl Gateway {
     }
 }
 
-/// The code of an outcome.
+/// Returns the gRPC status code of a result.
 pub(super) fn code_of<T>(result: &Result<T, GatewayError>) -> Code {
     result
         .as_ref()

@@ -1,4 +1,4 @@
-//! What requests of `quorate.v1` need, each by the keys that it names.
+//! The permissions that each `quorate.v1` request needs, derived from the keys it names.
 
 use bytes::Bytes;
 use quorate_cluster::access::Permission::{self, Admin, Read, Write};
@@ -14,7 +14,7 @@ fn keys(keyspace: &str, keys: Keys, permission: Permission) -> Need<'_> {
     Need::Keys(keyspace.into(), keys, permission)
 }
 
-/// What lies in a prefix and in an interval: as scans and watches take them together.
+/// Returns the intersection of a prefix and an interval, which is how scans and watches combine them.
 fn within(prefix: &Bytes, start: &Bytes, end: &Bytes) -> Keys {
     if start.is_empty() && end.is_empty() {
         return Keys::Prefix(prefix.clone());
@@ -61,7 +61,7 @@ impl Demands for Request {
                 of(keys(&asked.keyspace, read, Read))
             }
             Request::Batch(batch) => operations(&batch.keyspace, &batch.operations, of),
-            // Both answer with what is there.
+            // Both return the current value, so they also need read permission.
             Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, key, .. })
             | Request::Update(v1::UpdateRequest { keyspace, key, .. }) => {
                 of(keys(keyspace, Keys::One(key.clone()), Read))?;
@@ -84,7 +84,7 @@ impl Demands for Request {
             Request::AwaitConverged(named) => {
                 of(keys(&named.keyspace, Keys::One(named.key.clone()), Read))
             }
-            // Which keyspace its handle means the catalog knows, which keys nobody: see `leases`.
+            // A handle names no keys, and only the catalog maps it to a keyspace: see `leases`.
             Request::Outcome(_) => of(Need::User),
             Request::LeaseGrant(v1::LeaseGrantRequest { keyspace, .. })
             | Request::LeaseKeepAlive(v1::LeaseKeepAliveRequest { keyspace, .. })
@@ -103,7 +103,7 @@ fn operations(keyspace: &str, operations: &[v1::Operation], of: Demand<'_>) -> R
             Some(operation::Operation::Put(put)) => (&put.key, Write),
             Some(operation::Operation::Delete(delete)) => (&delete.key, Write),
             Some(operation::Operation::Get(get)) => (&get.key, Read),
-            // It is refused for that later.
+            // Validation rejects an empty operation later.
             None => return Ok(()),
         };
         of(keys(keyspace, Keys::One(key.clone()), permission))
@@ -126,7 +126,7 @@ impl Demands for v1::WatchRequest {
     }
 }
 
-/// A permission for a whole keyspace; for everything where none is named.
+/// Requires a permission on a whole keyspace, or on everything if the name is empty.
 fn whole(keyspace: &str, permission: Permission, of: Demand<'_>) -> Result<(), Refusal> {
     of(if keyspace.is_empty() {
         Need::Everything(permission)
@@ -142,7 +142,7 @@ impl Demands for v1::CreateKeyspaceRequest {
 }
 
 impl Demands for v1::AlterKeyspaceRequest {
-    /// Schemas and quotas of prefixes are for whoever has admin on those.
+    /// Changing the schema or quota of a prefix needs admin permission only on that prefix.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         let options = self.options.clone().unwrap_or_default();
         let others = v1::KeyspaceOptions {
@@ -176,7 +176,7 @@ impl Demands for v1::DropKeyspaceRequest {
 }
 
 impl Demands for v1::LinkStepRequest {
-    /// A link writes values as they are, past schemas and with any timestamp.
+    /// Link writes bypass schemas and can carry any timestamp, so they need admin permission.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         use v1::link_step_request::Step;
         let permission = match self.step {
@@ -200,14 +200,14 @@ impl Demands for v1::DropIndexRequest {
 }
 
 impl Demands for v1::ListIndexesRequest {
-    /// It tells keys: those that an index has failed by.
+    /// The response reveals keys: those that caused an index to fail.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         whole(&self.keyspace, Read, of)
     }
 }
 
 impl Demands for v1::RangesRequest {
-    /// It tells keys: those where ranges begin and end.
+    /// The response reveals keys: the range boundaries.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal> {
         whole(&self.keyspace, Read, of)
     }
@@ -244,7 +244,7 @@ impl Demands for v1::ExplainRequest {
 mod tests {
     use super::*;
 
-    /// What a message needs, one after the other.
+    /// Asserts which permissions a message needs, in order.
     fn check(message: &impl Demands, expected: &[&str]) {
         let mut needs = Vec::new();
         let told = message.demand(&mut |need| {

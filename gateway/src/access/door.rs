@@ -1,4 +1,4 @@
-//! The door of a port: every call comes through here before its service sees it.
+//! The auth middleware of a port. Every call passes through it before reaching its service.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -30,31 +30,31 @@ use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
 use crate::request::list_limit;
 
-/// How often a stream is looked at whose token may have ended, while the catalog stays the same.
+/// How often a stream's token is checked for expiry while the catalog does not change.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What stands before the services of one port. Cheap to clone.
+/// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Door {
     pub(crate) gateway: Gateway,
-    /// The keyspace that etcd's clients see here; empty: it is not their port.
+    /// The keyspace that etcd clients use on this port. Empty if this is not the etcd port.
     pub(crate) etcd_keyspace: Arc<str>,
-    /// Makes the status of a refusal.
+    /// Converts a refusal to a gRPC status.
     pub(crate) refused: fn(GatewayError) -> Status,
 }
 
 impl Door {
-    /// The same services, behind this door.
+    /// Wraps the routes in this middleware.
     pub(crate) fn before(self, routes: Routes) -> Routes {
         let layer = from_fn_with_state(self, enter);
         routes.into_axum_router().layer(layer).into()
     }
 
-    /// Refuses what needs no reading of the request.
+    /// Performs the checks that do not need the request body.
     fn admit(&self, asker: &Asker, rule: Rule) -> Result<(), GatewayError> {
         let need = match rule {
             Rule::Open => return Ok(()),
-            // Who is nobody is refused before anything is read.
+            // Refuse unauthenticated callers before reading the body.
             Rule::User | Rule::Request => Need::User,
             Rule::Everything(permission) => Need::Everything(permission),
             Rule::EtcdKeyspace(permission) => {
@@ -70,7 +70,7 @@ impl Door {
         self.gateway.permit_one(asker, &need)
     }
 
-    /// Has its service answer a call that may come in, within the caller's limits.
+    /// Passes an authorized call to its service, enforcing the caller's limits.
     async fn pass(
         &self,
         asker: &Asker,
@@ -99,12 +99,12 @@ impl Door {
             .unwrap_or_else(|error| self.refuse(asker, error))
     }
 
-    /// The body of a call that is read before it comes to the door, as JSON is: no more of it than the door
-    /// would read. None: its caller is to be refused unread.
+    /// Guards the body of a call that is read before the middleware runs, such as a JSON call, with the
+    /// middleware's own limits. Returns `None` if the call must be refused without reading its body.
     ///
     /// # Errors
     ///
-    /// It is more than somebody who is not known may send.
+    /// An open call exceeds the limits for unauthenticated callers.
     pub(crate) async fn readable(
         &self,
         asker: &Asker,
@@ -131,12 +131,12 @@ impl Door {
     }
 }
 
-/// Lets a call in, or refuses it. One that lasts ends when its right is gone.
+/// Admits or refuses a call. A long-running call ends when the caller loses a permission that it needs.
 async fn enter(State(door): State<Door>, call: Request, next: Next) -> Response {
     let path = call.uri().path();
     let rpc = Rpc::of_path(path);
     let Some(rule) = rpc.map(rule).or_else(|| rule_of_others(path)) else {
-        // There is no such service: what serves the port says so.
+        // Unknown service: the router returns the error.
         return next.run(call).await;
     };
     let path = door
@@ -154,7 +154,7 @@ async fn enter(State(door): State<Door>, call: Request, next: Next) -> Response 
     asker.noted = Some(Arc::default());
     let (began, told, gateway) = (Instant::now(), asker.clone(), door.gateway.clone());
     let answer = let_in(door, asker, (rpc, rule), call, next).await;
-    // Of a stream: whether it has begun.
+    // For a stream, this status only shows whether it started.
     let status = Status::from_header_map(answer.headers());
     let code = status.map_or(Code::Ok, |status| status.code());
     gateway.tell_noted(&told, &path, (began, code));
@@ -176,7 +176,7 @@ async fn let_in(
         return door.pass(&asker, (rpc, rule), call, next).await;
     }
     asker.held = Some(HeldNeeds::default());
-    // From before the first check on: no change is missed.
+    // Subscribe before the first check, so that no catalog change is missed.
     let catalogs = door.gateway.node().watch_catalog();
     if let Err(error) = door.admit(&asker, rule) {
         return door.refuse(&asker, error);
@@ -193,7 +193,7 @@ async fn let_in(
     }
 }
 
-/// Waits until somebody may not do any more what a call rests on.
+/// Waits until the caller loses a permission that the call depends on.
 async fn lost(
     gateway: WeakGateway,
     asker: Asker,
@@ -207,7 +207,7 @@ async fn lost(
             catalogs.changed().await
         };
         let Some(gateway) = gateway.upgrade().filter(|_| changed.is_ok()) else {
-            // The node has stopped, and the stream ends by that.
+            // The node has stopped, which ends the stream anyway.
             return std::future::pending().await;
         };
         if let Err(error) = gateway.still_permits(&asker) {
@@ -216,7 +216,7 @@ async fn lost(
     }
 }
 
-/// An answer that ends early when its right is gone.
+/// A response body that ends early if the caller loses a required permission.
 struct Held {
     body: Body,
     lost: BoxFuture<'static, GatewayError>,

@@ -1,6 +1,6 @@
-//! Requests whose keys are not in them: ending a lease deletes what is attached to it, and showing it
-//! tells those keys. Whoever asks needs the permission for all of them. And handles, which name a
-//! range alone.
+//! Authorization of requests that do not name their keys. Revoking a lease deletes its attached keys and
+//! showing it reveals them, so the caller needs permission for all of those keys. Request handles name only a
+//! range.
 
 use quorate_cluster::access::Permission::{self, Read, Write};
 use quorate_cluster::access::keys::Keys;
@@ -20,11 +20,11 @@ use crate::request::key::keyspace_of;
 use crate::request::response::payload_bytes;
 
 impl Gateway {
-    /// Checks a client's request, and serves it.
+    /// Authorizes a client's request and serves it.
     ///
     /// # Errors
     ///
-    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`; else as [`Gateway::serve`].
+    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`, or any error of [`Gateway::serve`].
     pub(crate) async fn serve_for(
         &self,
         asker: &Asker,
@@ -67,9 +67,9 @@ impl Gateway {
             && self.node().catalog().keyspace(name).is_none()
         {
             let learned = Box::pin(self.learn_keyspace(name));
-            // Past it the request is refused by what is known here.
+            // On timeout, the request is refused based on this node's catalog.
             let _ = tokio::time::timeout_at(context.deadline, learned).await;
-            // By the catalog that it is served by.
+            // Check again, against the catalog that will serve the request.
             self.permit(asker, &request)?;
         }
         match &request {
@@ -94,7 +94,7 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Whether somebody may end a lease, with all keys that are attached to it.
+    /// Checks that the caller may revoke a lease, which needs write permission on all attached keys.
     async fn permit_lease(
         &self,
         asker: &Asker,
@@ -119,7 +119,7 @@ impl Gateway {
         }
     }
 
-    /// Checks the keys of a lease, without a word of which ones they are.
+    /// Checks a permission on the keys attached to a lease. The error does not reveal the keys.
     pub(crate) fn permit_attached(
         &self,
         asker: &Asker,
@@ -135,7 +135,7 @@ impl Gateway {
             let need = Need::Keys(keyspace.into(), Keys::One(key.clone()), permission);
             self.permit_one(asker, &need).is_ok()
         };
-        // Of more keys not all are known.
+        // A list of `LEASE_KEYS_MAX` keys may be incomplete.
         if attached.len() < LEASE_KEYS_MAX && attached.iter().all(may) {
             return Ok(());
         }
@@ -167,9 +167,10 @@ impl Gateway {
         self.permit_one(asker, &whole).is_ok()
     }
 
-    /// Asking for an outcome closes the name of a write that has not come: it takes the right to write.
+    /// Asking for an outcome stops a write that has not arrived yet from applying, so it needs write
+    /// permission.
     fn permit_outcome(&self, asker: &Asker, handle: &str) -> Result<(), GatewayError> {
-        // What is no handle, or of no range, is refused for that.
+        // An invalid handle or an unknown range is rejected later.
         let Ok(handle) = handle.parse::<RequestHandle>() else {
             return Ok(());
         };
@@ -184,8 +185,8 @@ impl Gateway {
     }
 }
 
-/// As how many a request counts for its user's limits. None: it always passes, since a lease that ends
-/// makes more work, not less.
+/// Returns how many operations a request counts as toward the user's limits. `None` means exempt: refusing a
+/// keep-alive would let the lease expire, which causes more work than it saves.
 fn operations_of(request: &Request) -> Option<usize> {
     match request {
         Request::LeaseKeepAlive(_) => None,

@@ -1,8 +1,9 @@
-//! What each user takes of this node, so that none can starve the others: requests and bytes, a second
-//! and in flight. Callers who are not known yet are held to fixed limits in the same way.
+//! Per-user limits on this node, so that no user can starve the others: requests and bytes, per second and in
+//! flight. The same mechanism applies fixed limits to unauthenticated callers.
 //!
-//! A request passes while its user has anything left, and may leave a debt: so none is too large for ever,
-//! and an answer is paid for once its size is known. Not here: the node's own limits (`request::admission`).
+//! A request is admitted while its user has any budget left, and may overdraw it. No request is therefore too
+//! large ever to be admitted, and a response can be charged once its size is known. The node-wide limits are
+//! in `request::admission`.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -17,11 +18,11 @@ use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
 
-/// Calls that need no identity in flight: from one address, and from all.
+/// Maximum number of unauthenticated calls in flight, per address and in total.
 const OPEN_CALLS_OF_ADDRESS_MAX: u64 = 1024;
 const OPEN_CALLS_MAX: u64 = 8192;
 
-/// Whose account it is.
+/// The owner of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Holder {
     User(Author),
@@ -29,7 +30,7 @@ enum Holder {
     Strangers,
 }
 
-/// What was taken of a rate, and is not paid off by the time that has passed.
+/// Usage counted against a rate limit. It drains at that rate, as in a leaky bucket.
 #[derive(Debug, Default)]
 struct Debt(f64);
 
@@ -39,7 +40,8 @@ impl Debt {
         self.0 = rate.map_or(0.0, left).max(0.0);
     }
 
-    /// Until one more may be taken; none: now. A second's worth may be taken at once.
+    /// Returns the time until one more unit is available, or `None` if it is now. Bursts of up to one
+    /// second's worth are allowed.
     fn wait(&self, rate: Option<u64>) -> Option<Duration> {
         let rate = rate? as f64;
         let over = self.0 + 1.0 - rate;
@@ -65,7 +67,7 @@ impl Account {
         self.bytes.pay(self.limits.bytes_per_second, time);
     }
 
-    /// The limit that stands in the way of another request, with its unit.
+    /// Returns the limit that blocks another request, if any, formatted with its unit.
     fn reached(&self) -> Option<String> {
         let limits = &self.limits;
         let of_rate = |debt: &Debt, rate| debt.wait(rate).and(rate);
@@ -93,18 +95,18 @@ impl Account {
     }
 }
 
-/// The accounts of one node. Cheap to clone.
+/// The usage accounts of one node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts(Arc<Mutex<HashMap<Holder, Account>>>);
 
-/// One account, to be charged with bytes.
+/// A handle for charging bytes to one account.
 #[derive(Clone, Debug)]
 pub(super) struct Meter {
     accounts: Accounts,
     holder: Holder,
 }
 
-/// A request in flight, until it is dropped.
+/// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub(super) struct InFlight {
     pub(super) meter: Meter,
@@ -112,11 +114,11 @@ pub(super) struct InFlight {
 }
 
 impl Accounts {
-    /// Lets in a call of so many operations; none: its user has no limits.
+    /// Admits a call with the given number of operations. Returns `None` if the user has no limits.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`, with the limit that is reached.
+    /// `OVERLOADED`, naming the limit that was reached.
     pub(super) fn admit(
         &self,
         user: &User,
@@ -136,11 +138,11 @@ impl Accounts {
         })
     }
 
-    /// Lets in a call that needs no identity.
+    /// Admits a call that needs no authentication.
     ///
     /// # Errors
     ///
-    /// `OVERLOADED`.
+    /// `OVERLOADED` if too many such calls are in flight.
     pub(super) fn admit_stranger(&self, from: IpAddr) -> Result<[InFlight; 2], GatewayError> {
         let take = |holder, most| {
             let limits = UserLimits {
@@ -179,7 +181,7 @@ impl Accounts {
     }
 }
 
-/// A refusal without effect, for a limit with its unit.
+/// Builds an `OVERLOADED` error for a request that had no effect. `limit` includes its unit.
 pub(super) fn overloaded(what: &'static str, limit: String) -> GatewayError {
     GatewayError::Overloaded {
         what,
@@ -189,7 +191,7 @@ pub(super) fn overloaded(what: &'static str, limit: String) -> GatewayError {
 }
 
 impl Meter {
-    /// Counts bytes. Says how long a stream is to rest before more follow.
+    /// Charges bytes to the account. Returns how long a stream must pause before it transfers more.
     pub(super) fn charge(&self, bytes: usize) -> Option<Duration> {
         let mut accounts = self.accounts.0.lock();
         let account = accounts.get_mut(&self.holder)?;
@@ -200,7 +202,7 @@ impl Meter {
 }
 
 impl InFlight {
-    /// Counts bytes of the request, which are in flight for as long as it is.
+    /// Charges request bytes. They count as in flight until the request ends.
     pub(super) fn carries(&mut self, bytes: usize) {
         if let Some(account) = self.meter.accounts.0.lock().get_mut(&self.meter.holder) {
             account.bytes.0 += bytes as f64;
@@ -219,7 +221,7 @@ impl Drop for InFlight {
         };
         account.requests_in_flight -= 1;
         account.bytes_in_flight -= self.bytes;
-        // Addresses have no debts, and there is no end to them.
+        // Remove idle address accounts: they have no rate limits, and their number is unbounded.
         if account.requests_in_flight == 0 && matches!(holder, Holder::Address(_)) {
             accounts.remove(&holder);
         }

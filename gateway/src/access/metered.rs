@@ -1,5 +1,5 @@
-//! Calls that are held to limits by the bytes that pass the door: all but those of `Kv` and `Lease`, whose
-//! requests are counted one by one (`Gateway::serve_for`).
+//! Enforces limits on calls by counting their bytes in the auth middleware. This excludes `Kv` and `Lease`,
+//! whose requests are counted individually in `Gateway::serve_for`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::limits::InFlight;
 use crate::request::errors::GatewayError;
 
-/// What somebody who is not known may send in one call, and how long that may take.
+/// Maximum body size of an unauthenticated call, and maximum time to receive it.
 const OPEN_BODY_MAX_BYTES: usize = 16 << 10;
 const OPEN_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body that shows the size of each part to somebody, who says how long to rest after it.
+/// A body that reports the size of each data frame to a callback, which returns how long to pause after it.
 struct Counted<F> {
     body: Body,
     count: F,
@@ -62,8 +62,8 @@ impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for Counted<F> {
     }
 }
 
-/// Serves a call of a user with limits. One that `lasts` is not in flight meanwhile, and is slowed down
-/// to the user's rate of bytes.
+/// Serves a call of a user with limits. A long-running call (`lasts`) does not count as in flight, and is
+/// throttled to the user's byte rate.
 pub(super) async fn serve_user(
     in_flight: InFlight,
     lasts: bool,
@@ -88,11 +88,11 @@ pub(super) async fn serve_user(
     answer.map(|body| counted(body, charge))
 }
 
-/// Serves a call that needs no identity. It is in flight until the end of its answer.
+/// Serves a call that needs no authentication. It counts as in flight until its response ends.
 ///
 /// # Errors
 ///
-/// As [`small_body`].
+/// See [`small_body`].
 pub(super) async fn serve_stranger(
     in_flight: Option<[InFlight; 2]>,
     call: Request,
@@ -107,11 +107,11 @@ pub(super) async fn serve_stranger(
     Ok(next.run(call).await.map(|body| counted(body, hold)))
 }
 
-/// The whole body of a call that needs no identity.
+/// Reads the whole body of a call that needs no authentication.
 ///
 /// # Errors
 ///
-/// `FIELD_INVALID`: it is too large, or too slow.
+/// `FIELD_INVALID` if the body is too large or arrives too slowly.
 pub(super) async fn small_body(body: Body) -> Result<Body, GatewayError> {
     match timeout(OPEN_BODY_TIMEOUT, to_bytes(body, OPEN_BODY_MAX_BYTES)).await {
         Ok(Ok(bytes)) => Ok(Body::from(bytes)),

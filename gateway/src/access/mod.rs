@@ -1,13 +1,14 @@
-//! Rights, checked where requests enter: nothing behind this part asks who somebody is.
+//! Authentication and authorization. Both happen where requests enter the node, and nowhere later.
 //!
-//! `rules` names for every call and every page what it needs. `door` stands before all services of a
-//! port: it finds out who asks, refuses what can be refused without reading the request, and ends
-//! streams whose right is gone. What depends on the request's keys its service asks for
-//! ([`Gateway::permit`]), as `demands` says for each message; `leases` has what a lease's keys add.
-//! `service` is the API of users and roles, `passwords` the slow part of a login, `jwt` tokens that
-//! others have signed. `limits` and `metered` hold users to their share of a node.
+//! `rules` lists the permission that each call and HTTP page needs. `door` is the middleware in front of all
+//! services of a port: it identifies the caller, performs the checks that do not need the request body, and
+//! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
+//! ([`Gateway::permit`]): `demands` defines them for each message, and `leases` adds those for a lease's
+//! keys. `service` is the API for users and roles, `passwords` hashes passwords, and `jwt` verifies
+//! externally signed tokens. `limits` and `metered` enforce per-user limits.
 //!
-//! Each node judges by the catalog that it has. Requests that other nodes send on were checked there.
+//! Each node decides from its own copy of the catalog. A forwarded request was already checked by the node
+//! that received it from the client.
 
 mod audit;
 mod demands;
@@ -40,37 +41,38 @@ use self::held::HeldNeeds;
 pub(crate) use self::held::Hold;
 pub use self::jwt::{JwtKeys, JwtKeysError, JwtOptions};
 
-/// What stands before a token in its header.
+/// The prefix of a token in the `authorization` header.
 const BEARER: &str = "bearer ";
-/// The header in which etcd's clients show theirs.
+/// The header in which etcd clients send their token.
 const ETCD_TOKEN: &str = "token";
 
-/// What a message needs, as far as the message alone says it.
+/// The permissions that a message needs, as far as they follow from the message alone.
 pub(crate) trait Demands {
-    /// Names one need after the other, until one is refused.
+    /// Calls `of` for each required permission, stopping at the first refusal.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal>;
 }
 
-/// Takes a need, or refuses it.
+/// A callback that accepts or refuses a required permission.
 pub(crate) type Demand<'a> = &'a mut dyn FnMut(Need<'_>) -> Result<(), Refusal>;
 
-/// Who sends a request, as far as that is shown.
+/// The caller of a request, with the credentials that it presented.
 #[derive(Clone, Debug)]
 pub(crate) struct Asker {
     shown: Shown,
-    /// It came in without a certificate where others need one, since rights were checked then.
+    /// The caller connected over TLS without a client certificate, which is allowed only while access control
+    /// is on. It must authenticate even if access control is turned off later.
     is_unproved: bool,
-    /// What its stream needs for as long as it lasts.
+    /// The permissions that the caller's stream needs while it is open.
     held: Option<HeldNeeds>,
-    /// Its address, where it comes from elsewhere.
+    /// The caller's address, if it is remote.
     from: Option<SocketAddr>,
-    /// For the audit log; none where it has no line of its own.
+    /// Details for the audit log. `None` if the call has no audit line of its own.
     noted: Option<Arc<Mutex<audit::Notes>>>,
 }
 
 #[derive(Clone, Debug)]
 enum Shown {
-    /// This process asks itself.
+    /// The request comes from this process.
     Process,
     Nobody,
     Certificate(Arc<Certificate>),
@@ -78,7 +80,7 @@ enum Shown {
 }
 
 impl Asker {
-    /// Code in this process, which may do everything.
+    /// A caller inside this process. It has all permissions.
     pub(crate) const PROCESS: Asker = Asker {
         shown: Shown::Process,
         is_unproved: false,
@@ -91,14 +93,14 @@ impl Asker {
         ..Asker::PROCESS
     };
 
-    /// The header with a token, if there is one.
+    /// Returns the header value that carries a token, if any.
     pub(crate) fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
         headers
             .get(AUTHORIZATION)
             .or_else(|| headers.get(ETCD_TOKEN))
     }
 
-    /// Whoever sends these headers over a connection: a token counts before a certificate.
+    /// Builds the caller from its connection and headers. A token takes precedence over a certificate.
     pub(crate) fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
         let shown = match (Asker::token_in(headers), caller) {
             (Some(text), _) => {
@@ -112,7 +114,7 @@ impl Asker {
                 };
                 Shown::Secret(secret.trim().into())
             }
-            // A node's name is no user's.
+            // A node's certificate does not identify a user.
             (None, Some(caller)) if !caller.is_node() => match &caller.certificate {
                 Some(certificate) => Shown::Certificate(Arc::clone(certificate)),
                 None => Shown::Nobody,
@@ -128,12 +130,12 @@ impl Asker {
         }
     }
 
-    /// Who sends a call, as the door has found out.
+    /// Returns the caller that the auth middleware attached to a call.
     pub(crate) fn of_call(call: &tonic::Extensions) -> Asker {
         call.get::<Asker>().cloned().unwrap_or(Asker::NOBODY)
     }
 
-    /// The same for requests that are checked, and told in the audit log, one by one.
+    /// Returns this caller for a call whose requests are authorized and audited individually.
     pub(crate) fn for_each(self) -> Asker {
         if let Some(noted) = &self.noted {
             noted.lock().is_told = true;
@@ -145,7 +147,7 @@ impl Asker {
         }
     }
 
-    /// Takes note of what a call needs, for its line in the audit log.
+    /// Records a required permission for the call's audit line.
     fn note(&self, need: Need<'static>) {
         if let Some(noted) = &self.noted {
             let mut notes = noted.lock();
@@ -155,14 +157,14 @@ impl Asker {
         }
     }
 
-    /// Takes note of why a call is refused.
+    /// Records why the call was refused, for the audit log.
     fn note_refusal(&self, error: &GatewayError) {
         if let Some(noted) = &self.noted {
             noted.lock().refusal = Some(error.code());
         }
     }
 
-    /// By what it is known, for the audit log.
+    /// Returns the authentication method, for the audit log.
     fn known_by(&self) -> String {
         match &self.shown {
             Shown::Process => "process".to_owned(),
@@ -173,7 +175,7 @@ impl Asker {
         }
     }
 
-    /// Whether it is known by something that ends by itself.
+    /// Whether the caller's credential can expire.
     fn may_end(&self) -> bool {
         matches!(self.shown, Shown::Secret(_))
     }
@@ -182,7 +184,7 @@ impl Asker {
         matches!(&self.shown, Shown::Secret(text) if secret::is_token(text) || jwt::is_jwt(text))
     }
 
-    /// As its certificate has it, whether there is such a user or not.
+    /// Returns the name in the caller's certificate, whether or not such a user exists.
     fn certificate_name(&self) -> Option<String> {
         match &self.shown {
             Shown::Certificate(certificate) => Some(certificate.name.clone()),
@@ -198,7 +200,7 @@ impl Asker {
 }
 
 impl Gateway {
-    /// Checks what a message needs. A stream that rests on it ends when the right is gone.
+    /// Checks the permissions that a message needs. If the call is a stream, revoking one of them ends it.
     ///
     /// # Errors
     ///
@@ -224,7 +226,7 @@ impl Gateway {
         message: &(impl Demands + ?Sized),
     ) -> Result<Hold, GatewayError> {
         if asker.noted.is_some() {
-            // What is asked here refuses nothing.
+            // The callback only records permissions, so this cannot fail.
             let _ = message.demand(&mut |need| {
                 asker.note(need.into_owned());
                 Ok(())
@@ -241,11 +243,12 @@ impl Gateway {
             Ok(())
         })?;
         let hold = asker.hold(needs);
-        // Whatever changed before it was held, nobody else looks at again.
+        // Check again: the middleware does not notice a revocation that precedes the registration.
         check().map(|()| hold)
     }
 
-    /// Has `judged` ask for what it needs, where rights are checked.
+    /// Authenticates the caller and runs `judged` with a function that checks one permission. Skips the
+    /// permission checks if access control is off.
     fn ask_rights(
         &self,
         asker: &Asker,
@@ -257,8 +260,8 @@ impl Gateway {
             return Ok(());
         }
         if catalog.epoch() == 0 {
-            // Whether rights are checked is not known yet, and a request could be served by a catalog that
-            // comes while it waits.
+            // Without a catalog it is unknown whether access control is on. Refuse requests that need a
+            // permission: a catalog could arrive while they wait, and they would be served unchecked.
             let of_no_keys = judged(&|need| match need {
                 Need::User => Ok(()),
                 Need::Keys(..) | Need::Any(..) | Need::Everything(_) => Err(Refusal::Unknown),
@@ -288,7 +291,7 @@ impl Gateway {
         access.identify(claim, now)
     }
 
-    /// Something of the user who asks; none: it is nobody who is known.
+    /// Applies `what` to the caller's user. Returns `None` if the caller is not a known user.
     pub(crate) fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
         if matches!(asker.shown, Shown::Process | Shown::Nobody) {
             return None;
@@ -297,7 +300,7 @@ impl Gateway {
         self.identify(catalog.access(), asker).ok().map(what)
     }
 
-    /// Checks one need.
+    /// Checks one permission.
     ///
     /// # Errors
     ///
@@ -306,7 +309,7 @@ impl Gateway {
         self.ask_rights(asker, |user| user(need))
     }
 
-    /// Whether somebody may do anything at all with some keys of a prefix.
+    /// Whether the caller has any permission on at least some keys with this prefix.
     pub(crate) fn knows_of(&self, asker: &Asker, keyspace: &str, prefix: &[u8]) -> bool {
         let catalog = self.node().catalog();
         let access = catalog.access();
@@ -317,7 +320,7 @@ impl Gateway {
         user.is_ok_and(|user| user.knows_of(keyspace, prefix))
     }
 
-    /// Checks again what a stream rests on.
+    /// Checks again the permissions that a stream depends on.
     fn still_permits(&self, asker: &Asker) -> Result<(), GatewayError> {
         let held = asker.held.as_ref().map(HeldNeeds::all);
         let held = held.unwrap_or_default();

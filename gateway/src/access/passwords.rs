@@ -1,5 +1,6 @@
-//! Hashing and comparing passwords: Argon2id, which is slow and large on purpose. So few run at the
-//! same time, and who guesses is slowed down, by address: nobody else is locked out by that.
+//! Password hashing and verification with Argon2id, which is deliberately slow and memory-hard. Only a few
+//! hashes run concurrently. Failed logins are rate-limited per address, so guessing does not lock out other
+//! addresses.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -16,25 +17,26 @@ use tokio::time::Instant;
 use super::limits::overloaded;
 use crate::request::errors::GatewayError;
 
-/// Hashes in work at the same time; each takes 19 MiB and a processor.
+/// Maximum number of concurrent hash computations. Each uses 19 MiB and one CPU.
 const HASHES_MAX: usize = 2;
-/// How long a login waits for its turn.
+/// Maximum time that a login waits for a hashing slot.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Longest password.
+/// Maximum length of a password.
 const PASSWORD_MAX_BYTES: usize = 1024;
-/// Wrong passwords from one address for one user, and for all, within [`TRIES_KEPT`].
+/// Maximum failed logins from one address within [`TRIES_KEPT`]: for one user, and for all users.
 const TRIES_OF_USER_MAX: u32 = 10;
 const TRIES_OF_ADDRESS_MAX: u32 = 100;
 const TRIES_KEPT: Duration = Duration::from_secs(60);
-/// Addresses and users whose tries are counted; past it the oldest counts are dropped.
+/// Maximum number of failure counters. At the limit, expired counters are dropped, or all if none has
+/// expired.
 const TRIES_MAX_ENTRIES: usize = 10_000;
-/// Of whoever has no password: it takes the same time to refuse them.
+/// A dummy salt, so that refusing a user without a password takes as long as a real check.
 const NO_SALT: [u8; 16] = [0; 16];
 
-/// An address, and the hash of a name: whoever guesses chooses how long that is.
+/// An address and the hash of a user name. The name is hashed because the caller controls its length.
 type Guesser = (Option<IpAddr>, Option<u64>);
 
-/// Passwords in work, and wrong ones of late.
+/// The hashing slots, and the counts of recent failed logins.
 #[derive(Debug)]
 pub(crate) struct Passwords {
     turns: Arc<Semaphore>,
@@ -55,11 +57,11 @@ fn argon2id() -> Argon2<'static> {
 }
 
 impl Passwords {
-    /// The hash of a new password, as a PHC string.
+    /// Hashes a new password and returns a PHC string.
     ///
     /// # Errors
     ///
-    /// The password is empty or too long; too many others are hashed now.
+    /// The password is empty or too long, or no hashing slot became free in time.
     pub(crate) async fn hash(
         &self,
         password: String,
@@ -72,11 +74,11 @@ impl Passwords {
         self.in_turn(move || hashed(&password, &salt)).await?
     }
 
-    /// Whether a password is the one of a hash. No hash: it is not.
+    /// Whether a password matches a hash. Always false if there is no hash.
     ///
     /// # Errors
     ///
-    /// Too many were wrong lately; too many others are compared now.
+    /// Too many recent logins failed, or no hashing slot became free in time.
     pub(crate) async fn is_right(
         &self,
         address: Option<IpAddr>,
@@ -121,7 +123,7 @@ impl Passwords {
                 limit,
             ));
         };
-        // The turn goes with the work, which does not end when its caller hangs up.
+        // The task owns the permit, because it keeps running if the caller disconnects.
         let work = move || {
             let _turn = turn;
             work()
@@ -191,7 +193,7 @@ mod tests {
                 .await
         };
         assert!(asks(here, "bob", "right", &hash).await.unwrap());
-        // What is no hash takes its time, and is counted too.
+        // Use up the failed logins allowed for one user from this address.
         for _ in 0..TRIES_OF_USER_MAX {
             assert!(!asks(here, "bob", "wrong", &hash).await.unwrap());
         }

@@ -1,26 +1,27 @@
-//! What every call and every page needs: the one table. A call that is missing here does not compile.
+//! The single table of the permissions that each call and HTTP page needs. Omitting a call is a compile
+//! error.
 
 use quorate_cluster::access::Permission;
 use quorate_proto::Rpc;
 
 use crate::{console, monitoring};
 
-/// What has to be so before a call reaches its service.
+/// The condition that a call must meet before it reaches its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// Everybody may.
+    /// No authentication is needed.
     Open,
-    /// All users may, and see no more than they may.
+    /// Any authenticated user. The response is filtered by the user's permissions.
     User,
-    /// The permission for everything.
+    /// This permission on everything.
     Everything(Permission),
-    /// The permission for the whole keyspace that etcd's clients see.
+    /// This permission on the whole keyspace that etcd clients use.
     EtcdKeyspace(Permission),
-    /// What the request says it needs: its service asks for that first of all.
+    /// The permissions depend on the request. The service checks them before doing anything else.
     Request,
 }
 
-/// What a call needs.
+/// Returns the rule for a call.
 pub(crate) const fn rule(rpc: Rpc) -> Rule {
     use Permission::{Admin, Read};
     match rpc {
@@ -136,13 +137,13 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
     }
 }
 
-/// Whether a call may go on for long, so that its right can go meanwhile.
+/// Whether a call can run for a long time, during which its permissions may be revoked.
 pub(crate) const fn lasts(rpc: Rpc) -> bool {
     rpc.answers_with_stream() || matches!(rpc, Rpc::EtcdLockLock | Rpc::EtcdElectionCampaign)
 }
 
-/// Whether the door counts a call for its user's limits. Requests of `Kv` and `Lease` are counted one by
-/// one. Keep-alives always pass, and so does the call that lifts a limit.
+/// Whether the auth middleware counts a call toward the user's limits. `Kv` and `Lease` requests are counted
+/// individually instead. Keep-alives are exempt, and so is the call that can lift a limit.
 pub(crate) fn is_metered(rpc: Rpc) -> bool {
     let one_by_one = ["/quorate.v1.Kv/", "/quorate.v1.Lease/"];
     !one_by_one
@@ -151,22 +152,21 @@ pub(crate) fn is_metered(rpc: Rpc) -> bool {
         && !matches!(rpc, Rpc::EtcdLeaseLeaseKeepAlive | Rpc::AccessChangeAccess)
 }
 
-/// Services that are not ours, by what their calls' paths begin with. gRPC's health service says as
-/// much as `/readyz`.
+/// Rules for standard gRPC services, by path prefix. The health service reveals no more than `/readyz`.
 const OTHERS: [(&str, Rule); 3] = [
     ("/grpc.health.v1.Health/", Rule::Open),
     ("/grpc.reflection.v1.ServerReflection/", Rule::User),
     ("/grpc.reflection.v1alpha.ServerReflection/", Rule::User),
 ];
 
-/// What a call of another service needs; none: no such service is known.
+/// Returns the rule for a call of a standard gRPC service, or `None` if the service is unknown.
 pub(crate) fn rule_of_others(path: &str) -> Option<Rule> {
     let mut others = OTHERS.iter();
     let found = others.find(|(service, _)| path.starts_with(service));
     found.map(|(_, rule)| *rule)
 }
 
-/// Pages of the HTTP port, and what they need.
+/// The pages of the HTTP port, and their rules.
 const PAGES: [(&str, Rule); 6] = [
     ("/healthz", Rule::Open),
     ("/readyz", Rule::Open),
@@ -176,20 +176,20 @@ const PAGES: [(&str, Rule); 6] = [
     ("/debug/ranges", Rule::Everything(Permission::Read)),
 ];
 
-/// The same with those of the console.
+/// Returns all pages and their rules, including the console's.
 fn pages() -> impl Iterator<Item = (&'static str, Rule)> {
     let files = console::FILE_PATHS.iter().map(|path| (*path, Rule::Open));
     PAGES.into_iter().chain(files).chain(console::DATA_PAGES)
 }
 
-/// What a page needs; what is no page is nobody's.
+/// Returns the rule for a page. An unknown path needs admin permission on everything.
 pub(crate) fn rule_of_page(path: &str) -> Rule {
     let found = pages().find(|(page, _)| *page == path);
     found.map_or(Rule::Everything(Permission::Admin), |(_, rule)| rule)
 }
 
-/// Every path that a node serves to plain HTTP, on its own port and on etcd's; of etcd's JSON gateway with
-/// the service and the method that a path stands for.
+/// Returns every path that a node serves over plain HTTP, on its own port and on the etcd port. Paths of
+/// etcd's JSON gateway come with the gRPC service and method that they map to.
 pub fn http_paths() -> impl Iterator<Item = (String, Option<(&'static str, &'static str)>)> {
     let pages = pages().map(|(path, _)| (path.to_owned(), None));
     pages.chain(crate::etcd::paths_served())

@@ -1,5 +1,5 @@
-//! The `Access` service: users, roles and tokens, and logging in. What a change means is the
-//! catalog's business (`quorate_cluster::access`).
+//! The `Access` service: users, roles, tokens and login. The changes themselves are implemented in the
+//! catalog (`quorate_cluster::access`).
 
 use std::time::Duration;
 
@@ -24,36 +24,36 @@ use crate::gateway::Gateway;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
 
-/// How long an access token is valid whose maker does not say, and how long at most.
+/// The default and maximum lifetime of an access token.
 const TOKEN_VALID_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
 const TOKEN_VALID_MAX: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
-/// How long a change waits for the other nodes to have it.
+/// Maximum time that a change waits for the other nodes to receive it.
 const SPREAD_MAX: Duration = Duration::from_secs(1);
-/// Of a name or a change in the audit log.
+/// Maximum length of the `about` field in the audit log.
 const ABOUT_MAX_CHARACTERS: usize = 512;
-/// How long a login holds.
+/// The lifetime of a login session.
 const SESSION_VALID: Duration = Duration::from_secs(12 * 3600);
 
-/// The service of one node.
+/// One node's implementation of the `Access` service.
 #[derive(Clone, Debug)]
 pub(crate) struct AccessService(pub(crate) Gateway);
 
-/// What changes of users and roles need.
+/// The permission needed to change users and roles.
 pub(crate) const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
 
 impl Gateway {
-    /// The name of whoever asks; none: nobody who is known.
+    /// Returns the caller's user name, or `None` if the caller is not a known user.
     pub(crate) fn name_of_asker(&self, asker: &Asker) -> Option<String> {
         self.of_user(asker, |user| user.name().to_owned())
     }
 
-    /// Whether it is about the caller alone, and proved by more than an access token: that must not
-    /// make others that outlive it.
+    /// Whether the caller is `user` and did not authenticate with an access token or JWT. A token must not be
+    /// able to create credentials that outlive it.
     fn is_about_self(&self, asker: &Asker, user: &str) -> bool {
         !asker.shows_token() && self.name_of_asker(asker).is_some_and(|name| name == user)
     }
 
-    /// Changes the catalog. Returns once all nodes in reach judge by the new one.
+    /// Changes the catalog, then waits up to [`SPREAD_MAX`] for all reachable nodes to have the new version.
     pub(crate) async fn change_everywhere(
         &self,
         deadline: Instant,
@@ -65,11 +65,11 @@ impl Gateway {
         Ok(())
     }
 
-    /// A session for a name and a password, by this node's copy of the users.
+    /// Verifies a user name and password against this node's catalog, and returns a session.
     ///
     /// # Errors
     ///
-    /// `UNAUTHENTICATED`; `OVERLOADED` for those who guess.
+    /// `UNAUTHENTICATED`, or `OVERLOADED` after too many failed logins.
     pub(crate) async fn login(
         &self,
         asker: &Asker,
@@ -78,7 +78,7 @@ impl Gateway {
     ) -> Result<v1::LoginResponse, GatewayError> {
         let catalog = self.node().catalog();
         let known = catalog.access().user(user);
-        // What is no user's name may be a password in the wrong field.
+        // Do not log an unknown name: it may be a password typed into the wrong field.
         asker.note_change(format!("log-in as {}", known.map_or("no user", |_| user)));
         let hash = known.map(|known| known.password().to_owned());
         let address = asker.from.map(|from| from.ip());
@@ -121,7 +121,7 @@ impl Gateway {
         }
     }
 
-    /// The change of the catalog that somebody asks for.
+    /// Converts a requested change to a catalog change.
     pub(crate) async fn change_of(
         &self,
         asker: &Asker,
@@ -130,7 +130,7 @@ impl Gateway {
         let no_grant = || GatewayError::field("grant", "say a keyspace and permissions");
         Ok(match asked {
             Asked::Enable(true) => Change::Enable {
-                // One that has no user yet is named in the refusal.
+                // Fall back to the certificate's name, so that the error can name the missing user.
                 by: self
                     .name_of_asker(asker)
                     .or_else(|| asker.certificate_name()),
@@ -199,7 +199,7 @@ fn user_shown(user: &CatalogUser) -> v1::AccessUser {
     }
 }
 
-/// The role that the catalog does not name, since it always exists.
+/// Returns the root role. It always exists, so the catalog does not store it.
 fn root() -> v1::AccessRole {
     v1::AccessRole {
         name: ROLE_ROOT.to_owned(),
@@ -213,7 +213,7 @@ fn root() -> v1::AccessRole {
 }
 
 impl Asker {
-    /// Changes of users and roles are told as what needs admin, one's own too.
+    /// Records a change to users or roles. It is audited as an admin action, even for the caller's own user.
     pub(crate) fn note_change(&self, about: String) {
         self.note(ADMIN);
         if let Some(noted) = &self.noted {
@@ -222,7 +222,7 @@ impl Asker {
     }
 }
 
-/// What a change is, for the audit log: without its secrets.
+/// Describes a change for the audit log, without its secrets.
 pub(crate) fn about(asked: &Asked) -> String {
     let granted = |role: &str, grant: &Option<v1::Grant>| {
         let grant = grant.clone().unwrap_or_default();
@@ -287,7 +287,7 @@ impl Access for AccessService {
         asker.note_change(about(&asked));
         let is_own = match &asked {
             Asked::SetPassword(set) => self.0.is_about_self(&asker, &set.user),
-            // Of others' tokens it finds none.
+            // A caller without admin permission can only match its own tokens: see `change_of`.
             Asked::RevokeToken(_) => self.0.name_of_asker(&asker).is_some(),
             _ => false,
         };
@@ -359,7 +359,7 @@ impl Access for AccessService {
 }
 
 fn after(now: Timestamp, time: Duration) -> Timestamp {
-    // Whole milliseconds: those travel.
+    // Round down to milliseconds, the precision of the wire format.
     Timestamp::from_millis(millis(now.saturating_add(time)))
 }
 

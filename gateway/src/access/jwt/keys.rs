@@ -1,5 +1,5 @@
-//! The public keys of whoever signs JWTs, from a JSON Web Key Set (RFC 7517). A key serves the algorithms
-//! of its own kind alone, whatever a token says of itself.
+//! The public keys of a JWT issuer, read from a JSON Web Key Set (RFC 7517). A key verifies only the
+//! algorithms of its own key type, whatever the token's header claims.
 
 use quorate_documents::{TextError, text_of};
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
@@ -8,23 +8,23 @@ use thiserror::Error;
 
 use super::decoded;
 
-/// Keys of one set: a token that names none is tried with all.
+/// Maximum number of keys in a set. A token without a key ID is tried against all of them.
 const KEYS_MAX: usize = 32;
-/// Shortest modulus: 2,048 bits.
+/// Minimum size of an RSA modulus: 2,048 bits.
 const RSA_MIN_BYTES: usize = 256;
-/// Begins a point of a curve that has both coordinates.
+/// The first byte of an uncompressed elliptic curve point.
 const UNCOMPRESSED: u8 = 4;
 
-/// Why a file gives no keys.
+/// An error reading a key set file.
 #[derive(Debug, Error)]
 pub enum JwtKeysError {
-    /// It is no text.
+    /// The file is not text.
     #[error(transparent)]
     Text(#[from] TextError),
-    /// It is no JSON.
+    /// The file is not valid JSON.
     #[error("wanted: a JSON Web Key Set, as an issuer has it at its `jwks_uri`")]
     Json(#[from] serde_json::Error),
-    /// Nothing in it can be used, or too much.
+    /// The file has no usable keys, or too many.
     #[error(
         "`keys` has {0} public keys for signatures; wanted: 1 to {KEYS_MAX}, of RSA with 2,048 bits \
          or more, P-256, P-384 or Ed25519"
@@ -35,20 +35,20 @@ pub enum JwtKeysError {
 #[derive(Debug)]
 enum Public {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
-    /// With the name of its one algorithm.
+    /// An elliptic curve key, with the name of the only algorithm it supports.
     Curve(&'static str, UnparsedPublicKey<Vec<u8>>),
 }
 
 #[derive(Debug)]
 struct Key {
     id: Option<String>,
-    /// The one that it is for; none: all of its kind.
+    /// The algorithm that the key is restricted to. `None` allows all algorithms of its key type.
     algorithm: Option<String>,
     public: Public,
 }
 
 impl Key {
-    /// None: it is of another kind, or for another use.
+    /// Parses a key. Returns `None` if it is malformed, unsupported, or not meant for signatures.
     fn of(key: &Value) -> Option<Key> {
         let text = |name: &str| key[name].as_str();
         let bytes = |name: &str| decoded(text(name)?.trim_end_matches('='));
@@ -58,7 +58,7 @@ impl Key {
         };
         let public = match (text("kty")?, text("crv")) {
             ("RSA", _) => {
-                // Some issuers write a zero in front, as for a sign.
+                // Some issuers prepend a zero byte, as for a signed integer.
                 let n: Vec<u8> = bytes("n")?
                     .into_iter()
                     .skip_while(|byte| *byte == 0)
@@ -105,11 +105,11 @@ impl Key {
 pub struct JwtKeys(Vec<Key>);
 
 impl JwtKeys {
-    /// Reads a file's bytes. Keys of other kinds and uses are passed over, as the format wants it.
+    /// Parses a key set file. Keys of other types or uses are ignored, as the format requires.
     ///
     /// # Errors
     ///
-    /// [`JwtKeysError`].
+    /// See [`JwtKeysError`].
     pub fn parse(file: &[u8]) -> Result<JwtKeys, JwtKeysError> {
         let set: Value = serde_json::from_str(&text_of(file)?)?;
         let keys: Vec<Key> = set["keys"]
@@ -124,7 +124,7 @@ impl JwtKeys {
         }
     }
 
-    /// Whether one of them made a signature, as a token's header describes it.
+    /// Whether one of the keys verifies the signature, given the key ID and algorithm in the token's header.
     pub(super) fn have_signed(&self, header: &Value, message: &[u8], signed: &[u8]) -> bool {
         let (id, algorithm) = (
             header["kid"].as_str(),

@@ -1,5 +1,6 @@
-//! JSON Web Tokens (RFC 7519) as proof of a user's name, for workloads that get them from elsewhere. What
-//! that user may do is the catalog's business. No key is fetched: the process hands them in.
+//! Authentication with JSON Web Tokens (RFC 7519), for workloads that get them from an external issuer. A
+//! token proves only the user name; permissions come from the catalog. This module never fetches keys: the
+//! server process supplies them.
 
 mod keys;
 #[cfg(test)]
@@ -21,23 +22,23 @@ pub use self::keys::{JwtKeys, JwtKeysError};
 use crate::gateway::Gateway;
 
 const TOKEN_MAX_BYTES: usize = 8 << 10;
-/// Tokens whose signature need not be checked again; past it all are forgotten.
+/// Maximum number of verified tokens in the cache. The cache is cleared when it is full.
 const PROVED_MAX: usize = 10_000;
-/// How far an issuer's clock may be ahead.
+/// Maximum time by which the issuer's clock may be ahead of this node's.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
-/// What a JWT must say.
+/// The claims that a JWT must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// Its `iss`.
+    /// The required `iss` claim.
     pub issuer: String,
-    /// Its `aud`, or one of them.
+    /// The value that the `aud` claim must equal or contain.
     pub audience: String,
-    /// The claim that has the user's name.
+    /// The name of the claim that holds the user name.
     pub user_claim: String,
 }
 
-/// What a token with a good signature says.
+/// The user and validity period of a verified token.
 #[derive(Clone, Debug)]
 struct Proved {
     user: Arc<str>,
@@ -49,15 +50,15 @@ struct Proved {
 struct Issuer {
     options: JwtOptions,
     keys: JwtKeys,
-    /// By the hash of the token.
+    /// Verified tokens, keyed by token hash.
     proved: Mutex<HashMap<[u8; 32], Proved>>,
 }
 
-/// The JWTs that one node accepts; at first none.
+/// A node's JWT verifier. It accepts no tokens until keys are set.
 #[derive(Debug, Default)]
 pub(crate) struct Jwts(RwLock<Option<Issuer>>);
 
-/// Whether a text is meant as one: it begins with a JSON object in base64.
+/// Whether a secret looks like a JWT, which starts with a base64-encoded JSON object.
 pub(super) fn is_jwt(text: &str) -> bool {
     text.starts_with('e') && text.contains('.')
 }
@@ -67,7 +68,8 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
 }
 
 impl Gateway {
-    /// Accepts the JWTs of these keys from now on, and no others. Streams of others end within a second.
+    /// From now on, accepts only JWTs signed with these keys. Streams authenticated with other JWTs end
+    /// within a second.
     pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
         self.jwts().accept(options, keys);
     }
@@ -82,11 +84,11 @@ impl Jwts {
         });
     }
 
-    /// The name that a token proves now.
+    /// Verifies a token at time `now` and returns its user name.
     ///
     /// # Errors
     ///
-    /// [`Refusal::BadJwt`] says what is wrong with it.
+    /// [`Refusal::BadJwt`], with the reason.
     pub(super) fn user_of(&self, token: &str, now: Timestamp) -> Result<Arc<str>, Refusal> {
         let proved = match &*self.0.read() {
             Some(issuer) => issuer.proved(token),

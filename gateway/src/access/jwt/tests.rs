@@ -1,4 +1,4 @@
-//! Tokens of each algorithm, as another implementation has signed them, and all that is refused.
+//! Tests of tokens that another implementation signed with each algorithm, and of invalid tokens and keys.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,7 @@ use serde_json::json;
 use super::*;
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
-/// Made with PyJWT, by private keys that were not kept: a token for `app` in each line.
+/// Generated with PyJWT; the private keys were discarded. Each line of `TOKENS` is a token for user `app`.
 const KEYS: &str = include_str!("../../../tests/jwt/keys.json");
 const TOKENS: &str = include_str!("../../../tests/jwt/tokens.txt");
 
@@ -32,7 +32,7 @@ fn own_keys() -> Vec<u8> {
         .into()
 }
 
-/// What comes of a token that is right but for one field of its header or its claims.
+/// Asserts the result for an otherwise valid token with one header field or claim replaced.
 fn check(field: &str, value: Value, expected: &str) {
     let mut header = json!({"alg": "EdDSA"});
     let mut claims = json!({"iss": "issuer", "aud": "quorate", "sub": "app", "exp": 1001});
