@@ -1,5 +1,5 @@
-//! What is wrong with a cluster, in words, with what mends it. Made of what the nodes report and of what can be
-//! served; it changes nothing.
+//! Advice for operators: describes the problems of a cluster and how to fix them. It is derived from node
+//! reports and from the levels that can be served, and changes nothing.
 
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Need;
@@ -12,11 +12,11 @@ use super::outlook::ServedNow;
 use crate::access::Asker;
 use crate::gateway::Gateway;
 
-/// A replica that is so many committed entries behind has trouble to keep up.
+/// A node that lags by more committed entries than this is reported as not keeping up.
 const LAG_MAX_ENTRIES: u64 = 10_000;
-/// A disk with less than this part free is about to be full.
+/// A disk is reported as almost full when less than `1 / DISK_FREE_PART` of it is free.
 const DISK_FREE_PART: u64 = 10;
-/// Replicas of the eventual store find what differs within minutes.
+/// A longer repair lag is reported. Anti-entropy repair normally finds differences within minutes.
 const REPAIR_LAG_MAX_MS: u64 = 15 * 60 * 1_000;
 
 /// How urgent a notice is.
@@ -24,9 +24,9 @@ const REPAIR_LAG_MAX_MS: u64 = 15 * 60 * 1_000;
 pub(crate) enum Urgency {
     /// Requests are refused, or data is at risk.
     Now,
-    /// It will be, if something else happens.
+    /// Another failure would cause refused requests or put data at risk.
     Soon,
-    /// Good to know.
+    /// For information only.
     Note,
 }
 
@@ -40,7 +40,7 @@ impl Urgency {
     }
 }
 
-/// What to do, and the command for it; empty: there is none.
+/// A suggested action and the command that performs it. The command is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Remedy {
     what: String,
@@ -90,11 +90,11 @@ impl Notice {
     }
 }
 
-/// The state of a cluster in one sentence, and what there is to do.
+/// A one-sentence summary of the cluster's state, and the notices for the operator.
 #[derive(Debug)]
 pub(crate) struct Advice {
     headline: String,
-    /// Of what can be served.
+    /// The urgency of the headline, which depends only on the levels that can be served.
     urgency: Urgency,
     notices: Vec<Notice>,
 }
@@ -106,7 +106,7 @@ impl Advice {
         notices.extend(answered.into_iter().flat_map(of_peers));
         notices.extend(status.hot_keys.iter().map(of_hot_key));
         notices.extend(of_upgrade(status));
-        // The sort keeps the order of nodes.
+        // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
         let (urgency, headline) = headline(served);
         Advice {
@@ -116,7 +116,7 @@ impl Advice {
         }
     }
 
-    /// The same with what there is to say about the number of nodes.
+    /// Builds the response, adding the advice on the number of nodes.
     pub(crate) fn to_wire(&self, answered_by: NodeId, capacity: &Capacity) -> v1::AdviseResponse {
         let count = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         v1::AdviseResponse {
@@ -136,7 +136,7 @@ impl Advice {
     }
 }
 
-/// What an operator sees first.
+/// The cluster summary that an operator sees first.
 #[derive(Debug)]
 pub(crate) struct Overview {
     pub(crate) status: StatusResponse,
@@ -145,8 +145,8 @@ pub(crate) struct Overview {
 }
 
 impl Gateway {
-    /// The nodes as this one sees them, what can be served of keyspaces that somebody may read, and what there is
-    /// to do.
+    /// Returns this node's view of all nodes, the availability of the keyspaces that the caller may read, and
+    /// the resulting advice.
     pub(crate) async fn overview(&self, asker: &Asker) -> Overview {
         let status = self.status_for(asker).await;
         let may_see = |keyspace: &str| {
@@ -163,32 +163,32 @@ impl Gateway {
         }
     }
 
-    /// How many nodes there should be.
+    /// Estimates how many nodes the cluster needs.
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
         Capacity::of(&status.nodes, &Layout::of(&self.node().catalog()))
     }
 }
 
-/// As `1 range`, `2 ranges`.
+/// Formats a count, as in `1 range` or `2 ranges`.
 pub(super) fn counted(count: usize, what: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {what}{plural}")
 }
 
-/// A name as a sentence begins with it.
+/// Capitalizes the first letter of a name.
 fn capital(name: &str) -> String {
     let (first, rest) = name.split_at(name.len().min(1));
     first.to_uppercase() + rest
 }
 
-/// As `Node 1`, `Nodes 1, 2 and 3`.
+/// Formats node IDs, as in `Node 1` or `Nodes 1, 2 and 3`.
 pub(super) fn listed(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     let plural = if names.len() == 1 { "" } else { "s" };
     format!("Node{plural} {}", series(&names))
 }
 
-/// As `a`, `a, b and c`.
+/// Formats a list, as in `a` or `a, b and c`.
 pub(super) fn series(names: &[String]) -> String {
     match names {
         [] => String::new(),
@@ -313,7 +313,7 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
     notices
 }
 
-/// What a node that answers complains of.
+/// Returns the notices for the alarms of a reachable node.
 fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
     if node.trouble.is_empty() {
         return Vec::new();
@@ -338,7 +338,7 @@ fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
     vec![Notice::new(Urgency::Now, text, &remedies)]
 }
 
-/// What the node that answers finds of the others.
+/// Returns a notice for each peer that the responding node sees flapping.
 fn of_peers(node: &NodeStatus) -> Vec<Notice> {
     let flaps = node
         .peers
@@ -354,7 +354,7 @@ fn of_peers(node: &NodeStatus) -> Vec<Notice> {
     flaps.map(notice).collect()
 }
 
-/// An upgrade that all nodes have made, and that nobody has finished.
+/// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
 fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
     let known = status.nodes.iter();
     let known = known.map(|node| node.reachable.then_some(node.knows_version));
@@ -371,7 +371,7 @@ fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
     Some(Notice::new(Urgency::Note, text, &remedies))
 }
 
-/// A key that one range is busy with.
+/// Returns the notice for a hot key.
 fn of_hot_key(hot: &HotKey) -> Notice {
     let text = format!(
         "Key `{}` of keyspace `{}` gets {:.0} % of the {} requests a second of range {}. Read it at a level that \

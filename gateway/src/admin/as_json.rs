@@ -1,5 +1,5 @@
-//! What operators see as JSON: the same fields from `quorate status`, `quorate advise` and `quorate explain` as
-//! from the HTTP port. Names stay once given.
+//! JSON output for operators. `quorate status`, `quorate advise` and `quorate explain` print the same fields
+//! as the HTTP port returns. Field names are stable.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +18,7 @@ fn view_as_json(view: &v1::PeerView) -> Value {
     })
 }
 
-/// A key that its range is busy with; `key` is null where it is another one than was asked about.
+/// Converts a hot key to JSON. `key` is null if the hot key is not the key that was asked about.
 fn hot_key_as_json(hot: &v1::HotKey) -> Value {
     let mut object = json!({
         "keyspace": hot.keyspace,
@@ -34,7 +34,7 @@ fn hot_key_as_json(hot: &v1::HotKey) -> Value {
     object
 }
 
-/// The nodes, as the one that answered sees them.
+/// Converts the responding node's view of the cluster to JSON.
 pub fn status_as_json(status: &v1::StatusResponse) -> Value {
     let nodes = status.nodes.iter().map(|node| {
         json!({
@@ -79,7 +79,7 @@ pub fn status_as_json(status: &v1::StatusResponse) -> Value {
     })
 }
 
-/// A part of 1 with as many places as are meant.
+/// Rounds a fraction to three decimal places.
 fn rounded(share: f64) -> f64 {
     (share * 1_000.0).round() / 1_000.0
 }
@@ -90,7 +90,7 @@ fn remedies_as_json(remedies: &[v1::Remedy]) -> Vec<Value> {
     remedies.collect()
 }
 
-/// How many nodes there should be, and what else there is to do, as the node that answered sees it.
+/// Converts the responding node's advice to JSON: the recommended number of nodes and all notices.
 pub fn advice_as_json(advice: &v1::AdviseResponse) -> Value {
     let notices = advice.notices.iter().map(|notice| {
         json!({
@@ -115,7 +115,7 @@ pub fn advice_as_json(advice: &v1::AdviseResponse) -> Value {
     })
 }
 
-/// Where a keyspace lives among regions and zones; null: it does not say.
+/// Converts a keyspace's region and zone placement to JSON. Unset options are null.
 pub fn geography_as_json(geography: &v1::Geography) -> Value {
     let said = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     json!({
@@ -125,13 +125,13 @@ pub fn geography_as_json(geography: &v1::Geography) -> Value {
     })
 }
 
-/// A level as people write it.
+/// Formats a level as users write it.
 fn level_text(level: &v1::LevelOutlook) -> String {
     let rung = level.level.unwrap_or_default();
     level_named(&rung).map_or_else(|| "unknown".to_owned(), |level| level.to_string())
 }
 
-/// What each level would get, as the node that answered sees it.
+/// Converts an `explain` response to JSON: the outlook for each level, as the responding node sees it.
 pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
     let holders = answer.holders.iter().map(|holder| {
         json!({

@@ -1,7 +1,7 @@
-//! `explain`: for every level, whether a get or put of a key could be served now, through whom, at
-//! what cost and age, and what would have to fail for it to be refused. As this node sees it, by
-//! the rules that serve requests (`read_point`, and the coordinator of the eventual path); nothing is
-//! asked of others.
+//! `explain`: reports for each level whether a get or put of a key could be served now, through which nodes,
+//! at what latency and staleness, and which failures would prevent it. It applies the rules that serve
+//! requests (`read_point` and the eventual store's coordinator) to this node's view, and contacts no other
+//! node.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::receipt::as_micros;
 
-/// The bound that stands for all of `bounded`.
+/// The staleness bound used to represent the `bounded` level.
 const BOUNDED: Duration = Duration::from_secs(5);
 
 /// A range that has made no progress for this long is no longer in an ordinary election.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// One row of the table.
+/// One row of the `explain` table: an operation at a level.
 #[derive(Clone, Copy)]
 pub(super) struct Asked {
     pub(super) is_put: bool,
@@ -31,7 +31,7 @@ pub(super) struct Asked {
     strict: bool,
 }
 
-/// Every level once, gets first.
+/// Returns the rows of the table, gets first.
 pub(super) fn all_levels() -> Vec<Asked> {
     let asked = |is_put, level, copies, strict| Asked {
         is_put,
@@ -87,12 +87,12 @@ impl Asked {
         }
     }
 
-    /// Whether it is refused as soon as one replica is away.
+    /// Whether the level needs every replica, so that one failure makes it unavailable.
     pub(super) fn wants_all(&self) -> bool {
         self.copies == v1::Copies::All
     }
 
-    /// Of so many primaries.
+    /// Returns the number of copies that the level needs in a range with this many primaries.
     fn wanted(&self, primaries: usize) -> usize {
         match self.copies {
             v1::Copies::All => primaries,
@@ -107,7 +107,7 @@ impl Asked {
 pub(super) struct Seen {
     pub(super) holders: Vec<HolderOutlook>,
     pub(super) leader: Option<NodeId>,
-    /// Of the replica here: a bound on the age of what it shows.
+    /// An upper bound on the staleness of the local replica.
     pub(super) age: Option<Duration>,
     pub(super) health: Health,
 }
@@ -127,7 +127,7 @@ pub(super) struct Health {
     is_stalled: bool,
 }
 
-/// Whether a level can be had, and why not.
+/// Whether a level can be served, and if not, why.
 pub(super) struct Outlook {
     through: Vec<NodeId>,
     pub(super) problem: Option<String>,
@@ -159,12 +159,12 @@ impl Seen {
         self.holders.iter().filter(|one| one.is_primary).count()
     }
 
-    /// Served if `wanted` of the nodes in reach are.
+    /// The outlook for a level that needs `wanted` reachable nodes.
     fn counted(&self, wanted: usize, stand_ins: bool, what: &str) -> Outlook {
         Outlook::of(self.reachable(stand_ins), wanted, what)
     }
 
-    /// Served if `wanted` of the `reachable` nodes can write to their disks.
+    /// The outlook for a level that needs `wanted` of the `reachable` nodes to have working disks.
     fn stored(&self, mut reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
         let slow_disks = &self.health.slow_disks;
         let slow = slow_disks.iter().find(|node| reachable.contains(node));
@@ -206,7 +206,7 @@ impl Seen {
         }
     }
 
-    /// Whether the replica here is as recent as `bounded` asks, by itself.
+    /// Whether the local replica is fresh enough to serve `bounded` without contacting other nodes.
     pub(super) fn is_young(&self) -> bool {
         self.age.is_some_and(|age| age <= BOUNDED)
     }
@@ -221,7 +221,8 @@ impl Seen {
         outlook
     }
 
-    /// Stand-ins alone show what was put there, and cannot tell of anything else whether it exists.
+    /// The outlook for an eventual read. It needs a primary: stand-ins hold only the writes sent to them, and
+    /// cannot tell whether any other key exists.
     fn shown(&self, wanted: usize) -> Outlook {
         let mut outlook = self.counted(wanted, true, "holders");
         if outlook.problem.is_none() && self.reachable(false).is_empty() {
@@ -249,7 +250,7 @@ impl Seen {
     }
 }
 
-/// What would have to fail for fewer than `wanted` to be left.
+/// Describes the failures that would leave fewer than `wanted` nodes.
 fn unless(reachable: &[NodeId], wanted: usize) -> String {
     let Some(spare) = reachable.len().checked_sub(wanted) else {
         return String::new();
@@ -259,9 +260,10 @@ fn unless(reachable: &[NodeId], wanted: usize) -> String {
 }
 
 impl Gateway {
-    /// What each level would get now for a key, or for the worst range of a keyspace.
+    /// Returns the current outlook of each level for a key, or for the least available range of a keyspace.
     ///
     /// # Errors
+    ///
     /// `KEYSPACE_NOT_FOUND`.
     pub fn explain(
         &self,
@@ -301,13 +303,13 @@ impl Gateway {
             range: range.id.0,
             holders: holders.collect(),
             levels,
-            // Nobody else is asked here.
+            // Finding the hot key needs other nodes: see `hot_key_beside`.
             hot_key: None,
             geography: Some(keyspace.geography.to_wire()),
         }
     }
 
-    /// What levels would get that count within this node's region, where the range has primaries there.
+    /// Returns the outlook of the region-local levels, if the range has primaries in this node's region.
     fn local_levels(&self, mode: Mode, seen: &Seen) -> Vec<v1::LevelOutlook> {
         let distances = self.node().distances();
         let mut near = seen.clone();
@@ -325,7 +327,7 @@ impl Gateway {
                     strict: false,
                 };
                 v1::LevelOutlook {
-                    // Writes of other regions take their way first.
+                    // No estimate: writes from other regions must reach this one first.
                     visible_after_us: None,
                     ..self.level(&asked, &near)
                 }
@@ -354,7 +356,7 @@ impl Gateway {
         let holders: Vec<HolderOutlook> = holders.unwrap_or_else(|_| without_plane());
         let leader = match &group {
             Some(group) => group.leader(),
-            // Whoever served last may have been deposed since.
+            // The node that served the last request may have lost leadership since.
             None => self
                 .last_served(range)
                 .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),

@@ -1,6 +1,6 @@
-//! Indexes: made and dropped by changes of the catalog, and listed with what the nodes say of them.
+//! Creates and drops indexes by changing the catalog, and lists them with the progress that nodes report.
 //!
-//! Not here: what brings one from state to state (`background::indexes`).
+//! `background::indexes` advances an index through its states.
 
 use quorate_cluster::catalog::{CatalogView, advance};
 use quorate_cluster::indexes::{IndexView, State, add_index, check_index, without_index};
@@ -14,11 +14,11 @@ use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, is_open};
 
 impl Gateway {
-    /// Begins to build an index, unless it is there.
+    /// Starts building an index, unless the same index already exists.
     ///
     /// # Errors
     ///
-    /// `ALREADY_EXISTS`: another index has its name. Else a field, or see [`GatewayError`].
+    /// `ALREADY_EXISTS` if a different index has this name, or an invalid field. See also [`GatewayError`].
     pub async fn create_index(
         &self,
         request: v1::CreateIndexRequest,
@@ -48,11 +48,11 @@ impl Gateway {
         Ok(v1::CreateIndexResponse { index })
     }
 
-    /// Drops an index. Its space comes back in the background.
+    /// Drops an index. Its disk space is reclaimed in the background.
     ///
     /// # Errors
     ///
-    /// `INDEX_NOT_FOUND`; else see [`GatewayError`].
+    /// `INDEX_NOT_FOUND`. See also [`GatewayError`].
     pub async fn drop_index(
         &self,
         request: v1::DropIndexRequest,
@@ -62,12 +62,12 @@ impl Gateway {
         let id = index(&catalog, &request.keyspace, &request.name)?.kept.id;
         let changed = self.change(deadline, &request.keyspace, |it| Ok(without_index(it, id)));
         let epoch = changed.await?.epoch();
-        // Else the next write, at another node, might still be refused by it.
+        // Otherwise the index could still make another node refuse the client's next write.
         self.node().await_catalog_everywhere(epoch, deadline).await;
         Ok(v1::DropIndexResponse {})
     }
 
-    /// The indexes of a keyspace.
+    /// Lists the indexes of a keyspace.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl Gateway {
         Ok(v1::ListIndexesResponse { indexes })
     }
 
-    /// What each node in reach says of the indexes that are not finished.
+    /// Collects each reachable node's report on the unfinished indexes.
     pub(crate) async fn index_reports(&self) -> Vec<Vec<IndexReport>> {
         let request = StatusRequest {
             keyspace: META_NAME.to_owned(),
@@ -97,14 +97,14 @@ impl Gateway {
         let reports = self.node().reports(&request).await.into_iter();
         let told = reports.filter_map(|(node, report)| match report {
             Some(report) => Some(report.indexes),
-            // It is only slow to answer.
+            // A reachable node that did not respond in time counts as having an empty report.
             None => self.node().peer_reachable(node).then(Vec::new),
         });
         told.collect()
     }
 }
 
-/// An index as clients are told of it, with how far it is built.
+/// Returns the client-facing description of an index, with its build progress.
 pub(crate) fn with_progress(index: &IndexView, reports: &[Vec<IndexReport>]) -> v1::Index {
     let mut told = index.told.clone();
     if told.state() == State::Building {

@@ -1,7 +1,7 @@
-//! Keyspaces: made, changed, dropped by changes of the catalog, which the meta range decides.
+//! Creates, alters and drops keyspaces by committing catalog changes in the meta range.
 //!
-//! What a change means for placement and ranges is the catalog's business; here a request becomes
-//! such a change, and the answer waits until it can be used.
+//! The catalog determines how a change affects placement and ranges. This module converts a request to a
+//! catalog change, and delays the response until the result is usable.
 
 use std::time::Duration;
 
@@ -27,17 +27,17 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, is_open, known};
 
-/// How long a new keyspace's answer waits for its ranges to have leaders.
+/// Maximum time to wait for the ranges of a new keyspace to elect leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
-/// How often it looks.
+/// The polling interval during that wait.
 const LEADERS_WAIT_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Gateway {
-    /// Makes a keyspace, and waits a little until its ranges that live here have leaders.
+    /// Creates a keyspace, and waits briefly for its ranges on this node to elect leaders.
     ///
     /// # Errors
     ///
-    /// `KEYSPACE_EXISTS`, a field; else see [`GatewayError`].
+    /// `KEYSPACE_EXISTS`, or an invalid field. See also [`GatewayError`].
     pub async fn create_keyspace(
         &self,
         request: v1::CreateKeyspaceRequest,
@@ -85,11 +85,11 @@ impl Gateway {
         })
     }
 
-    /// Changes a keyspace's times and limits.
+    /// Changes the mutable options of a keyspace.
     ///
     /// # Errors
     ///
-    /// An option that cannot be changed; else see [`GatewayError`].
+    /// The request changes an immutable option. See also [`GatewayError`].
     pub async fn alter_keyspace(
         &self,
         request: v1::AlterKeyspaceRequest,
@@ -109,7 +109,7 @@ impl Gateway {
         let splitting = splitting(&request.split)?;
         let catalog = self
             .change(deadline, name, |base| {
-                // From what is there then: somebody else may have changed another option.
+                // Start from the options in `base`: a concurrent request may have changed another option.
                 let view = CatalogView::new(base.clone())?;
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
                 let present = view.keyspace(name).ok_or_else(missing)?.options.clone();
@@ -143,7 +143,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `KEYSPACE_NOT_FOUND`; else see [`GatewayError`].
+    /// `KEYSPACE_NOT_FOUND`. See also [`GatewayError`].
     pub async fn drop_keyspace(
         &self,
         request: v1::DropKeyspaceRequest,
@@ -160,11 +160,11 @@ impl Gateway {
         Ok(v1::DropKeyspaceResponse {})
     }
 
-    /// All keyspaces, or the one that is named.
+    /// Lists all keyspaces, or only the named one.
     ///
     /// # Errors
     ///
-    /// `KEYSPACE_NOT_FOUND`; `NO_LEADER` where this node does not know the catalog yet.
+    /// `KEYSPACE_NOT_FOUND`, or `NO_LEADER` if this node has no catalog yet.
     pub async fn list_keyspaces(
         &self,
         request: &v1::ListKeyspacesRequest,
@@ -180,12 +180,12 @@ impl Gateway {
         Ok(v1::ListKeyspacesResponse { keyspaces })
     }
 
-    /// The same as far as somebody may know of them: keyspaces with keys that a grant is for, and of
-    /// their options what is about such keys.
+    /// Lists only the keyspaces in which the caller has a grant. Schemas, quotas and indexes are included
+    /// only if they concern keys that a grant covers.
     ///
     /// # Errors
     ///
-    /// `PERMISSION_DENIED`, whether the keyspace that is named is there or not; else as
+    /// `PERMISSION_DENIED`, whether or not the named keyspace exists, or any error of
     /// [`Gateway::list_keyspaces`].
     pub(crate) async fn known_keyspaces(
         &self,
@@ -247,8 +247,8 @@ impl Gateway {
     }
 }
 
-/// The options of a keyspace whose maker names none: as many replicas as there are nodes, up to
-/// the usual number; or as many as it takes to survive something.
+/// Returns the default options of a new keyspace. The replication factor is the number of nodes, capped at
+/// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
 pub(crate) fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
     let present = || catalog.nodes().iter().filter(|node| !node.removed);
@@ -263,7 +263,7 @@ pub(crate) fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> Keysp
     }
 }
 
-/// Who cuts a keyspace's ranges, where a request says it.
+/// Parses the `split` option of a request. Returns `None` if it is empty.
 pub(crate) fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
     let parsed = (!said.is_empty()).then(|| said.parse::<Splitting>());
     let parsed = parsed.transpose();
@@ -304,7 +304,7 @@ pub(crate) fn refusal(error: CatalogError) -> GatewayError {
     }
 }
 
-/// What is fixed at a keyspace's creation.
+/// Rejects changes to options that are fixed when a keyspace is created.
 fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(), GatewayError> {
     let fixed = [
         ("mode", present.mode == next.mode),
@@ -324,7 +324,7 @@ fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(),
 }
 
 fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
-    // It names keys.
+    // Omit the problem text, because it contains keys.
     let without_problem = |index: &IndexView| v1::Index {
         problem: String::new(),
         ..index.told.clone()

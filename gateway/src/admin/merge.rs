@@ -1,5 +1,5 @@
-//! Joining two neighbouring ranges, as operators ask for it. The call begins it, or says how far it is; the
-//! work goes on without whoever asked: see `quorate_cluster::merges`.
+//! Operator-requested merges of two adjacent ranges. The call starts the merge or reports its progress. The
+//! merge continues independently of the caller: see `quorate_cluster::merges`.
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::{nearer, with_merge};
@@ -14,12 +14,12 @@ use crate::request::key::{any_keyspace, is_open};
 use crate::request::validate;
 
 impl Gateway {
-    /// Has the two ranges that meet at a key end, and one begin. Says how far that is if it has begun, and
-    /// that it is done if no range begins with the key.
+    /// Starts merging the two ranges that meet at a key. Reports progress if the merge has already started,
+    /// and reports it as done if no range starts at the key.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` says why they cannot be joined.
+    /// `FIELD_INVALID`, with the reason why the ranges cannot be merged.
     pub async fn merge_range(
         &self,
         request: &v1::MergeRangeRequest,
@@ -42,7 +42,7 @@ impl Gateway {
     }
 }
 
-/// How far the merge at a key is; `None`: none has begun, and there is one to begin.
+/// Returns the progress of the merge at a key, or `None` if it still has to be started.
 fn told(
     catalog: &CatalogView,
     keyspace: &KeyspaceView,
@@ -50,7 +50,7 @@ fn told(
 ) -> Option<v1::MergeRangeResponse> {
     let answer =
         |range: u64, done: bool, step: String| Some(v1::MergeRangeResponse { range, done, step });
-    // One that is being cut here has halves, and those can be joined again.
+    // Skip a range that has successors: if it is being split at this key, its halves can be merged again.
     let is_inside = |range: &&RangeView| {
         let keys = &range.interval;
         keys.contains(at) && keys.start != at && range.lineage.heirs.is_empty()

@@ -1,4 +1,4 @@
-//! What operators ask: keyspaces, the cluster's state, repair, and what a request would get.
+//! Operator requests: keyspaces, cluster status, repair, and `explain`.
 
 pub(crate) mod advice;
 pub(crate) mod as_json;

@@ -1,8 +1,8 @@
-//! What all ranges together would get now, level by level, what each of them would lose if one more node
-//! failed, and which node must not fail next.
+//! Availability across all ranges: which levels can be served now, which would be lost if one more node
+//! failed, and which nodes must not fail next.
 //!
-//! The rules are those of `explain`. Ranges that look alike from here are judged once, so it stays fast with
-//! thousands of them.
+//! The rules are those of `explain`. Ranges in the same state are evaluated once, so this stays fast with
+//! thousands of ranges.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,40 +14,40 @@ use super::explain::{Asked, Health, Seen, all_levels};
 use crate::gateway::Gateway;
 use crate::request::consistency::level_named;
 
-/// One level across all ranges whose keyspaces serve it.
+/// The availability of one level across all ranges whose keyspaces support it.
 #[derive(Debug, Default)]
 pub(crate) struct LevelAcross {
-    /// `get` or `put`; `change` is of the catalog.
+    /// `get`, `put`, or `change` for catalog changes.
     pub(crate) operation: &'static str,
-    /// As people write it.
+    /// The level as users write it.
     pub(crate) level: String,
-    /// It wants every replica, so that any failure has it refused.
+    /// The level needs every replica, so any failure makes it unavailable.
     wants_all: bool,
-    /// Ranges that serve it.
+    /// The number of ranges that support the level.
     pub(crate) ranges: usize,
-    /// Those of them that refuse it now.
+    /// The number of those ranges that refuse it now.
     pub(crate) refused: usize,
-    /// Why one of them does.
+    /// The reason why one of them refuses it.
     pub(crate) problem: String,
-    /// How many would refuse it if this node failed as well.
+    /// For each node, the number of ranges that would refuse the level if that node also failed.
     pub(crate) refused_without: BTreeMap<NodeId, usize>,
 }
 
-/// What can be served, as this node sees it.
+/// The availability of each level, as this node sees it.
 #[derive(Debug, Default)]
 pub(crate) struct ServedNow {
     pub(crate) levels: Vec<LevelAcross>,
-    /// Ranges that were looked at.
+    /// The number of ranges evaluated.
     pub(crate) ranges: usize,
 }
 
-/// What tells ranges apart here.
+/// The state that determines a range's availability. Ranges with equal state are evaluated together.
 #[derive(PartialEq, Eq, Hash)]
 struct Kind {
     mode: Mode,
-    /// Of each holder: who, whether it is a primary, whether it is in reach.
+    /// For each holder: its ID, whether it is a primary, and whether it is reachable.
     holders: Vec<(NodeId, bool, bool)>,
-    /// The leader, if that is out of reach.
+    /// The leader, if it is unreachable.
     lost_leader: Option<NodeId>,
     is_young: bool,
     health: Health,
@@ -71,7 +71,7 @@ impl Kind {
 }
 
 impl Seen {
-    /// The same once this node has failed as well, and others have had the time to elect a leader.
+    /// Returns the view after `node` has also failed and the others have had time to elect a leader.
     fn without(&self, node: NodeId) -> Seen {
         let mut seen = self.clone();
         let lost = seen.holders.iter_mut().filter(|one| one.node == node);
@@ -92,7 +92,7 @@ impl Seen {
         seen
     }
 
-    /// Why a level is refused, now or once a node has failed as well; none: it is served.
+    /// Returns why a level is refused, now or after `without` also fails. `None` if it is served.
     fn problem(&self, asked: &Asked, without: Option<NodeId>) -> Option<String> {
         match without {
             Some(node) => self.without(node).of(asked).problem,
@@ -112,7 +112,7 @@ impl LevelAcross {
         }
     }
 
-    /// Adds ranges that look alike.
+    /// Adds a group of ranges that are in the same state.
     fn add(
         &mut self,
         ranges: usize,
@@ -122,7 +122,7 @@ impl LevelAcross {
         self.ranges += ranges;
         if let Some(problem) = problem_of(None) {
             self.refused += ranges;
-            // Always the same one of several.
+            // Choose deterministically among several reasons.
             if self.problem.is_empty() || problem < self.problem {
                 self.problem = problem;
             }
@@ -137,12 +137,12 @@ impl LevelAcross {
         }
     }
 
-    /// Whether it is refused somewhere though it does not want every replica.
+    /// Whether some range refuses the level even though it does not need every replica.
     pub(crate) fn is_lost(&self) -> bool {
         self.refused > 0 && !self.wants_all
     }
 
-    /// Ranges that refuse it only once this node has failed.
+    /// Returns the number of additional ranges that would refuse the level if `node` failed.
     fn lost_with(&self, node: NodeId) -> usize {
         let without = self.refused_without.get(&node).copied().unwrap_or(0);
         without.saturating_sub(self.refused)
@@ -150,8 +150,8 @@ impl LevelAcross {
 }
 
 impl ServedNow {
-    /// The nodes whose failure would have the most refused, beyond levels that want every replica; none: any one
-    /// node may fail.
+    /// Returns the nodes whose failure would cause the most additional refusals, ignoring levels that need
+    /// every replica. Empty if any single node may fail.
     pub(crate) fn must_not_fail(&self) -> Vec<NodeId> {
         let counted = || self.levels.iter().filter(|level| !level.wants_all);
         let nodes: BTreeSet<NodeId> = counted()
@@ -165,7 +165,8 @@ impl ServedNow {
         nodes.collect()
     }
 
-    /// The strictest level that would be refused anywhere if this node failed, and in how many ranges.
+    /// Returns the strictest level that more ranges would refuse if `node` failed, and the number of those
+    /// ranges.
     pub(crate) fn first_lost_with(&self, node: NodeId) -> Option<(&LevelAcross, usize)> {
         let counted = self.levels.iter().filter(|level| !level.wants_all);
         let mut lost = counted.map(|level| (level, level.lost_with(node)));
@@ -216,7 +217,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// What the ranges of some keyspaces would get now, and the catalog itself.
+    /// Evaluates the availability of the catalog and of the keyspaces that `may_see` accepts.
     pub(crate) fn served_now(&self, may_see: impl Fn(&str) -> bool) -> ServedNow {
         let catalog = self.node().catalog();
         let mut kinds: HashMap<Kind, (usize, Seen)> = HashMap::new();
@@ -246,8 +247,8 @@ impl Gateway {
         ServedNow { levels, ranges }
     }
 
-    /// Why linearizable requests of a range are refused now, by the same rules; none: they are served, or its
-    /// keyspace has none.
+    /// Returns why a range refuses linearizable requests now, by the rules of `explain`. `None` if it serves
+    /// them, or if its keyspace does not support them.
     pub(crate) fn refuses_linearizable(&self, range: RangeId) -> Option<String> {
         let catalog = self.node().catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
@@ -263,7 +264,7 @@ impl Gateway {
         self.range_seen(range, replicas).committed().problem
     }
 
-    /// Whether keyspaces, nodes, users and places of ranges can be changed.
+    /// Evaluates whether the catalog (keyspaces, nodes, users and range placement) can be changed.
     fn catalog_changes(&self, catalog: &CatalogView, nodes: &[NodeId]) -> LevelAcross {
         let seen = self.range_seen(RangeId::META, &catalog.meta_voters());
         let mut across = LevelAcross {
@@ -280,7 +281,7 @@ impl Gateway {
     }
 }
 
-/// Nodes that are part of the cluster.
+/// Returns the nodes that have not been removed from the cluster.
 fn standing(catalog: &CatalogView) -> Vec<NodeId> {
     let nodes = catalog.nodes().iter().filter(|node| !node.removed);
     nodes.map(|node| node.id).collect()
@@ -292,7 +293,7 @@ mod tests {
 
     use super::*;
 
-    /// A range on nodes 1 to 3, of which these are in reach.
+    /// A range on nodes 1 to 3, of which the given nodes are reachable.
     fn seen(reachable: &[u64]) -> Seen {
         let holder = |node: u64| HolderOutlook {
             node: NodeId(node),
@@ -308,7 +309,7 @@ mod tests {
         }
     }
 
-    /// What so many ranges would get that all look like this.
+    /// Returns the availability of `ranges` ranges that are all in this state.
     fn served(seen: &Seen, ranges: usize) -> ServedNow {
         let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
         let level = |asked: Asked| {

@@ -1,6 +1,6 @@
-//! What requests took lately, by level: a sample of gets and puts, for `explain`.
+//! Samples recent get and put latencies by level, for `explain`.
 //!
-//! Not here: the histograms that are exported (`metrics`), which never forget.
+//! The exported histograms, which are cumulative, are in `metrics`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,15 +9,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::v1::{self, pipeline_response::Response};
 
-/// One request of so many is remembered.
+/// One in this many requests is sampled.
 const SAMPLE_EVERY: u32 = 8;
-/// Requests of one kind that are remembered.
+/// Maximum number of samples kept per kind of request.
 const RECENT_MAX: usize = 256;
 
-/// Which requests are compared with each other.
+/// The operation and level by which samples are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Kind {
-    /// A put; else a get.
+    /// True for a put, false for a get.
     pub(crate) is_put: bool,
     level: i32,
     copies: i32,
@@ -37,7 +37,7 @@ impl Kind {
     }
 }
 
-/// Recent requests of one gateway.
+/// The recent latency samples of one gateway.
 #[derive(Debug, Default)]
 pub(crate) struct RecentLatencies {
     turn: AtomicU32,
@@ -45,7 +45,7 @@ pub(crate) struct RecentLatencies {
 }
 
 impl RecentLatencies {
-    /// A request was served.
+    /// Records the latency of a served request, if it is sampled.
     pub(crate) fn served(&self, response: &Response, took: Duration) {
         let (is_put, receipt) = match response {
             Response::Get(get) => (false, &get.receipt),
@@ -85,7 +85,7 @@ impl RecentLatencies {
         recent.push_back(took);
     }
 
-    /// What is remembered of a kind.
+    /// Returns the samples for a kind of request.
     pub(crate) fn recent(&self, kind: Kind) -> Vec<Duration> {
         let recent = self.recent.lock();
         recent.get(&kind).into_iter().flatten().copied().collect()

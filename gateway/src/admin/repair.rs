@@ -1,4 +1,4 @@
-//! `quorate repair`: has a primary of each range compare it with the others now.
+//! `quorate repair`: makes one primary of each range run anti-entropy repair with the other replicas now.
 
 use std::time::Duration;
 
@@ -12,20 +12,22 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 
-/// A range is given this long.
+/// Maximum time to wait for another node to repair one range.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The ranges of a repair, and how many are done.
+/// The ranges to repair, and how many are done.
 pub(crate) struct Repair {
     ranges: Vec<(RangeId, Vec<NodeId>)>,
     done: usize,
 }
 
 impl Gateway {
-    /// The ranges of a keyspace, or of all that have an eventual store.
+    /// Selects the ranges of the named keyspace, or of all keyspaces with an eventual store if `name` is
+    /// empty.
     ///
     /// # Errors
-    /// `KEYSPACE_NOT_FOUND`, or that the keyspace has none.
+    ///
+    /// `KEYSPACE_NOT_FOUND`, or `FIELD_INVALID` if the keyspace has no eventual store.
     pub(crate) fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
         let catalog = self.node().catalog();
         if !name.is_empty() && keyspace(&catalog, name)?.options.mode == Mode::Strong {
@@ -44,7 +46,7 @@ impl Gateway {
         })
     }
 
-    /// Repairs the next range; `None`: all are done.
+    /// Repairs the next range. Returns `None` when all are done.
     pub(crate) async fn repair_next(&self, repair: &mut Repair) -> Option<v1::RepairProgress> {
         let (range, replicas) = repair.ranges.get(repair.done)?;
         let repaired = self.repair_range(*range, replicas).await;

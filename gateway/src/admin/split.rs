@@ -1,5 +1,5 @@
-//! Cutting a range in two, as operators ask for it. The call begins it, or says how far it is; the work
-//! goes on without whoever asked: see `quorate_cluster::splits`.
+//! Operator-requested range splits. The call starts the split or reports its progress. The split continues
+//! independently of the caller: see `quorate_cluster::splits`.
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::splits::with_split;
@@ -13,12 +13,12 @@ use crate::request::key::any_keyspace;
 use crate::request::validate;
 
 impl Gateway {
-    /// Has the range of a key end, and two begin: the key is the first one of the right one. Says how far
-    /// that is if it has begun, and that it is done if a range begins with the key.
+    /// Starts splitting the range that contains a key, which becomes the first key of the right half. Reports
+    /// progress if the split has already started, and reports it as done if a range starts at the key.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` says why it cannot be cut so.
+    /// `FIELD_INVALID`, with the reason why the range cannot be split there.
     pub async fn split_range(
         &self,
         request: &v1::SplitRangeRequest,
@@ -42,9 +42,9 @@ impl Gateway {
     }
 }
 
-/// The ranges on both sides of a cut, if there is one.
+/// Returns the ranges on both sides of `at`, if it is a range boundary.
 fn halves<'a>(keyspace: &'a KeyspaceView, at: &[u8]) -> Option<[&'a RangeView; 2]> {
-    // The newest ones are those that are to serve.
+    // If several ranges match, the newest is the one that will serve.
     let newest = |found: Vec<&'a RangeView>| found.into_iter().max_by_key(|range| range.id);
     let all = || keyspace.all_ranges();
     let left = newest(all().filter(|range| range.interval.end == at).collect())?;

@@ -1,5 +1,5 @@
-//! What operators see: nodes, ranges and their replicas, shares of the ring, gathered from the
-//! reports of all nodes. A node that does not answer is shown as unreachable, never left out.
+//! Cluster status for operators: nodes, ranges and their replicas, and ring shares, gathered from the reports
+//! of all nodes. A node that does not respond is shown as unreachable, never omitted.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -18,23 +18,23 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 
-/// What the meta range is called where a keyspace's name stands.
+/// The keyspace name that stands for the meta range.
 pub(super) const META_NAME: &str = "(meta)";
 
-/// Hot keys that one answer names.
+/// Maximum number of hot keys in one response.
 const HOT_KEYS_MAX: usize = 5;
 
 type Reports = Vec<(NodeId, Option<StatusResponse>)>;
 
 impl Gateway {
-    /// All nodes, as this one sees them. It names no keys.
+    /// Returns this node's view of all nodes, without hot keys.
     pub async fn status(&self) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
         status.hot_keys.clear();
         status
     }
 
-    /// The same with the hot keys that somebody may read.
+    /// Returns the status with the hot keys that the caller may read.
     pub(crate) async fn status_for(&self, asker: &Asker) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
         status.hot_keys.retain(|hot| {
@@ -49,7 +49,7 @@ impl Gateway {
         status
     }
 
-    /// The receipt of a call that was answered by this node's catalog of that epoch.
+    /// Builds the receipt for a call served from this node's catalog at the given epoch.
     pub(crate) fn admin_receipt(&self, catalog_epoch: u64) -> v1::AdminReceipt {
         let age = self.node().catalog_age();
         v1::AdminReceipt {
@@ -59,7 +59,7 @@ impl Gateway {
         }
     }
 
-    /// For nobody but who takes out the keys that may not be seen.
+    /// Returns the status with all hot keys. The caller must remove those that the user may not read.
     async fn status_with_keys(&self) -> v1::StatusResponse {
         let catalog = self.node().catalog();
         let request = StatusRequest {
@@ -90,8 +90,8 @@ impl Gateway {
         }
     }
 
-    /// The key that the range of an explained one is busy with, as its leader says, whichever holder that is.
-    /// It is named only if it is the very key that was asked about.
+    /// Returns the hot key of an explained range. Asks all reachable holders, since any of them may be the
+    /// leader. The key itself is included only if it equals the key that was asked about.
     pub(crate) async fn hot_key_beside(
         &self,
         key: &[u8],
@@ -110,7 +110,7 @@ impl Gateway {
         Some(hot)
     }
 
-    /// All ranges, or those of one keyspace, with their replicas.
+    /// Lists all ranges, or those of one keyspace, with their replicas.
     ///
     /// # Errors
     ///
@@ -159,7 +159,7 @@ impl Gateway {
         Ok(v1::RangesResponse { ranges })
     }
 
-    /// Each node's share of the ring, and what it holds of it.
+    /// Returns each node's share of the ring and the number of replicas that it holds.
     pub fn ring(&self) -> v1::RingResponse {
         let catalog = self.node().catalog();
         let mut replicas: HashMap<NodeId, u32> = HashMap::new();
@@ -187,11 +187,11 @@ impl Gateway {
         }
     }
 
-    /// Whether this node serves; otherwise why not, in words.
+    /// Checks whether this node is ready to serve.
     ///
     /// # Errors
     ///
-    /// The reason.
+    /// The reason why it is not.
     pub fn ready(&self) -> Result<(), String> {
         if self.is_stopping() {
             return Err("the node is stopping".to_owned());
@@ -213,7 +213,7 @@ impl Gateway {
     }
 }
 
-/// A node of the catalog that did not answer.
+/// Returns the status of a node that is in the catalog but did not respond.
 fn silent(node: &NodeView) -> v1::NodeStatus {
     v1::NodeStatus {
         id: node.id.0,
@@ -228,7 +228,7 @@ fn silent(node: &NodeView) -> v1::NodeStatus {
     }
 }
 
-/// What leaders say, the busiest first.
+/// Collects the hot keys that leaders report, busiest range first.
 fn hot_keys(reports: &Reports) -> Vec<v1::HotKey> {
     let told = reports.iter().filter_map(|(_, report)| report.as_ref());
     let mut hot: Vec<v1::HotKey> = told.flat_map(|report| report.hot_keys.clone()).collect();
@@ -249,13 +249,13 @@ fn by_range(reports: Reports) -> HashMap<RangeId, Vec<ReplicaReport>> {
     by_range
 }
 
-/// A range with what its replicas say; those that say nothing are unreachable.
+/// Adds the replicas' reports to a range's status. A replica without a report is shown as unreachable.
 fn with_replicas(
     mut status: v1::RangeStatus,
     expected: &[NodeId],
     reports: Vec<ReplicaReport>,
 ) -> v1::RangeStatus {
-    // Of two that claim to know the leader, the later term is right.
+    // If replicas disagree about the leader, trust the one with the highest term.
     let term = |report: &&ReplicaReport| report.replica.as_ref().map_or(0, |replica| replica.term);
     let newest = reports
         .iter()
@@ -295,12 +295,12 @@ fn with_replicas(
     status
 }
 
-/// A range's keys as users know them.
+/// Returns a range's status with its bounds decoded to user keys.
 fn bounds_shown(keyspace: &KeyspaceView, range: &RangeView) -> v1::RangeStatus {
     let partitioning = keyspace.options.partitioning;
     let user_key =
         |encoded: &Bytes| encoded.slice(partitioning.prefix_bytes().min(encoded.len())..);
-    // The end of the last range is the next keyspace's (or bucket's) start: no key of this one.
+    // The last range ends at the start of the next keyspace or bucket, which is not a key of this one.
     let ends_inside = matches!(partitioning, Partitioning::Ordered)
         && range.interval.end.starts_with(&keyspace.id.0.to_be_bytes());
     v1::RangeStatus {

@@ -1,7 +1,7 @@
-//! Where ranges live, as operators change it: moving a replica, emptying a node, taking it out.
+//! Operator-requested topology changes: moving a replica, draining a node and removing a node.
 //!
-//! Each call begins what it is asked for, or says how far that is. The work goes on without whoever
-//! asked: see `quorate_cluster::moves`.
+//! Each call starts the operation or reports its progress. The operation continues independently of the
+//! caller: see `quorate_cluster::moves`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +20,18 @@ use super::status::META_NAME;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
-/// Nodes that are there are heard within this.
+/// Maximum time to wait for live nodes to be detected as reachable.
 const HEAR_MAX: Duration = Duration::from_secs(2);
 const HEAR_PAUSE: Duration = Duration::from_millis(50);
-/// Reasons that one answer names.
+/// Maximum number of reasons for a blocked drain in one response.
 const BLOCKED_MAX: usize = 10;
 
 impl Gateway {
-    /// Begins to move a replica, or says how far that is.
+    /// Starts moving a replica, or reports the progress of the move.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` says why it cannot move so.
+    /// `FIELD_INVALID`, with the reason why the replica cannot be moved.
     pub async fn move_range(
         &self,
         request: &v1::MoveRangeRequest,
@@ -67,11 +67,11 @@ impl Gateway {
         if has_moved {
             return Ok(answer(true, format!("node {to} holds range {range}")));
         }
-        // What is refused anyhow is refused for what it is.
+        // Skip the majority check if the move is invalid anyway, so that the error gives that reason.
         while with_move(view.wire(), range, from, to).is_ok()
             && let Some(why) = self.would_lack_majority(holders, from, to)
         {
-            // A node that has just started has not heard of the others yet.
+            // Wait and retry: a node that has just started has not heard from its peers yet.
             if Instant::now() >= until {
                 return Err(GatewayError::field("to", format!("range {range} {why}")));
             }
@@ -82,7 +82,7 @@ impl Gateway {
         Ok(answer(false, format!("node {to} gets a replica")))
     }
 
-    /// The node that is to hold a range where nobody names one.
+    /// Chooses a reachable target node for a move whose request names none.
     async fn free_node(
         &self,
         view: &CatalogView,
@@ -104,7 +104,7 @@ impl Gateway {
         }
     }
 
-    /// Why a range would have no majority that answers, once a replica has moved.
+    /// Returns the reason, if the range would have no reachable majority after the move.
     fn would_lack_majority(&self, holders: &[NodeId], from: NodeId, to: NodeId) -> Option<String> {
         let staying = holders.iter().copied().filter(|node| *node != from);
         let next: Vec<NodeId> = staying.chain([to]).collect();
@@ -114,7 +114,7 @@ impl Gateway {
         ))
     }
 
-    /// Who does not answer, if so many do not that the others are no majority.
+    /// Lists the unreachable nodes, if the reachable ones are not a majority.
     fn majority_away(&self, nodes: &[NodeId]) -> Option<String> {
         let is_away = |node: &&NodeId| !self.node().peer_reachable(**node);
         let away = nodes.iter().filter(is_away).map(ToString::to_string);
@@ -122,7 +122,7 @@ impl Gateway {
         (away.len() * 2 >= nodes.len()).then(|| away.join(", "))
     }
 
-    /// How far the new replica of a range is, in words.
+    /// Describes how far a range's new replica has caught up.
     async fn filling(&self, range: RangeId, to: NodeId) -> String {
         let view = self.node().catalog();
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
@@ -148,11 +148,11 @@ impl Gateway {
         }
     }
 
-    /// Has a node's ranges move to others, or stops that, and says what it still holds.
+    /// Starts or cancels moving a node's ranges to other nodes, and reports what the node still holds.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` names a range that no other node could take.
+    /// `FIELD_INVALID`, naming a range that no other node could take.
     pub async fn drain_node(
         &self,
         request: &v1::DrainNodeRequest,
@@ -187,7 +187,7 @@ impl Gateway {
         })
     }
 
-    /// Refuses to drain a node whose ranges have nowhere to go.
+    /// Refuses to drain a node if one of its ranges has no possible target node.
     fn check_drainable(&self, view: &CatalogView, node: NodeId) -> Result<(), GatewayError> {
         let placement = Placement::of(view);
         for range in held_by(view, node) {
@@ -205,7 +205,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Why ranges of a node that is being drained stay for now.
+    /// Returns the reasons why ranges cannot leave a draining node yet.
     fn blocked(&self, view: &CatalogView, node: NodeId, held: &[RangeId]) -> Vec<String> {
         let placement = Placement::of(view);
         let why = |range: &RangeId| {
@@ -222,11 +222,11 @@ impl Gateway {
         held.iter().filter_map(why).take(BLOCKED_MAX).collect()
     }
 
-    /// Takes a node that holds nothing out of the cluster.
+    /// Removes an empty node from the cluster.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` says what it still holds.
+    /// `FIELD_INVALID`, saying what the node still holds.
     pub async fn remove_node(
         &self,
         request: &v1::RemoveNodeRequest,
@@ -236,7 +236,7 @@ impl Gateway {
         let refused = |why: String| Err(GatewayError::field("node", why));
         match self.node().catalog().node(node) {
             None => return refused(format!("there is no node {node}")),
-            // An answer was lost.
+            // Already removed: this is a retry after a lost response.
             Some(known) if known.removed => return Ok(v1::RemoveNodeResponse {}),
             Some(_) => {}
         }
@@ -270,11 +270,11 @@ impl Gateway {
         Ok(v1::RemoveNodeResponse {})
     }
 
-    /// Has the cluster use all that its nodes know.
+    /// Raises the cluster version to the newest one that all nodes support.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` names the nodes that do not answer.
+    /// `FIELD_INVALID`, naming the nodes that do not respond.
     pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, GatewayError> {
         let risen = self.node().finish_upgrade(deadline).await;
         risen.map_err(|error| not_changed("upgrade", error))

@@ -1,6 +1,8 @@
-//! Whether a cluster wants another node or could do with fewer: plain code over what its nodes report.
+//! Capacity advice: whether a cluster needs more nodes or could run with fewer. A pure function of node
+//! reports.
 //!
-//! `load` has the numbers, `words` says them. Nothing here acts: nodes come and go by whoever runs the cluster.
+//! `load` computes the numbers and `words` explains them. This module only advises: the operator adds and
+//! removes nodes.
 
 mod load;
 #[cfg(test)]
@@ -14,36 +16,37 @@ use quorate_proto::v1::NodeStatus;
 use self::load::{Aim, Load, pools};
 use super::advice::Remedy;
 
-/// Above this, nodes are added: the rest is for bursts, and for the work of a node that fails.
+/// Above this utilization, more nodes are recommended. The headroom is for bursts and for a node failure.
 const GROW: Aim = Aim {
     processors: 0.6,
     disk: 0.7,
     growth_days: 14.0,
 };
-/// Nodes go only if the others stay below this. It is well below the above, so that none is wanted back soon.
+/// Removing nodes is recommended only if the rest stay below this utilization. It is well below `GROW`, so
+/// that a removed node is not needed again soon.
 const SHRINK: Aim = Aim {
     processors: 0.45,
     disk: 0.5,
     growth_days: 60.0,
 };
 
-/// What there is to do about the number of nodes.
+/// The recommendation on the number of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// More nodes.
+    /// Add nodes.
     Add,
-    /// Fewer.
+    /// Remove nodes.
     Remove,
-    /// Neither.
+    /// Keep the current number of nodes.
     Enough,
-    /// Another node would get none of the load as it is.
+    /// The load must be spread first: a new node would get none of it.
     Spread,
-    /// Too little was measured to tell.
+    /// There are not enough measurements to decide.
     Unknown,
 }
 
 impl Verdict {
-    /// As programs get it. These names stay.
+    /// Returns the machine-readable name. These names are stable.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Verdict::Add => "add",
@@ -55,14 +58,14 @@ impl Verdict {
     }
 }
 
-/// What the catalog has to say about it.
+/// The facts from the catalog that capacity advice depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Layout {
-    /// The most nodes that have to hold one range.
+    /// The largest number of replicas of any range.
     copies: usize,
-    /// Replicas of all ranges, which nodes can share.
+    /// The total number of replicas of all ranges: the units of load that nodes can share.
     replicas: usize,
-    /// An id that no node has had.
+    /// A node ID that has never been used.
     free_id: u64,
 }
 
@@ -79,38 +82,38 @@ impl Layout {
         }
     }
 
-    /// So many nodes get their part of the ranges.
+    /// Returns the largest number of nodes that would each get a share of the replicas.
     fn nodes_used(&self) -> usize {
         (self.replicas as f64 / LACKING_MIN) as usize
     }
 }
 
-/// How many nodes there are and should be, and why.
+/// The current and recommended number of nodes, with reasons.
 #[derive(Debug)]
 pub(crate) struct Capacity {
-    /// Those that are not being drained.
+    /// The number of nodes that are not being drained.
     pub(crate) nodes: usize,
     pub(crate) nodes_wanted: usize,
     pub(crate) verdict: Verdict,
-    /// Sentences; the first one also says the verdict.
+    /// Explanatory sentences. The first one also states the verdict.
     pub(crate) reasons: Vec<String>,
     pub(crate) remedies: Vec<Remedy>,
-    /// 0 to 1; none: not known.
+    /// CPU utilization, 0 to 1. `None` if unknown.
     pub(crate) processor_share: Option<f64>,
-    /// Of the disk space that data could take, 0 to 1; none: not known.
+    /// The used fraction of the disk space available for data, 0 to 1. `None` if unknown.
     pub(crate) disk_share: Option<f64>,
-    /// None: not known, or data does not grow.
+    /// Days until the disks are full. `None` if unknown or if the data is not growing.
     pub(crate) full_in_days: Option<u32>,
 }
 
 impl Capacity {
-    /// Judges what all nodes of a cluster report, those that do not answer included.
+    /// Computes the advice from the status of all nodes, including unreachable ones.
     pub(crate) fn of(nodes: &[NodeStatus], layout: &Layout) -> Capacity {
         let all = Load::of(nodes.iter().collect());
         let hottest = all.hottest(GROW.processors);
         let mut pools = pools(nodes, layout.copies);
         if hottest.is_some() {
-            // Processors say nothing about the number of nodes then.
+            // With one overloaded node, CPU load does not indicate how many nodes are needed.
             pools.iter_mut().for_each(|pool| pool.busy = None);
         }
         let grown = pools
@@ -145,8 +148,8 @@ impl Capacity {
     }
 }
 
-/// The nodes with which each pool would still be well below what it can carry. All that there are while one of
-/// them does not answer, goes already, or has not measured enough.
+/// Returns the fewest nodes that keep every pool within `SHRINK`. Returns the current number while any node
+/// is unreachable, is being drained, or lacks measurements.
 fn fewest(pools: &[Load<'_>]) -> usize {
     let is_known = |pool: &Load<'_>| {
         let is_at_rest = |node: &&NodeStatus| node.reachable && !node.draining;

@@ -1,17 +1,17 @@
-//! Clusters in all states, and what is said of them.
+//! Tests of the capacity advice for clusters in various states.
 
 use super::*;
 
 const GIB: u64 = 1 << 30;
 const HOUR: u64 = 3_600;
 
-/// A cluster of nodes in one zone that all report the same.
+/// A test cluster. By default its nodes are in one zone and report the same disk usage.
 struct Sample {
     nodes: Vec<NodeStatus>,
     layout: Layout,
 }
 
-/// With these shares of their processors busy, and 100 GiB of disk, of which data takes 30.
+/// Builds one node per CPU utilization in `shares`, each with 30 GiB of data on a 100 GiB disk.
 fn busy(shares: &[f64]) -> Sample {
     let node = |(id, share): (u64, &f64)| NodeStatus {
         id,
@@ -60,7 +60,7 @@ impl Sample {
         self
     }
 
-    /// Is told so many nodes, and all of these words.
+    /// Asserts the verdict and the recommended number of nodes, and that the advice contains all of `words`.
     fn check(&self, verdict: Verdict, nodes_wanted: usize, words: &[&str]) {
         let told = Capacity::of(&self.nodes, &self.layout);
         assert_eq!(
@@ -114,7 +114,7 @@ fn a_cluster_whose_disks_fill_wants_more_nodes() {
     busy(&[0.1; 3])
         .each(grows(6))
         .check(Verdict::Add, 4, &[soon]);
-    // It is full of other things, with which another node would not help.
+    // Other programs fill the disk, so another node would not help.
     let others = |node: &mut NodeStatus| {
         node.data_bytes = GIB;
         node.disk_free_bytes = 9 * GIB;
@@ -152,7 +152,7 @@ fn another_node_does_not_help_where_it_gets_no_load() {
     busy(&[0.75; 3])
         .ranges(3)
         .check(Verdict::Spread, 3, &["too few ranges"]);
-    // Little load is not worth to be spread.
+    // An uneven but low load is not worth spreading.
     busy(&[0.1, 0.4, 0.1]).check(Verdict::Enough, 3, &[]);
 }
 
@@ -181,7 +181,7 @@ fn each_zone_carries_its_own_copy() {
     let calm = busy(&[0.05, 0.05, 0.1, 0.1]).zones(&["a", "b", "c", "c"]);
     let calm = calm.each(|node| node.data_bytes = GIB);
     calm.check(Verdict::Remove, 3, &["quorate node drain 4"]);
-    // More zones than copies share all data.
+    // With more zones than replicas per range, all nodes form one pool.
     let many = busy(&[0.7; 4]).zones(&["a", "b", "c", "d"]);
     many.check(Verdict::Add, 5, &["Add a node: "]);
 }

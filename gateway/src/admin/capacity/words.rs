@@ -1,4 +1,4 @@
-//! What is said about the number of nodes, with the commands that change it.
+//! The text of the capacity advice, with the commands that add or remove nodes.
 
 use quorate_types::NodeId;
 
@@ -7,10 +7,10 @@ use super::{Capacity, GROW, SHRINK, Verdict};
 use crate::admin::advice::{Remedy, counted, listed, series};
 
 const DAYS_A_YEAR: u32 = 365;
-/// The zone of a node that is not told any.
+/// The zone of a node that was started without one.
 const ZONE_DEFAULT: &str = "default";
 
-/// Says why, and what to do. `pools`: nodes by whom they share their load with.
+/// Fills in the reasons and remedies. `pools` are the groups of nodes that share their load.
 pub(super) fn explain(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free_id: u64) {
     let nodes = counted(all.staying, "node");
     match capacity.verdict {
@@ -51,7 +51,7 @@ fn add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free_id: u64
     let zone = |pool: &&Load<'_>| pool.nodes.first().map_or("", |node| &node.zone).to_owned();
     let zones: Vec<String> = lacking.iter().map(zone).collect();
     let (place, loaded) = match (&lacking[..], &zones[..]) {
-        // Of all zones together.
+        // One pool covers all zones.
         _ if pools.len() == 1 => (String::new(), all),
         ([pool], [zone]) => (format!(" in zone {zone}"), *pool),
         _ => (format!(" in zones {}", series(&zones)), all),
@@ -91,7 +91,7 @@ fn remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
     let idle = pools
         .iter()
         .filter(|pool| pool.needed(&SHRINK) < pool.staying);
-    // Whoever numbers nodes by machine takes the last one away first.
+    // Suggest the highest ID: deployments that number nodes by machine remove the last one first.
     let last = idle.flat_map(|pool| &pool.nodes).map(|node| node.id).max();
     if let Some(id) = last {
         let remedies = [
@@ -137,7 +137,7 @@ fn spread(capacity: &mut Capacity, all: &Load<'_>) {
     capacity.remedies.extend(remedies);
 }
 
-/// How full nodes are, and for how long that will do.
+/// Describes the CPU and disk utilization, and how long the disk space will last.
 fn measured(load: &Load<'_>) -> String {
     let processors = load.processor_share(load.staying);
     let processors = processors.map(|share| format!("processors are at {}", percent(share)));
@@ -151,7 +151,7 @@ fn measured(load: &Load<'_>) -> String {
     series(&parts)
 }
 
-/// What the load would be with the nodes that are wanted.
+/// Describes the expected CPU utilization with the recommended number of nodes.
 fn foreseen(capacity: &Capacity, all: &Load<'_>) -> Option<String> {
     let share = all.processor_share(capacity.nodes_wanted)?;
     Some(format!(
