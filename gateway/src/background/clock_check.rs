@@ -1,6 +1,6 @@
-//! Is this node's clock the odd one out? A node that sees itself further than `CLOCK_OFFSET_MAX`
-//! from most of its peers refuses clients: its promises about age would not hold. What comes from
-//! other nodes it serves all the same.
+//! Detects whether this node's clock is wrong. A node whose clock differs from most of its peers' by more
+//! than `CLOCK_OFFSET_MAX` refuses client requests, because its staleness bounds would not hold. It still
+//! serves requests from other nodes.
 //!
 //! Only the part of an offset that message delay cannot explain counts.
 
@@ -12,17 +12,17 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use crate::gateway::{Gateway, WeakGateway};
 
-/// How often the peers' clocks are looked at.
+/// The interval between checks of the peers' clock offsets.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The median of those `offsets_ms` that are out of bounds, if more than half of all `peers` have one.
+/// Returns the median of the out-of-bounds `offsets_ms`, if more than half of all `peers` are out of bounds.
 fn far_from_most(peers: usize, mut offsets_ms: Vec<i64>) -> Option<i64> {
     offsets_ms.retain(|offset| u128::from(offset.unsigned_abs()) > CLOCK_OFFSET_MAX.as_millis());
     offsets_ms.sort_unstable();
     (offsets_ms.len() * 2 > peers).then(|| offsets_ms[offsets_ms.len() / 2])
 }
 
-/// Looks at the clocks until the gateway is gone.
+/// Checks the clock offsets periodically until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade() {
         let (peers, offsets) = offsets(&gateway);
@@ -39,7 +39,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
     }
 }
 
-/// How many peers there are, and the clocks of those that are heard.
+/// Returns the number of peers, and the clock offsets of the reachable ones in milliseconds.
 fn offsets(gateway: &Gateway) -> (usize, Vec<i64>) {
     let node = gateway.node();
     let catalog = node.catalog();

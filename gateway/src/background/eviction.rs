@@ -1,7 +1,7 @@
-//! Keeps a cache within its size: where a range's keys and values take more than its share, those that were
-//! written longest ago are deleted. The first of a range's primaries that is in reach does it.
+//! Evicts keys to keep a cache keyspace within its size limit. When a range's keys and values exceed its
+//! share of the limit, its first reachable primary deletes the least recently written keys.
 //!
-//! These are ordinary deletes of what was seen: a value that is written meanwhile stays.
+//! Evictions are ordinary deletes with the causal context that was read, so a concurrent write survives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,29 +16,32 @@ use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
 
-/// The shortest rest between two looks. After a long walk it is so many times as long as that took.
+/// The minimum pause between two checks. After a long scan, the pause is `REST_TIMES` times the scan's
+/// duration.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const REST_TIMES: u32 = 4;
-/// Of the size, the part that is left after an eviction: so the next one is not due at once.
+/// Eviction shrinks a range to this percentage of its limit, so that the next eviction is not due
+/// immediately.
 const KEPT_PERCENT: u128 = 90;
-/// Keys that are read, or deleted, without a break.
+/// Maximum number of keys read or deleted without yielding.
 const STEP_KEYS: usize = 256;
 const STEP_MAX_BYTES: usize = 1 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Ages that begin with the same so many bits count as one.
+/// Ages are rounded down to this many significant bits.
 const LEADING_BITS: u32 = 7;
 
-/// One range of a cache, at one moment.
+/// One range of a cache and its share of the size limit, at one point in time.
 struct Share<'a> {
     range: &'a RangeView,
     max_bytes: u64,
-    /// What the keys of its keyspace have before the user's.
+    /// The length of the prefix that precedes the user key in an encoded key.
     prefix_bytes: usize,
     now: Timestamp,
 }
 
 impl Share<'_> {
-    /// How long ago a key was last written, roughly, in microseconds, and its bytes; none: it is gone.
+    /// Returns the rounded time since a key's last write, in microseconds, and its size in bytes. `None` if
+    /// the key has no live value.
     fn weigh(&self, key: &Bytes, state: &KeyState) -> Option<(u64, u64)> {
         let values = || state.live().map(|(_, value)| value);
         let age = self
@@ -53,7 +56,8 @@ impl Share<'_> {
         ))
     }
 
-    /// Of the bytes by age: the age above which all keys go, and how many bytes of that very age do.
+    /// Computes the eviction cutoff from the bytes per age: the age above which all keys are evicted, and the
+    /// bytes to evict at exactly that age. `None` if the range is within its limit.
     fn cut(&self, by_age: &BTreeMap<u64, u64>) -> Option<(u64, u64)> {
         let total: u64 = by_age.values().sum();
         let kept = (u128::from(self.max_bytes) * KEPT_PERCENT / 100) as u64;
@@ -68,12 +72,12 @@ impl Share<'_> {
     }
 }
 
-/// Runs for as long as the gateway is there.
+/// Runs eviction until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    // By range, its changes and its size when it was last found to be within that.
+    // For each range, its change count and size limit when it was last known to be within the limit.
     let mut within: BTreeMap<RangeId, (Option<u64>, u64)> = BTreeMap::new();
     loop {
         let wanted =
@@ -120,7 +124,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
 }
 
 impl Gateway {
-    /// Adds to `walked` how long it took to find the range's size.
+    /// Evicts keys if the range exceeds its limit. Adds the time spent measuring the range to `walked`.
     async fn evict(&self, share: &Share<'_>, walked: &mut Duration) -> Result<(), EventualError> {
         let (began, mut by_age) = (Instant::now(), BTreeMap::new());
         let mut next = Some(share.range.interval.start.clone());
@@ -155,7 +159,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Some keys of this node's replica; none: there are no more.
+    /// Reads the next page of keys from this node's replica. Returns `None` after the last page.
     async fn next_rows(
         &self,
         range: &RangeView,
@@ -206,7 +210,7 @@ impl Gateway {
             name: None,
             digest: 0,
             strong: Vec::new(),
-            // No faster than the other replicas take them, where they are there.
+            // Wait for a quorum if there is one, so that eviction does not outpace the other replicas.
             rungs: vec![rung(Copies::Quorum), rung(Copies::One)],
         };
         self.eventual().write(&request).await.map(drop)

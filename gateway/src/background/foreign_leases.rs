@@ -1,8 +1,8 @@
-//! Carries the end of leases to keys of other ranges: the leader of a range with such keys asks the
-//! ranges that keep their leases which of those are over, and has its own log cut them.
+//! Deletes keys whose lease is kept in another range and has ended. The leader of a range with such keys asks
+//! the leases' home ranges which leases have ended, and proposes a `LeaseCut` entry to its own log.
 //!
-//! Asking again and again needs no list of who is to be told, and survives whatever restarts: a
-//! key that was attached while its lease ended is found by the next question.
+//! Polling needs no list of ranges to notify and survives any restart. A key that was attached while its
+//! lease was ending is found by the next poll.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +21,16 @@ use crate::gateway::{Gateway, WeakGateway};
 use crate::request::context::Context;
 use crate::request::request_ids::unnamed;
 
-/// How long a leader rests between two rounds of questions.
+/// The pause between two polling rounds.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// A range that does not answer by then is asked in the next round.
+/// The timeout of one query. A range that does not respond is asked again in the next round.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Leases in one question, and in one entry.
+/// Maximum number of leases in one query, and in one log entry.
 const LEASES_ASKED_MAX: usize = 1_000;
-/// Questions under way at the same time.
+/// Maximum number of concurrent queries.
 const QUESTIONS_MAX: usize = 8;
 
-/// Leases to ask one range for, and the group whose keys are attached to them.
+/// A query to one home range: the leases to ask about, and the group whose keys are attached to them.
 struct Question<'a> {
     keyspace: &'a KeyspaceView,
     home: &'a RangeView,
@@ -38,7 +38,7 @@ struct Question<'a> {
     names: Vec<LeaseName>,
 }
 
-/// Looks until the gateway is gone.
+/// Polls until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade() {
         look(&gateway).await;
@@ -113,7 +113,7 @@ async fn ask(gateway: &Gateway, question: Question<'_>) {
     };
     let now = Instant::now();
     let context = Context::new(now, now + ASK_TIMEOUT);
-    // A range that cannot be asked ends no lease.
+    // If the home range does not respond, assume that its leases are still alive.
     let Ok(shown) = gateway.show_in(keyspace, home, request, context).await else {
         return;
     };

@@ -1,5 +1,5 @@
-//! Brings indexes from state to state, at whichever node leads the catalog's range. All that it has to
-//! remember is in the catalog, so another node goes on where one has died.
+//! Advances indexes through their states. It runs on the leader of the meta range. All durable state is in
+//! the catalog, so another node resumes the work if that leader fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,17 +23,17 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::strong::scan::RANGES_ASKED_MAX;
 
-/// Between two looks at indexes that are not finished.
+/// The interval between checks of unfinished indexes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// What is not done by then is tried again at the next look.
+/// The timeout of one step. A step that times out is retried at the next check.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Entries of one page of the search for duplicates.
+/// The number of index entries per page in the search for duplicates.
 const PAGE_ENTRIES: u32 = 2_000;
 
-/// By index, the term below which no duplicates were found.
+/// For each index, the term below which no duplicates were found.
 type Searched = BTreeMap<u64, Term>;
 
-/// Runs for as long as the gateway is there.
+/// Advances indexes until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
@@ -65,7 +65,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
 }
 
 impl Gateway {
-    /// Takes an index to its next state, if it can be there.
+    /// Moves an index to its next state, if it is ready for that.
     async fn carry_on(
         &self,
         keyspace: &KeyspaceView,
@@ -110,8 +110,8 @@ impl Gateway {
         answers.try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
-    /// Two keys with one term, in words. No new ones come about any more, so a search that was broken off
-    /// goes on at a later snapshot.
+    /// Searches for two keys with the same term, and describes the first such pair. No new duplicates can be
+    /// written at this stage, so an interrupted search resumes on a later snapshot.
     async fn duplicate(
         &self,
         keyspace: &KeyspaceView,
@@ -129,7 +129,7 @@ impl Gateway {
             limit: PAGE_ENTRIES,
             ..v1::QueryRequest::default()
         };
-        // Keys by their terms, of those that the index stores alike.
+        // `keys` maps full terms to keys, for the current run of terms that share the stored form `stored`.
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
             let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
@@ -156,7 +156,7 @@ impl Gateway {
     }
 }
 
-/// The lowest term that an index stores as it does this one.
+/// Returns the lowest term whose stored (possibly truncated) form equals that of `term`.
 fn first_alike(term: &Term) -> Term {
     match term {
         Term::Text(text) => Term::text(&text[..text.len().min(TERM_STORED_MAX_BYTES)]),

@@ -1,5 +1,5 @@
-//! What a gateway does without being asked: it looks after leases, transactions, indexes and caches,
-//! after the node's clock, and after the number of nodes.
+//! The gateway's background tasks: lease cleanup across ranges, transaction recovery, index builds, cache
+//! eviction, the clock check, and the metric for the recommended number of nodes.
 
 pub(crate) mod clock_check;
 pub(crate) mod eviction;

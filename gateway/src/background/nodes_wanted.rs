@@ -1,16 +1,16 @@
-//! Has the metrics of this node say how many nodes the cluster should have, for autoscalers.
+//! Exports the recommended number of nodes as a metric, for autoscalers.
 
 use std::time::Duration;
 
 use crate::gateway::{Gateway, WeakGateway};
 
-/// How often it is judged: all nodes are asked for that.
+/// The interval between updates. Each update queries all nodes.
 const JUDGE_INTERVAL: Duration = Duration::from_secs(15);
 const METRIC: &str = "quorate_nodes_wanted";
 
 impl Gateway {
-    /// Keeps the metric up to date for as long as the gateway is there. Needs a runtime. Not for simulated nodes:
-    /// their messages follow from a seed.
+    /// Spawns a task that updates the metric until the gateway is dropped. Needs a tokio runtime. Not for
+    /// simulated nodes, whose messages must be determined by the seed.
     pub fn tell_nodes_wanted(&self) {
         tokio::spawn(judge(self.downgrade()));
     }
@@ -20,7 +20,7 @@ async fn judge(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    // Before there is a catalog, no nodes are known.
+    // No nodes are known until there is a catalog.
     let known = catalogs.wait_for(|catalog| catalog.epoch() > 0);
     if known.await.is_err() {
         return;

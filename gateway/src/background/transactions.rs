@@ -1,6 +1,6 @@
-//! Brings transactions over several ranges to their end where the gateway that drove them does not:
-//! the leader of a range asks the home about what has been reserved for long, and the leader of a home
-//! has the other ranges do their parts, and forgets what is done everywhere.
+//! Recovery for two-phase commit: finishes multi-range transactions that their coordinating gateway did not.
+//! The leader of a participant range asks the home range for the outcome of old reservations. The leader of a
+//! home range makes the participants finish, and then discards the decision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,30 +21,31 @@ use tokio::time::Instant;
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::request_ids::unnamed;
 
-/// How long a leader rests between two looks.
+/// The pause between two recovery passes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// A reservation that is older is asked for: its gateway may be gone.
+/// The age at which a participant asks for a reservation's outcome, because its coordinator may have failed.
 const RESERVED_MAX: Duration = Duration::from_millis(200);
-/// What a home has decided is forgotten, or asked for, so long after nobody may ask for it any more.
+/// How long a home range keeps a decision after the attempt's deadline. It then makes sure that all
+/// participants have finished, and discards the decision.
 const KEPT: Duration = Duration::from_millis(500);
-/// Who does not answer by then is asked at the next look.
+/// The timeout of one query. A range that does not respond is asked again in the next pass.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Questions under way at the same time.
+/// Maximum number of concurrent queries.
 const QUESTIONS_MAX: usize = 16;
-/// Attempts in one entry that forgets.
+/// Maximum number of attempts in one `Forget` entry.
 const FORGOTTEN_MAX: usize = 1_000;
 
-/// The attempts of this gateway.
+/// The transaction attempts that this gateway coordinates.
 #[derive(Debug, Default)]
 pub(crate) struct OwnAttempts {
-    /// Under way. It drives them beside the leader of their homes: what that one does not know here is
-    /// driven by nobody.
+    /// Attempts in progress. The coordinator runs on the home range's leader, so an attempt that is missing
+    /// from the leader's set has no coordinator.
     driven: Mutex<BTreeSet<Attempt>>,
-    /// All parts of these are done, so their homes need not ask.
+    /// Attempts that all participants have finished, so the home range need not contact them.
     finished: Mutex<BTreeSet<Attempt>>,
 }
 
-/// An attempt is driven for as long as there is one.
+/// A guard that marks an attempt as in progress until it is dropped.
 pub(crate) struct Driven<'a> {
     own: &'a OwnAttempts,
     attempt: Attempt,
@@ -74,7 +75,8 @@ impl OwnAttempts {
         self.finished.lock().contains(&attempt)
     }
 
-    /// Forgets attempts whose time was over long ago: whoever leads their homes asks then.
+    /// Drops attempts whose deadline passed long ago. The home range's leader then contacts their
+    /// participants.
     fn tend(&self, now: Timestamp) {
         let old = Revision(now.saturating_sub(KEPT * 20).0);
         let mut attempts = self.finished.lock();
@@ -84,7 +86,7 @@ impl OwnAttempts {
     }
 }
 
-/// Looks until the gateway is gone.
+/// Runs recovery passes until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade() {
         look(&gateway).await;
@@ -127,7 +129,7 @@ async fn look(gateway: &Gateway) {
     }
 }
 
-/// Does, or lifts, what was reserved, once its home has decided.
+/// Asks the home range for the outcome, and applies or releases the reservation once it is decided.
 async fn ask_home(gateway: &Gateway, group: &Group, reserved: Reserved) {
     let deadline = Instant::now() + ASK_TIMEOUT;
     let ask = Step::Ask(reserved.attempt.into());
@@ -138,7 +140,7 @@ async fn ask_home(gateway: &Gateway, group: &Group, reserved: Reserved) {
     if verdict == Verdict::default() && !is_planted(Bug::LiftImpatiently) {
         return;
     }
-    // What is over has no revision: it is lifted.
+    // An aborted attempt has no revision, so this releases its reservation.
     let finish = Finish {
         attempt: Some(reserved.attempt.into()),
         revision: verdict.revision,
@@ -147,7 +149,7 @@ async fn ask_home(gateway: &Gateway, group: &Group, reserved: Reserved) {
     propose(gateway, group, command::Operation::Finish(finish)).await;
 }
 
-/// Forgets what this range has decided as a home, once all other ranges have done their parts.
+/// Discards this home range's decisions once all participants have finished.
 async fn forget(gateway: &Gateway, group: &Group, now: Timestamp) {
     let old = Revision(now.saturating_sub(KEPT).0);
     let due = group.decided_before(old, FORGOTTEN_MAX);
