@@ -1,7 +1,7 @@
-//! The `Backup` service: pages of all that is stored go out (`save`), and come into new keyspaces
-//! (`restore`), each by a replica of its range (`replica`).
+//! The `Backup` service. `save` reads all stored data in pages, `restore` loads pages into new keyspaces, and
+//! `replica` performs each step on a replica of the range.
 //!
-//! Not here: where backups are kept, and which pages make up a moment (`quorate-backup`).
+//! Backup storage, and which pages make up a point in time, are handled in `quorate-backup`.
 
 mod replica;
 mod restore;
@@ -17,10 +17,10 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::server::admin::deadline_of;
 
-/// The service of one node. Its door has checked the rights.
+/// One node's implementation of the `Backup` service. The auth middleware has already checked permissions.
 pub(crate) struct BackupService(pub(crate) Gateway);
 
-/// The keyspace that is meant, and no other of its name.
+/// Finds a keyspace by name and incarnation, so that a different keyspace with the same name does not match.
 fn meant<'a>(
     catalog: &'a CatalogView,
     named: Option<&v1::KeyspaceRef>,

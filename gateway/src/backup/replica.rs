@@ -1,4 +1,5 @@
-//! The steps that one replica takes, and the way to it. Each may be taken twice.
+//! The backup and restore steps that a replica performs, and their routing to a replica. Each step is safe to
+//! repeat.
 
 use std::time::Duration;
 
@@ -23,12 +24,12 @@ use crate::request::request_ids::unnamed;
 use crate::routing::attempt::{Policy, Prefer};
 use crate::routing::leader::Unserved;
 
-/// How long a replica may take to catch up, before another one is asked.
+/// Maximum time for a replica to catch up before another one is tried.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
-/// Between two looks whether the log has the eventual writes.
+/// The interval between checks of whether the log has absorbed the eventual writes.
 const SETTLE_PAUSE: Duration = Duration::from_millis(20);
 
-/// A key without a log as a row.
+/// Converts a key of an `eventual` keyspace to a backup row.
 pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> v1::SavedRow {
     v1::SavedRow {
         key: key.slice(keyspace.options.partitioning.prefix_bytes()..),
@@ -38,7 +39,7 @@ pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> 
 }
 
 impl Gateway {
-    /// Has one node take a step. None: it did not, or has not said so.
+    /// Runs a step on one node. Returns `None` if the node did not perform it, or did not respond.
     pub(super) async fn backup_at(
         &self,
         node: NodeId,
@@ -66,7 +67,7 @@ impl Gateway {
         }
     }
 
-    /// Has whichever replica can take a step, the leader first.
+    /// Runs a step on any replica that can perform it, trying the leader first.
     pub(super) async fn backup_at_any(
         &self,
         range: &RangeView,
@@ -92,7 +93,7 @@ impl Gateway {
         })
     }
 
-    /// Takes a step at this node's replica.
+    /// Runs a step on this node's replica.
     pub(crate) async fn backup_here(&self, range: RangeId, call: BackupCall) -> BackupAnswer {
         let answer = match self.backup_step(range, call).await {
             Ok(answer) => Some(answer),
@@ -145,8 +146,8 @@ impl Gateway {
         }
     }
 
-    /// What a range without a log has taken in behind a place, or else the place from which on that will
-    /// be known.
+    /// Returns the writes that a range of an `eventual` keyspace received after the cursor `seen`. If those
+    /// are not available, returns the current cursor with `begins_copy` set, to start a full copy.
     fn visible_rows(
         &self,
         keyspace: &KeyspaceView,

@@ -1,4 +1,5 @@
-//! What a restore writes: a closed keyspace, its pages, the seal that opens it, and users.
+//! The writes of a restore: creating a closed keyspace, loading its pages, sealing and opening it, and adding
+//! users.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 
 impl Gateway {
-    /// Makes the keyspace, unless one of its name has keys: `KEYSPACE_EXISTS`.
+    /// Creates the keyspace to restore into. Fails with `KEYSPACE_EXISTS` if one with this name has keys.
     pub(super) async fn begin_restore(
         &self,
         request: v1::BeginRestoreRequest,
@@ -65,8 +66,9 @@ impl Gateway {
         })
     }
 
-    /// Whether a keyspace has no keys. It is closed then, and was looked at once more after that: a
-    /// write between the look and its end would be lost.
+    /// Whether an existing keyspace is empty and can be replaced. Unless `only_look` is set, an empty
+    /// keyspace is closed and checked again, because a write between the first check and the replacement
+    /// would be lost.
     async fn gives_way(
         &self,
         there: &KeyspaceView,
@@ -96,7 +98,7 @@ impl Gateway {
         Ok(!has_keys)
     }
 
-    /// Gives each range its share of a page.
+    /// Loads a page, sending each range the part that belongs to it.
     pub(super) async fn load_rows(
         &self,
         request: v1::LoadRowsRequest,
@@ -137,7 +139,8 @@ impl Gateway {
         Ok(v1::LoadRowsResponse {})
     }
 
-    /// Brings all ranges past the backup's revisions and past now, then lets clients in.
+    /// Advances all ranges past the backup's revisions and the current time, then opens the keyspace to
+    /// clients.
     pub(super) async fn end_restore(
         &self,
         request: v1::EndRestoreRequest,
@@ -162,7 +165,7 @@ impl Gateway {
         let is_etcd = keyspace.options.api == Api::Etcd;
         let seal = Seal {
             revision: restore.ended.0,
-            // etcd's clients are told that all before is compacted.
+            // etcd clients see all earlier revisions as compacted.
             floor: if is_etcd { u64::MAX } else { request.floor },
             etcd_revision: if is_etcd {
                 request.etcd_revision.clamp(1, i64::MAX / 2)
@@ -195,7 +198,7 @@ impl Gateway {
         Ok(v1::EndRestoreResponse {})
     }
 
-    /// Adds users and roles whose names are free.
+    /// Adds the saved users and roles whose names are not taken.
     pub(super) async fn restore_users(
         &self,
         request: v1::RestoreUsersRequest,
@@ -229,7 +232,7 @@ impl Gateway {
     }
 }
 
-/// What each range gets of a page, with its keys encoded.
+/// Splits a page by range, and encodes its keys.
 fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Load> {
     let mut shares: BTreeMap<RangeId, Load> = BTreeMap::new();
     for row in page.rows {

@@ -1,4 +1,4 @@
-//! What a backup reads: the catalog, and pages of ranges.
+//! The reads of a backup: the catalog, and pages of ranges.
 
 use futures::future::join_all;
 use quorate_cluster::access::Permission;
@@ -17,18 +17,18 @@ use crate::access::Asker;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
-/// The row that crosses it is the last of a page without a log.
+/// The page size limit for `eventual` keyspaces. The row that exceeds it is the last of its page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 impl Gateway {
-    /// The catalog; its users only for who may manage them.
+    /// Returns the catalog. Users are included only if the caller has admin permission on everything.
     pub(super) async fn survey(
         &self,
         asker: &Asker,
         deadline: Instant,
     ) -> Result<v1::SurveyResponse, GatewayError> {
         self.clock_is_near()?;
-        // First: no keyspace that has a key by then may be missing.
+        // Read the time first, so that the catalog includes every keyspace that has a key at that time.
         let now = self.node().now().0;
         let catalog = self
             .node()
@@ -53,7 +53,8 @@ impl Gateway {
         })
     }
 
-    /// Asks all replicas: each may have acknowledged an eventual write alone.
+    /// Waits for a range's writes to be committed. In a `mixed` range it asks all replicas, because any one
+    /// of them may be the only one that has acknowledged an eventual write.
     pub(super) async fn settle_range(
         &self,
         request: v1::SettleRequest,
@@ -88,7 +89,7 @@ impl Gateway {
         Ok(all)
     }
 
-    /// The next page of the range that has the request's first position.
+    /// Reads the next page from the range that contains the request's start position.
     pub(super) async fn read_rows(
         &self,
         request: v1::ReadRowsRequest,
@@ -116,7 +117,8 @@ impl Gateway {
         Ok(page)
     }
 
-    /// All gateways ask in the same order: who was asked last has the recent changes in memory.
+    /// Reads a page, from a follower if possible. All gateways try replicas in the same order, because the
+    /// replica that served the previous read has the recent changes in memory.
     async fn read_at_follower(
         &self,
         range: &RangeView,
@@ -134,7 +136,8 @@ impl Gateway {
         self.backup_at_any(range, call, deadline).await
     }
 
-    /// A page of a range without a log, as all replicas in reach know it together.
+    /// Reads a page of an `eventual` range, merged from all replicas, or from a quorum if some are
+    /// unreachable.
     async fn joined_rows(
         &self,
         keyspace: &KeyspaceView,
@@ -173,7 +176,7 @@ impl Gateway {
         })
     }
 
-    /// Whether a keyspace has a key now.
+    /// Whether a keyspace currently has any key.
     pub(super) async fn has_keys(
         &self,
         keyspace: &KeyspaceView,
@@ -203,7 +206,7 @@ impl Gateway {
                 let page = self.read_rows(read.clone(), deadline).await?;
                 let mut keys = page.rows.chunk_by(|one, other| one.key == other.key);
                 if page.next.as_ref().is_some_and(|next| next.revision > 0) {
-                    // Its newest version is on the next page.
+                    // The last key's newest version is on the next page.
                     keys.next_back();
                 }
                 if keys
