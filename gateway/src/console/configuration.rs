@@ -1,4 +1,4 @@
-//! Configuration for the page: prefixes, their steps, what a step has changed, and the way back to it.
+//! The console's configuration endpoints: prefixes, their steps, the changes of a step, and rollback.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +17,17 @@ use super::shown::{bytes_shown, hex};
 
 const PREFIXES_MAX: usize = 200;
 const STEPS_MAX: usize = 100;
-/// Keys of one step whose changes are shown.
+/// Maximum number of changed keys shown for one step.
 const CHANGES_MAX: usize = 100;
-/// Longer values are told by their size: the time to compare them grows with the square of their lines.
+/// For longer values only the size is shown, because the time to diff them is quadratic in the number of
+/// lines.
 const COMPARED_LINES_MAX: usize = 1_000;
 const COMPARED_MAX_BYTES: usize = 64 << 10;
 
-/// A plan holds all values of its prefix in memory, so one is made at a time.
+/// Allows one plan at a time, because a plan holds all values of its prefix in memory.
 static PLANS: Semaphore = Semaphore::const_new(1);
 
-/// The prefixes of a keyspace that have steps.
+/// Lists the prefixes of a keyspace that have configuration steps.
 pub(super) async fn prefixes(question: Question) -> Response {
     let listed = async {
         let found = question
@@ -40,12 +41,13 @@ pub(super) async fn prefixes(question: Question) -> Response {
     answer_or_why(listed.await)
 }
 
-/// The steps of a prefix. Of the step `step` what it has changed; with `back`, what going back to it would.
+/// Lists the steps of a prefix, with the changes made by step `step`. With `back`, shows instead the changes
+/// that a rollback to that step would make.
 pub(super) async fn steps(question: Question) -> Response {
     answer_or_why(Box::pin(look(&question)).await)
 }
 
-/// Goes back to the step `step`, if that changes just what the page has `seen`.
+/// Rolls back to step `step`, if the changes match the fingerprint `seen` that the page was given.
 pub(super) async fn roll_back(question: Question) -> Response {
     answer(Box::pin(go_back(&question)).await)
 }
@@ -85,7 +87,7 @@ async fn look(question: &Question) -> Result<Value, Status> {
 }
 
 async fn go_back(question: &Question) -> Result<Value, Status> {
-    // How many steps are kept is said by whoever applies: a click drops none.
+    // Retention is set by the client that applies steps, so a rollback from the console drops none.
     let (config, to) = (
         config_of(question)?.keep_history(u64::MAX),
         question.number("step")?,
@@ -109,7 +111,7 @@ async fn go_back(question: &Question) -> Result<Value, Status> {
     Ok(json!({"done": format!("Rolled back, as step {}.", made.step.number)}))
 }
 
-/// The same for plans that make the same changes.
+/// Returns a hash that is equal for plans that make the same changes.
 fn fingerprint(plan: &Plan) -> String {
     let mut hash = Sha256::new();
     for (key, change) in &plan.changes {
@@ -151,7 +153,7 @@ fn changes_shown(changes: &BTreeMap<Bytes, Change>) -> Value {
     changes.iter().take(CHANGES_MAX).map(shown).collect()
 }
 
-/// A value as text, if it is a short one. What is not there is empty.
+/// Returns a value as text, if it is UTF-8 and short enough to diff. A missing value is the empty string.
 fn comparable(value: Option<&Bytes>) -> Option<&str> {
     let text = std::str::from_utf8(value.map_or(&[], |value| value)).ok();
     text.filter(|text| {

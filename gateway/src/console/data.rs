@@ -1,4 +1,4 @@
-//! What the pages show, as JSON: each part with the rights of whoever asks, as the same question by gRPC has them.
+//! The console's JSON endpoints. Each runs with the caller's permissions, like the equivalent gRPC call.
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -14,11 +14,11 @@ use crate::access::rules::Rule;
 use crate::admin::as_json::{advice_as_json, status_as_json};
 use crate::gateway::Gateway;
 
-/// Where the data is, and who may have it.
+/// The paths of the endpoints, and their access rules.
 pub(crate) const PAGES: [(&str, Rule); 11] = [
-    // Every user may see the nodes. Ranges are counted of keyspaces that the user may read.
+    // Every user may see the nodes. Range counts cover only keyspaces that the user may read.
     ("/console/data/cluster", Rule::User),
-    // No more than the user may know of.
+    // Filtered by the user's permissions.
     ("/console/data/keyspaces", Rule::User),
     ("/console/data/ranges", Rule::User),
     ("/console/data/keys", Rule::Request),
@@ -47,7 +47,7 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .with_state(gateway)
 }
 
-/// Nodes, what is wrong with them, and what can be served.
+/// Returns the nodes, their problems, and the levels that can be served.
 async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value> {
     let asker = Asker::of_call(request.extensions());
     let seen = gateway.overview(&asker).await;
@@ -58,7 +58,7 @@ async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value
     }))
 }
 
-/// The keyspaces that somebody may know of.
+/// Lists the keyspaces that are visible to the caller.
 async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response {
     let asker = Asker::of_call(request.extensions());
     let all = v1::ListKeyspacesRequest::default();

@@ -1,4 +1,5 @@
-//! The files of the page, as they are in the program. Everybody may have them: they say nothing of a cluster.
+//! The console's static files, embedded in the binary. They need no authentication, because they reveal
+//! nothing about the cluster.
 
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -9,10 +10,10 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const PICTURE: &str = "image/svg+xml";
 
-/// Each file of the folder `page` under its path.
+/// Embeds files from the `page` directory, each under its URL path.
 macro_rules! files {
     ($($path:literal: $kind:expr, $file:literal;)*) => {
-        /// Where the files are.
+        /// The URL paths of the files.
         pub(crate) const PATHS: &[&str] = &[$($path),*];
         const FILES: &[(&str, &str, &str)] = &[$(($path, $kind, include_str!(concat!("page/", $file)))),*];
     };
@@ -35,7 +36,7 @@ files! {
     "/console/traffic.js": SCRIPT, "traffic.js";
 }
 
-/// Shows the file that a path names. A browser that has it already is told so.
+/// Serves the file at a path, or `304 Not Modified` if the browser's ETag matches.
 pub(super) async fn show(uri: Uri, headers: HeaderMap) -> Response {
     let file = FILES.iter().find(|(path, ..)| *path == uri.path());
     let Some((_, kind, text)) = file else {

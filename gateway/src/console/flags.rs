@@ -1,4 +1,4 @@
-//! Feature flags for the page: their definitions, and the switch of each.
+//! The console's feature flag endpoints: listing definitions and toggling a flag.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use super::shown::{bytes_shown, receipt_shown};
 /// Maximum size of a flag that the page shows. Parsing takes about a hundred times as much memory.
 const FLAG_SHOWN_MAX_BYTES: usize = 256 << 10;
 
-/// A page of the flags under a prefix.
+/// Lists one page of the flags under a prefix.
 pub(super) async fn flags(question: Question) -> Response {
     answer_or_why(scan(&question).await.map(|page| {
         json!({
@@ -44,7 +44,7 @@ fn shown(entry: &v1::KeyValue) -> Value {
     shown
 }
 
-/// Enables a flag that is disabled, or the other way round, if it is still at the revision `seen`.
+/// Toggles a flag, if it is still at revision `seen`.
 pub(super) async fn switch(question: Question) -> Response {
     answer(Box::pin(turn(&question)).await)
 }
@@ -78,7 +78,8 @@ async fn turn(question: &Question) -> Result<Value, Status> {
     Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))
 }
 
-/// Whether a flag is on once it is switched, and its definition then, with all else as it was written.
+/// Toggles `enabled` in a flag definition, keeping all other values as written. Returns the new state and the
+/// new definition.
 fn switched(definition: &[u8]) -> Option<(bool, String)> {
     let is_on = !Flag::parse(definition).ok()?.enabled;
     let mut fields: BTreeMap<String, Box<RawValue>> =

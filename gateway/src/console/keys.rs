@@ -1,5 +1,5 @@
-//! Keys for the page: a page of a prefix, and one key with its value, its history, and the levels that serve it
-//! now. Requests go the way of all others, so rights are checked and the audit log has them.
+//! The console's key endpoints: a page of keys under a prefix, and one key with its value, its history and
+//! the levels available for it. Requests take the normal request path, so they are authorized and audited.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -30,7 +30,7 @@ impl Question {
         served(&self.gateway, &self.asker, request, self.context).await
     }
 
-    /// Puts the value `pick` in the place of the concurrent values `seen`, all named by their dots.
+    /// Replaces the siblings `seen` with the sibling `pick`. Both parameters identify values by their dots.
     async fn resolve(&self) -> Result<Value, Status> {
         let got = self.read().await?;
         let values = || got.entry.iter().chain(&got.siblings);
@@ -64,7 +64,7 @@ impl Question {
             } else {
                 (left_micros / 1_000).max(1)
             },
-            // What is written from now on stays beside it.
+            // With this context, a write made after the read is kept as a sibling.
             context: Some(receipt.context),
             ..v1::PutRequest::default()
         });
@@ -115,11 +115,12 @@ impl Question {
     }
 }
 
-/// One key: its value or siblings, its history, and its levels. Of these only the levels must be there.
+/// Returns one key's value or siblings, its history and its levels. Only the levels are required: a failure
+/// to read the value or the history is reported inside the response.
 pub(super) async fn key(question: Question) -> Response {
     let (got, history) = tokio::join!(question.get(), async {
         match question.mode() {
-            // It keeps none.
+            // An `eventual` keyspace keeps no history.
             Mode::Eventual => Ok(Value::Null),
             Mode::Mixed | Mode::Strong => question.history().await,
         }
@@ -141,17 +142,17 @@ pub(super) async fn key(question: Question) -> Response {
     Json(shown).into_response()
 }
 
-/// A page of the keys of a prefix, each with the beginning of its value.
+/// Lists one page of the keys under a prefix, each with a preview of its value.
 pub(super) async fn keys(question: Question) -> Response {
     answer(list(&question).await)
 }
 
-/// Keeps one of a key's concurrent values.
+/// Resolves a conflict by keeping one of a key's siblings.
 pub(super) async fn resolve(question: Question) -> Response {
     answer(question.resolve().await)
 }
 
-/// A page of the keys of the prefix that is asked for.
+/// Scans one page of the keys under the requested prefix.
 pub(super) async fn scan(question: &Question) -> Result<v1::ScanResponse, Status> {
     let request = Asked::Scan(v1::ScanRequest {
         keyspace: question.keyspace.clone(),
@@ -170,7 +171,7 @@ pub(super) async fn scan(question: &Question) -> Result<v1::ScanResponse, Status
     .await
 }
 
-/// Where a scan goes on, as it stands in an address.
+/// Returns the token for the next page, percent-encoded for use in a URL.
 pub(super) fn next_of(page: &v1::ScanResponse) -> String {
     page.next_page_token
         .iter()

@@ -1,9 +1,9 @@
-//! The console: pages for operators in a browser, on the HTTP port. The files are inside the program and need
-//! nothing from elsewhere.
+//! The web console for operators, served on the HTTP port. Its files are embedded in the binary and load no
+//! external resources.
 //!
-//! `files` serves the page itself, which says nothing of the cluster. What it shows it asks of `data`, with the
-//! rights of whoever asks. `origin` refuses pages of others. Configuration and flags are the client
-//! library's business, so for those the console is a client of its own node (`question`).
+//! `files` serves the static page, which contains no cluster data. The page fetches its data from `data`,
+//! with the caller's permissions. `origin` refuses requests from other origins. Configuration and flags are
+//! implemented in the client library, so for those the console acts as a client of its own node (`question`).
 
 mod configuration;
 mod data;
@@ -31,13 +31,14 @@ use crate::gateway::Gateway;
 pub(crate) use self::data::PAGES as DATA_PAGES;
 pub(crate) use self::files::PATHS as FILE_PATHS;
 
-/// The page may load its own files, ask its own node, and nothing else; no page may frame it.
+/// The content security policy: the page may load only its own files and call only its own node, and may not
+/// be framed.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
 
-/// The console of one node.
+/// Returns the console's routes.
 pub(crate) fn router(gateway: Gateway) -> Router {
     let files = FILE_PATHS.iter().fold(Router::new(), |router, path| {
         router.route(path, get(files::show))
@@ -46,7 +47,7 @@ pub(crate) fn router(gateway: Gateway) -> Router {
     files.merge(data).layer(map_response(guarded))
 }
 
-/// Adds what keeps a browser from doing more than the page needs.
+/// Adds security headers that restrict the browser to what the page needs.
 async fn guarded(mut answer: Response) -> Response {
     let headers = answer.headers_mut();
     let always = [

@@ -1,9 +1,9 @@
-//! Which pages a browser may ask from. The node sends no CORS headers, so pages of other origins cannot read
-//! its answers anyway. What is left is a page whose own name was made to mean this node's address (DNS
-//! rebinding): to the browser it is of the same origin. It is known by that name.
+//! Origin checks for the console. The node sends no CORS headers, so pages of other origins cannot read its
+//! responses. The remaining risk is DNS rebinding: a foreign page whose host name resolves to this node is
+//! same-origin to the browser. The `Host` header gives such a page away.
 //!
-//! So where neither a certificate nor a log-in stands before the data, the host that is asked for must be an
-//! address, `localhost`, or a name that the cluster itself has for a node.
+//! Unless TLS or authentication protects the data, the requested host must therefore be an IP address,
+//! `localhost`, or the host name of a node in the catalog.
 
 use std::net::IpAddr;
 
@@ -11,11 +11,11 @@ use axum::http::HeaderMap;
 use axum::http::header::HOST;
 use quorate_cluster::catalog::CatalogView;
 
-/// What a browser says of the page that asks.
+/// The header in which a browser reports how the requesting page relates to this origin.
 const SITE: &str = "sec-fetch-site";
 
-/// Why a request is refused; none: it is not. `is_guarded`: its sender has shown a right, or the host's
-/// certificate has the name.
+/// Returns the reason to refuse a request, or `None` to accept it. `is_guarded` skips the host check: the
+/// caller has been authorized, or the node's TLS certificate covers the host name.
 pub(crate) fn refused(
     headers: &HeaderMap,
     catalog: &CatalogView,
@@ -39,7 +39,7 @@ pub(crate) fn refused(
     ))
 }
 
-/// The host of `HOST:PORT`, or of `HOST`.
+/// Returns the host part of `HOST:PORT` or `HOST`.
 fn host_of(text: &str) -> &str {
     match text.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -1,9 +1,8 @@
-//! What stands behind the `?` of a page's address. Keys may have any bytes, each as `%XX` where it is no plain
-//! character.
+//! Parses URL query strings. Keys may contain any bytes, percent-encoded as `%XX` where necessary.
 
 use bytes::Bytes;
 
-/// Names and values, in their order.
+/// The decoded names and values of a query string, in order.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(Bytes, Bytes)>);
 
@@ -17,19 +16,19 @@ impl Query {
         Query(pairs.collect())
     }
 
-    /// The first value of a name; empty: it has none.
+    /// Returns the first value of a parameter, or empty bytes if it is absent.
     pub(super) fn bytes(&self, name: &str) -> Bytes {
         let found = self.0.iter().find(|(known, _)| known == name.as_bytes());
         found.map_or_else(Bytes::new, |(_, value)| value.clone())
     }
 
-    /// The same as text.
+    /// Like [`Query::bytes`], decoded as UTF-8 with invalid sequences replaced.
     pub(super) fn text(&self, name: &str) -> String {
         String::from_utf8_lossy(&self.bytes(name)).into_owned()
     }
 }
 
-/// Each `%XX` as the byte that it stands for; what is none stays as it is.
+/// Decodes each `%XX` to its byte. Invalid escapes are kept unchanged.
 fn plain(text: &str) -> Bytes {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,4 +1,4 @@
-//! One request of the page: who asks, about which keyspace, at which level; and how it is answered.
+//! A console request (its caller, keyspace and level), and helpers that build the response.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ use crate::request::consistency::ladder_to_wire;
 use crate::request::context::Context;
 use crate::server::grpc::guarded_services;
 
-/// Time for what one page asks.
+/// The timeout of a console request.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the first choice, where a page names no level.
+/// The time budget of the ladder's first rung, used if the request names no level.
 const FIRST_CHOICE: &str = "400ms";
-/// A header that every change has. No form can send it, and no script of another site.
+/// A header required on every change, against CSRF: forms and scripts of other sites cannot send it.
 const OWN_PAGE: &str = "quorate-console";
 
-/// A request of the page.
+/// A request from the console page.
 pub(super) struct Question {
     pub(super) gateway: Gateway,
     pub(super) asker: Asker,
@@ -46,14 +46,14 @@ pub(super) struct Question {
     proof: Proof,
 }
 
-/// What a browser has shown of who it is.
+/// The credentials that the browser presented.
 #[derive(Clone, Debug)]
 struct Proof {
     caller: Option<Caller>,
     token: Option<HeaderValue>,
 }
 
-/// The node's services, whose door sees what the browser has shown.
+/// Calls the node's services in process, passing the browser's credentials to the auth middleware.
 #[derive(Debug)]
 struct OnBehalf(Routes, Proof);
 
@@ -65,7 +65,7 @@ impl InProcess for OnBehalf {
         }
         call.headers_mut()
             .extend(token.map(|token| (AUTHORIZATION, token)));
-        // Services in this process are always ready.
+        // In-process services are always ready, so there is no need to poll for readiness.
         Box::pin(async move {
             services
                 .call(call)
@@ -107,7 +107,7 @@ impl FromRequestParts<Gateway> for Question {
 }
 
 impl Question {
-    /// A client of this node, with the rights and limits of whoever asks.
+    /// Returns an in-process client of this node, with the caller's permissions and limits.
     pub(super) fn client(&self) -> Result<Client, Status> {
         let options = ClientOptions {
             keyspace: self.keyspace.clone(),
@@ -118,7 +118,7 @@ impl Question {
         Client::in_process(options, Arc::new(services)).map_err(failed)
     }
 
-    /// A number in the address; none: it is not there.
+    /// Parses a numeric query parameter. Returns `None` if it is absent.
     pub(super) fn number(&self, name: &str) -> Result<Option<u64>, Status> {
         let text = self.query.text(name);
         let number = (!text.is_empty()).then(|| text.parse()).transpose();
@@ -131,8 +131,8 @@ impl Question {
         keyspace.map_or(Mode::default(), |known| known.options.mode)
     }
 
-    /// The level that the page names; else the best that can be had soon, so that there is something to see
-    /// without a majority, too.
+    /// Returns the requested level. If there is none, or for a history read (`is_of_log`), returns a ladder
+    /// that falls back quickly, so that the page shows data even without a majority.
     pub(super) fn consistency(&self, is_of_log: bool) -> Result<v1::Consistency, Status> {
         let named = self.query.text("level");
         let ladder = match (self.mode(), is_of_log) {
@@ -151,7 +151,7 @@ impl Question {
     }
 }
 
-/// Why a client's request has failed.
+/// Converts a client error to a status, noting if the change may have been applied.
 pub(super) fn failed(error: ClientError) -> Status {
     let effect = if error.effect() == Effect::None {
         ""
@@ -161,14 +161,14 @@ pub(super) fn failed(error: ClientError) -> Status {
     Status::new(error.code(), format!("{error}{effect}"))
 }
 
-/// Nothing was changed, since somebody else was faster.
+/// The error for a change that was not made because of a concurrent modification.
 pub(super) fn overtaken(what: &str) -> Status {
     Status::aborted(format!(
         "{what} has changed since you saw it. Nothing was done: look again."
     ))
 }
 
-/// An answer, or its refusal.
+/// Converts a result to a JSON response or an HTTP error.
 pub(super) fn answer(result: Result<Value, Status>) -> Response {
     result.map_or_else(
         |refused| refusal(&refused),
@@ -176,7 +176,8 @@ pub(super) fn answer(result: Result<Value, Status>) -> Response {
     )
 }
 
-/// The same for a page that stays useful while the cluster cannot tell: it shows the reason.
+/// Like [`answer`], for a page that stays useful when the cluster cannot respond. Errors other than access
+/// errors are returned as JSON for the page to show.
 pub(super) fn answer_or_why(result: Result<Value, Status>) -> Response {
     answer(result.or_else(|refused| match refused.code() {
         Code::Unauthenticated | Code::PermissionDenied => Err(refused),
@@ -184,7 +185,7 @@ pub(super) fn answer_or_why(result: Result<Value, Status>) -> Response {
     }))
 }
 
-/// A refusal with its reason as text.
+/// Converts a status to an HTTP error with a plain-text reason.
 pub(super) fn refusal(refused: &Status) -> Response {
     let code = match refused.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,

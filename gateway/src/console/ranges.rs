@@ -1,5 +1,5 @@
-//! Ranges for the page: where they are, how large, what refuses, and how they change. Short names and no more
-//! than the page shows, since there may be thousands.
+//! The console's range endpoint: each range's replicas, size, availability and pending change. There may be
+//! thousands of ranges, so the JSON uses short names and has only the fields that the page shows.
 
 use std::collections::HashMap;
 
@@ -19,10 +19,10 @@ use super::shown::bytes_shown;
 use crate::access::Asker;
 use crate::gateway::Gateway;
 
-/// Of the keys where ranges begin.
+/// Maximum number of bytes shown of a range's start key.
 const KEY_SHOWN_BYTES: usize = 64;
 
-/// The ranges of all keyspaces that whoever asks may read whole: where ranges begin is a key.
+/// Lists the ranges of the keyspaces that the caller may read in full, since range boundaries reveal keys.
 pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> Response {
     let asker = Asker::of_call(request.extensions());
     let asked = v1::RangesRequest {
@@ -74,7 +74,7 @@ fn shown(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> V
     })
 }
 
-/// What is being done to a range, in words.
+/// Describes the move, merge or split that a range is undergoing, if any.
 fn change(range: &RangeView) -> Option<String> {
     if let Some(current) = &range.moves.current {
         return Some(format!(

@@ -1,21 +1,21 @@
-//! What users have stored, as JSON for the page: bytes as text where they are text, else as hex, and of long
-//! ones the beginning.
+//! Formats stored data as JSON for the console. Bytes are shown as text if they are UTF-8 and as hex
+//! otherwise, and long values are truncated.
 
 use quorate_proto::v1;
 use quorate_proto::v1::typed_value;
 use serde_json::{Value, json};
 
-/// Of a value in a list.
+/// Maximum number of bytes shown of a value in a list.
 pub(super) const PREVIEW_BYTES: usize = 160;
-/// Of the value that somebody looks at.
+/// Maximum number of bytes shown of the selected key's value.
 pub(super) const VALUE_SHOWN_BYTES: usize = 256 << 10;
 
-/// `text` or `hex`; `bytes`: how many there are, also where not all are shown.
+/// Formats up to `max` bytes as `text` or `hex`. The `bytes` field is the full length, even if truncated.
 pub(super) fn bytes_shown(bytes: &[u8], max: usize) -> Value {
     let first = &bytes[..bytes.len().min(max)];
     let text = match std::str::from_utf8(first) {
         Ok(text) => Some(text),
-        // Cut within a character.
+        // The limit falls inside a multi-byte character.
         Err(error) if error.error_len().is_none() && first.len() < bytes.len() => {
             std::str::from_utf8(&first[..error.valid_up_to()]).ok()
         }
@@ -36,10 +36,10 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A key with its value.
+/// Formats a key and its value.
 pub(super) fn entry_shown(entry: &v1::KeyValue, value_max: usize) -> Value {
     json!({
-        // A key is shown whole: it is asked for by that.
+        // Keys are never truncated, because the page uses them in further requests.
         "key": bytes_shown(&entry.key, usize::MAX),
         "value": bytes_shown(&entry.value, value_max),
         "revision": entry.revision,
@@ -49,7 +49,7 @@ pub(super) fn entry_shown(entry: &v1::KeyValue, value_max: usize) -> Value {
     })
 }
 
-/// A counter, set or map.
+/// Formats a counter, set or map.
 pub(super) fn typed_shown(typed: &v1::TypedValue) -> Value {
     match &typed.value {
         None => Value::Null,
@@ -77,7 +77,7 @@ fn fields(fields: &[typed_value::Field]) -> Vec<Value> {
     fields.iter().map(shown).collect()
 }
 
-/// What was delivered, and by whom.
+/// Formats a receipt: which level was served, and by which node.
 pub(super) fn receipt_shown(receipt: &v1::Receipt) -> Value {
     let level = receipt.level.as_ref();
     let level = level.and_then(crate::request::consistency::level_named);
