@@ -1,7 +1,7 @@
-//! Alarms of an etcd keyspace: raised, shown and ended by its clients (`Maintenance.Alarm`), and what
-//! is refused while there is one. Quorate raises none.
+//! Alarms of an etcd keyspace. Clients activate, list and deactivate them with `Maintenance.Alarm`, and an
+//! active alarm blocks certain requests. Quorate never raises one itself.
 //!
-//! They are kept in the catalog's settings: every node has a copy, and heeds it within moments.
+//! Alarms are stored in the catalog's settings, so every node has a copy and enforces a change shortly after.
 
 use std::ops::Bound;
 
@@ -18,13 +18,13 @@ use tonic::Status;
 
 use super::{EtcdStore, errors, find};
 
-/// Alarms of one keyspace at the same time.
+/// Maximum number of active alarms per keyspace.
 const ALARMS_MAX: usize = 64;
 
-/// Settings of alarms begin with this.
+/// The prefix of the settings that store alarms.
 const SETTINGS: &str = "etcd-alarm/";
 
-/// And those of one keyspace's with this.
+/// Returns the settings prefix of one keyspace's alarms.
 fn prefix_of(keyspace: u32) -> String {
     format!("{SETTINGS}{keyspace}/")
 }
@@ -33,7 +33,7 @@ fn setting_of(keyspace: u32, alarm: AlarmMember) -> String {
     format!("{}{}/{}", prefix_of(keyspace), alarm.alarm, alarm.member_id)
 }
 
-/// The alarms of a keyspace.
+/// Returns the active alarms of a keyspace.
 fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
     let from = (Bound::Included(SETTINGS), Bound::Unbounded);
     let settings = catalog.settings.range::<str, _>(from);
@@ -49,7 +49,7 @@ fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
     of_it.filter_map(read).collect()
 }
 
-/// A catalog without the alarms of a keyspace, which is dropped.
+/// Removes the alarms of a dropped keyspace from a catalog.
 pub(crate) fn without_alarms(mut catalog: Catalog, keyspace: u32) -> Catalog {
     let prefix = prefix_of(keyspace);
     catalog
@@ -58,7 +58,7 @@ pub(crate) fn without_alarms(mut catalog: Catalog, keyspace: u32) -> Catalog {
     catalog
 }
 
-/// The next catalog, and the alarm that is new or gone; none: nothing changes.
+/// Applies an alarm action. Returns the next catalog, or `None` if nothing changes.
 fn changed(
     base: &Catalog,
     keyspace: u32,
@@ -83,18 +83,18 @@ fn changed(
 }
 
 impl EtcdStore {
-    /// The alarms that this node knows of.
+    /// Returns the alarms in this node's copy of the catalog.
     pub(super) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
         let catalog = self.gateway.node().catalog();
         let keyspace = find(&catalog, &self.keyspace)?.0.id.0;
         Ok(alarms_in(catalog.wire(), keyspace))
     }
 
-    /// Raises an alarm, ends one, or shows those that are there.
+    /// Activates, deactivates or lists alarms.
     ///
     /// # Errors
     ///
-    /// More alarms than can be; that the catalog did not answer in time.
+    /// Too many alarms are active, or the catalog update timed out.
     pub(super) async fn alarm(
         &self,
         request: AlarmRequest,
@@ -113,7 +113,7 @@ impl EtcdStore {
         if is_any && action != AlarmAction::Get {
             return Ok(Vec::new());
         }
-        // What was there at last, and why it did not change.
+        // The alarms that the last attempt saw, and its error, if any.
         let seen = Mutex::new((Vec::new(), None));
         let change = |base: &Catalog| {
             let next = changed(base, keyspace, action, asked);
@@ -133,17 +133,18 @@ impl EtcdStore {
             (Err(UpdateError::Refused(_)), _) if refusal.is_some() => {
                 Err(refusal.unwrap_or_else(errors::timed_out))
             }
-            // etcd names one that is there already, and none that is not there.
+            // As in etcd, activating an active alarm returns it, and deactivating an inactive one returns
+            // nothing.
             (Err(UpdateError::Refused(_)), AlarmAction::Deactivate) => Ok(Vec::new()),
             (Ok(_) | Err(UpdateError::Refused(_)), _) => Ok(vec![asked]),
         }
     }
 
-    /// Holds a change against the alarms.
+    /// Checks whether an active alarm blocks an operation.
     ///
     /// # Errors
     ///
-    /// As etcd's: no space, where it would take some; a corrupt cluster.
+    /// etcd's "database space exceeded" for an operation that needs space, or "corrupt cluster".
     pub(super) fn heed_alarms(&self, operation: &command::Operation) -> Result<(), Status> {
         let alarms = self.alarms()?;
         let is_raised = |alarm: AlarmType| alarms.iter().any(|one| one.alarm == i32::from(alarm));
@@ -170,7 +171,7 @@ fn takes_space(operation: &command::Operation) -> bool {
     }
 }
 
-/// Whether a change is none: a transaction that only gets.
+/// Whether an operation is a transaction that contains only reads.
 fn only_reads(operation: &command::Operation) -> bool {
     let command::Operation::Etcd(change) = operation else {
         return false;
@@ -182,7 +183,7 @@ fn only_reads(operation: &command::Operation) -> bool {
     operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether any list of a transaction puts.
+/// Whether any branch of a transaction contains a put.
 fn puts(txn: &TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure);
     operations.any(|operation| match &operation.request {

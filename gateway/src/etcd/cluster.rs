@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`: who is there.
+//! `etcdserverpb.Cluster`: lists the members. Membership changes are not supported.
 
 use quorate_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use quorate_proto::etcd::etcdserverpb::{
@@ -13,11 +13,11 @@ use tonic::{Request, Response, Status};
 use super::refusals::not_served;
 use super::{EtcdStore, deadline_of};
 
-/// The service of members.
+/// The implementation of etcd's `Cluster` service.
 #[derive(Clone, Debug)]
 pub(super) struct ClusterService(pub(super) EtcdStore);
 
-/// A node as etcd's clients see a member.
+/// Converts a node's status to an etcd member.
 fn member(scheme: &str, node: v1::NodeStatus) -> Member {
     let url = |address: String| {
         if address.is_empty() {

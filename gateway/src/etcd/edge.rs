@@ -1,8 +1,8 @@
-//! The edge of etcd's port: what a node takes on for etcd's clients, within the same limits as for
-//! Quorate's own, and what is counted of it.
+//! Admission control and request metrics for the etcd port. etcd clients are subject to the same limits as
+//! Quorate's own.
 //!
-//! A stream of many pages is admitted once, as a whole: nobody breaks it off half-way. Keep-alives
-//! always pass: a lease that ends because its node is busy makes more work, not less.
+//! A stream of many pages is admitted once as a whole, so it is never refused midway. Keep-alives are always
+//! admitted: a lease that expires because its node is busy causes more work than it saves.
 
 use bytes::Bytes;
 use quorate_cluster::access::view::Refusal;
@@ -22,18 +22,19 @@ use crate::request::admission::Admitted;
 use crate::request::errors::{GatewayError, status_of};
 use crate::request::response::held;
 
-/// As etcd has it: its clients compare the whole text.
+/// etcd's exact message. Its clients compare the whole text.
 const PERMISSION_DENIED: &str = "etcdserver: permission denied";
-/// As above.
+/// etcd's exact message, which clients also compare in full.
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
 impl Gateway {
-    /// Room for a call of etcd's clients of that many bytes.
+    /// Admits an etcd call of the given size. `here` is true if it came from a client rather than another
+    /// node.
     ///
     /// # Errors
     ///
-    /// As etcd's: too many requests, or a node that is stopping. Where a client asked `here`: that
-    /// this node's clock is wrong, and another one should be asked.
+    /// etcd's "too many requests" or "server stopped". If `here` is true, also an error if this node's clock
+    /// is wrong, so that the client tries another node.
     pub(super) fn admit_etcd(&self, bytes: usize, here: bool) -> Result<Admitted, Status> {
         if self.is_stopping() {
             return Err(errors::stopped());
@@ -44,7 +45,8 @@ impl Gateway {
         self.admission().admit(bytes).map_err(refused)
     }
 
-    /// The same for what may have been admitted before, or always passes.
+    /// Like [`Gateway::admit_etcd`], but returns `None` for calls that are exempt or were admitted as part of
+    /// a stream.
     pub(super) fn admit_etcd_call(
         &self,
         call: &Call,
@@ -60,12 +62,12 @@ impl Gateway {
 }
 
 impl EtcdStore {
-    /// Admits, serves and counts a call.
+    /// Admits and serves a call, and records its metrics.
     ///
     /// # Errors
     ///
-    /// What was refused; or, once the time is up, that nobody served it. A change whose answer was
-    /// lost may have been done: it is not tried again.
+    /// A refusal, or a timeout if no replica served the call. A change whose response was lost may have been
+    /// applied, so it is not retried.
     pub(crate) async fn call(&self, call: Call, deadline: Instant) -> Result<Answered, Status> {
         let Some((operation, level)) = labels(&call) else {
             return self.ask(call, deadline).await;
@@ -83,11 +85,11 @@ impl EtcdStore {
         result
     }
 
-    /// Finds room for a large range until its reader has taken it.
+    /// Counts a large range response against the node's memory limit until the client has received it.
     ///
     /// # Errors
     ///
-    /// As etcd's, too many requests: clients have not taken what was answered before.
+    /// etcd's "too many requests", if earlier responses that clients have not read yet use up the limit.
     pub(super) fn make_room(&self, response: &mut RangeResponse) -> Result<(), Status> {
         let sizes = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
         let bytes: usize = sizes.sum();
@@ -103,13 +105,13 @@ impl EtcdStore {
     }
 }
 
-/// A refusal of the node's, in etcd's words where it has some: clients know them.
+/// Converts a gateway error to a status. Uses etcd's message where there is one, because clients match on it.
 pub(super) fn refused(error: GatewayError) -> Status {
     let words = match &error {
         GatewayError::Overloaded { .. } => errors::too_many_requests().message().to_owned(),
         GatewayError::Access(Refusal::Unknown) => return errors::user_empty(),
         GatewayError::Access(Refusal::BadPassword) => return errors::auth_failed(),
-        // The details say what is missing.
+        // The status details name the missing permission.
         GatewayError::Access(Refusal::Missing { .. } | Refusal::NoUser { .. }) => {
             PERMISSION_DENIED.to_owned()
         }
@@ -118,14 +120,14 @@ pub(super) fn refused(error: GatewayError) -> Status {
         }
         other => format!("etcdserver: {other}"),
     };
-    // Go's clients take the words from the details, where there are some.
+    // Go clients take the message from the status details, if there are any.
     status_of(v1::Error {
         message: words,
         ..error.into()
     })
 }
 
-/// What a call is counted as; none: it is not worth it, or part of another.
+/// Returns the metric labels of a call, or `None` if it is trivial or part of another call.
 fn labels(call: &Call) -> Option<(OperationLabel, LevelLabel)> {
     let of_range = |is_serializable| {
         if is_serializable {

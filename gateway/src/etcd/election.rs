@@ -1,4 +1,4 @@
-//! `v3electionpb.Election`: whoever stands first in line leads, and says a value.
+//! `v3electionpb.Election`: the first candidate in the queue is the leader, and publishes a value.
 
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::{PutRequest, ResponseHeader, TxnRequest, request_op};
@@ -16,7 +16,7 @@ use super::lock_queue::{Waiting, made_at, operation, prefix_of, step};
 use super::streams::{Answers, Sender, sent_by};
 use crate::server::secure::address_of;
 
-/// The service.
+/// The implementation of etcd's `Election` service.
 #[derive(Clone, Debug)]
 pub(super) struct ElectionService(pub(super) EtcdStore);
 
@@ -45,7 +45,7 @@ impl EtcdStore {
         }
     }
 
-    /// Tells who leads, and each time that changes or the leader says something else.
+    /// Sends the current leader, and an update whenever the leader or its value changes.
     async fn observe(self, name: Bytes, told: Sender<LeaderResponse>) -> Result<(), Status> {
         let prefix = prefix_of(&name);
         let mut last = 0;
@@ -90,7 +90,7 @@ impl Election for ElectionService {
         }
         store.wait_turn(&name, &standing).await?;
         let (header, first) = store.first(&name).await?;
-        // The lease may have ended meanwhile.
+        // The lease may have expired while waiting.
         if first.is_none_or(|first| first.create_revision != standing.revision) {
             return Err(Status::unknown("election: session is expired"));
         }

@@ -1,4 +1,4 @@
-//! Errors as etcd's clients match them: the code, and the words.
+//! etcd's errors, with the exact codes and messages that its clients match on.
 
 use quorate_cluster::transport::CallError;
 use quorate_raft::machine::etcd::{EtcdLimit, EtcdRefusal};
@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 
 use crate::request::errors::range::prefix_full;
 
-/// The words of etcd's errors: facts that clients compare.
+/// Defines a constructor for each etcd error. Clients compare the messages, so they must not change.
 macro_rules! errors {
     ($($name:ident: $code:ident $text:literal),+ $(,)?) => {
         $(
@@ -56,7 +56,7 @@ errors! {
     auth_not_enabled: FailedPrecondition "etcdserver: authentication is not enabled",
 }
 
-/// What the log refused.
+/// Converts a refusal by the state machine to a status.
 pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
     match refusal {
         EtcdRefusal::KeyNotFound => key_not_found(),
@@ -64,7 +64,7 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
         EtcdRefusal::LeaseFull => Status::resource_exhausted(
             "etcdserver: as many keys as can be are attached to this lease; attach the others to another one",
         ),
-        // Not etcd's words for a full store, which its clients take for an alarm of the cluster.
+        // Not etcd's "database space exceeded", which clients would take for a cluster alarm.
         EtcdRefusal::PrefixFull(full) => {
             Status::resource_exhausted(format!("etcdserver: {}", prefix_full(&full)))
         }
@@ -98,7 +98,7 @@ pub(crate) fn response_lost(why: &dyn std::fmt::Display) -> Status {
     ))
 }
 
-/// What a node without a replica cannot pass on.
+/// The error for a response that is too large to forward through a node without a replica.
 pub(crate) fn not_passed_on(error: &CallError) -> Status {
     Status::resource_exhausted(format!(
         "etcdserver: {error}; ask for fewer keys at a time, or ask a node with a replica"

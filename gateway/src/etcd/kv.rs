@@ -1,4 +1,4 @@
-//! `etcdserverpb.KV`, and the same for the other services here.
+//! `etcdserverpb.KV`. The other etcd services use these operations too.
 
 use prost::Message;
 use quorate_cluster::version::ETCD_LIMITS_VERSION;
@@ -29,7 +29,7 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// As etcd's `Range`.
+    /// The errors of etcd's `Range`.
     pub(crate) async fn range(
         &self,
         request: RangeRequest,
@@ -44,14 +44,14 @@ impl EtcdStore {
         Ok(response)
     }
 
-    /// Whether this node can read by itself.
+    /// Whether this node has a replica of the keyspace's range.
     fn has_replica(&self) -> Result<bool, Status> {
         let catalog = self.gateway.node().catalog();
         let (_, range) = find(&catalog, &self.keyspace)?;
         Ok(self.gateway.node().group(range.id).is_some())
     }
 
-    /// Has a replica read.
+    /// Runs a read on a replica.
     pub(super) async fn read(
         &self,
         call: Call,
@@ -68,7 +68,7 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// As etcd's `Put`.
+    /// The errors of etcd's `Put`.
     pub(crate) async fn put(
         &self,
         request: PutRequest,
@@ -88,7 +88,7 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// As etcd's `DeleteRange`.
+    /// The errors of etcd's `DeleteRange`.
     pub(crate) async fn delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -106,7 +106,7 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// As etcd's `Txn`.
+    /// The errors of etcd's `Txn`.
     pub(crate) async fn txn(
         &self,
         request: TxnRequest,
@@ -154,7 +154,7 @@ impl EtcdStore {
         Ok((response, header))
     }
 
-    /// Has the log decide an operation.
+    /// Commits an operation through the range's log, unless an alarm blocks it.
     pub(super) async fn decide(
         &self,
         operation: command::Operation,
@@ -168,7 +168,8 @@ impl EtcdStore {
         self.call(Call::Command(command), deadline).await
     }
 
-    /// The response, with a whole header: of the outermost message only, as etcd has it.
+    /// Extracts the response and fills in its header. As in etcd, only the outermost message gets a complete
+    /// header.
     fn done(&self, answered: Answered) -> Result<(Option<Done>, super::ResponseHeader), Status> {
         let Some(Answer::Done(operation)) = answered.answer else {
             return Err(unexpected_outcome());
@@ -182,7 +183,7 @@ impl EtcdStore {
             Some(Done::ResponseTxn(response)) => &mut response.header,
             None => return Ok((None, whole)),
         };
-        // The response knows of which revision it is; others may have come since.
+        // Keep the response's own revision: the store may have advanced since.
         let revision = header
             .as_ref()
             .map_or(whole.revision, |header| header.revision);
@@ -190,7 +191,7 @@ impl EtcdStore {
         Ok((response, whole))
     }
 
-    /// Reads a range in parts: each is asked for when its forerunner has gone out.
+    /// Streams a range in pages. Each page is read only after the previous one has been sent.
     async fn range_in_parts(
         self,
         request: RangeRequest,
@@ -203,7 +204,7 @@ impl EtcdStore {
             let part = if is_last {
                 response
             } else {
-                // What is true of the whole is said by the last part.
+                // Only the last page carries the fields that describe the whole result.
                 RangeResponse {
                     kvs: response.kvs,
                     ..RangeResponse::default()
@@ -222,7 +223,7 @@ impl EtcdStore {
     }
 }
 
-/// The service.
+/// The implementation of etcd's `KV` service.
 #[derive(Clone, Debug)]
 pub(super) struct KvService(pub(super) EtcdStore);
 
@@ -255,7 +256,7 @@ impl Kv for KvService {
                 "RangeStream does not support custom sort orders",
             ));
         }
-        // Without an order there is nothing to sort by.
+        // Without a sort order, the sort target is ignored.
         request.sort_target = SortTarget::Key.into();
         let filters = [
             request.min_mod_revision,

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease`.
+//! `etcdserverpb.Lease`: grants, revokes, renews and lists leases.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -23,20 +23,20 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{EtcdStore, TIMEOUT_DEFAULT, deadline_of, errors, unexpected_outcome};
 use crate::access::Asker;
 
-/// Longest time to live, seconds.
+/// Maximum TTL, in seconds.
 const TTL_MAX_SECONDS: i64 = 9_000_000_000;
-/// Shortest: less is raised to it, as etcd does with its usual times of election.
+/// Minimum TTL, in seconds. A shorter TTL is raised to it, as etcd does with its default election timeout.
 const TTL_MIN_SECONDS: i64 = 2;
 const MICROSECONDS: i64 = 1_000_000;
-/// Keep-alives of one stream in work at the same time; more are not read.
+/// Maximum number of keep-alives in flight per stream. At the limit, no more are read.
 const KEEP_ALIVES_IN_WORK_MAX: usize = 64;
 
 impl EtcdStore {
-    /// Makes a lease; an id of 0 has one drawn.
+    /// Grants a lease. If the ID is 0, one is generated.
     ///
     /// # Errors
     ///
-    /// As etcd's `LeaseGrant`.
+    /// The errors of etcd's `LeaseGrant`.
     pub(crate) async fn lease_grant(
         &self,
         request: LeaseGrantRequest,
@@ -92,7 +92,7 @@ impl EtcdStore {
         }
     }
 
-    /// Gives a lease its whole time again; one that is not there is answered with no time.
+    /// Renews a lease for its full TTL. The response for an unknown lease has a TTL of 0.
     async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let keep = LeaseRenew {
             ids: vec![id.cast_unsigned()],
@@ -133,7 +133,7 @@ impl EtcdStore {
             id: request.id.cast_unsigned(),
             keys: request.keys && request.id != 0,
         };
-        // An id of 0 would mean all of them.
+        // In this lookup an ID of 0 selects all leases, so discard the result.
         let (header, leases) = match look.id {
             0 => (self.leases(look, deadline).await?.0, Vec::new()),
             _ => self.leases(look, deadline).await?,
@@ -158,7 +158,7 @@ impl EtcdStore {
     }
 }
 
-/// The service.
+/// The implementation of etcd's `Lease` service.
 #[derive(Clone, Debug)]
 pub(super) struct LeaseService(pub(super) EtcdStore);
 

@@ -1,5 +1,5 @@
-//! `v3lockpb.Lock`: whoever stands first in line holds the lock, as long as its lease lives. The
-//! create revision of its key is a fencing token.
+//! `v3lockpb.Lock`: the first client in the queue holds the lock for as long as its lease lives. The create
+//! revision of its key is a fencing token.
 
 use quorate_proto::etcd::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use quorate_proto::etcd::v3lockpb::lock_server::Lock;
@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 use super::EtcdStore;
 use super::lock_queue::{Waiting, step};
 
-/// The service.
+/// The implementation of etcd's `Lock` service.
 #[derive(Clone, Debug)]
 pub(super) struct LockService(pub(super) EtcdStore);
 

@@ -1,6 +1,6 @@
-//! Who stands in line for a lock or an election: keys under one prefix, each with its holder's
-//! lease, in the order in which they were made. The first one has it; whoever comes next waits for
-//! the key before its own to go, so that one that goes wakes one.
+//! The wait queue of a lock or an election: keys under one prefix, each attached to its owner's lease and
+//! ordered by create revision. The first key holds the lock. Each waiter watches only the key before its own,
+//! so a deletion wakes a single waiter.
 
 use std::time::Duration;
 
@@ -22,35 +22,35 @@ use tonic::{Code, Status};
 use super::{EtcdStore, TIMEOUT_DEFAULT, find, unexpected_outcome};
 use crate::watch::{Asked, MESSAGE_BYTES_MAX, Page, Watched};
 
-/// Time to live of a lease that is made for a client that names none, seconds: as etcd has it.
+/// The TTL, in seconds, of the lease granted to a client that supplies none. Same as in etcd.
 const TTL_SECONDS: i64 = 60;
-/// Longest wait for a change before it is asked for again.
+/// Maximum time that one watch request waits for a change before it is repeated.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Pause before what could not be watched is looked at again.
+/// The pause before polling again when a watch fails.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// One place in a line.
+/// One entry in a queue.
 #[derive(Clone, Debug)]
 pub(super) struct ReadSnapshot {
-    /// The key that stands for it.
+    /// The entry's key.
     pub(super) key: Bytes,
-    /// Its create revision: a fencing token.
+    /// The key's create revision, which is a fencing token.
     pub(super) revision: i64,
-    /// What was there before, where the place was taken already.
+    /// The existing key and value, if this lease was already in the queue.
     pub(super) before: Option<KeyValue>,
 }
 
-/// The deadline of one step; the wait as a whole has none but its client's.
+/// Returns the deadline of one step. Only the client's deadline limits the wait as a whole.
 pub(super) fn step() -> Instant {
     Instant::now() + TIMEOUT_DEFAULT
 }
 
-/// Keys of a line begin with its name and this.
+/// Returns the key prefix of a queue: its name followed by `/`.
 pub(super) fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// Whether a key was made at a revision; 0: it is not there.
+/// Builds a compare that holds if a key was created at `revision`. 0 means that the key does not exist.
 pub(super) fn made_at(key: Bytes, revision: i64) -> Compare {
     Compare {
         target: CompareTarget::Create.into(),
@@ -67,7 +67,7 @@ pub(super) fn operation(request: request_op::Request) -> RequestOp {
 }
 
 impl EtcdStore {
-    /// The lease that a client names, or a new one.
+    /// Returns the client's lease, or grants a new one if `lease` is 0.
     pub(super) async fn lease_or_new(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -79,7 +79,7 @@ impl EtcdStore {
         Ok(self.lease_grant(request, step()).await?.id)
     }
 
-    /// Stands in line, once for each lease.
+    /// Joins a queue. Each lease has at most one entry.
     pub(super) async fn stand(
         &self,
         name: &[u8],
@@ -106,7 +106,7 @@ impl EtcdStore {
         };
         let response = self.txn(txn, step()).await;
         let response = response.map_err(|status| match status.code() {
-            // etcd's own queues are clients of its store, and hand on the words without the code.
+            // etcd's lock service is a client of its own store, and passes on the message but not the code.
             Code::NotFound => Status::unknown(status.message()),
             _ => status,
         })?;
@@ -128,7 +128,7 @@ impl EtcdStore {
         })
     }
 
-    /// Waits until nobody stands before a place.
+    /// Waits until an entry is first in its queue.
     pub(super) async fn wait_turn(
         &self,
         name: &[u8],
@@ -154,7 +154,7 @@ impl EtcdStore {
         }
     }
 
-    /// The first in line, and as of when.
+    /// Returns the first entry of a queue, and a header with the revision of the read.
     pub(super) async fn first(
         &self,
         name: &[u8],
@@ -172,13 +172,13 @@ impl EtcdStore {
         Ok((response.header, response.kvs.into_iter().next()))
     }
 
-    /// Waits for a change of a key after a revision; or for a while, where it cannot be watched.
+    /// Waits for a key to change after a revision. If the watch fails, sleeps briefly instead.
     pub(super) async fn wait_change(&self, key: Bytes, after: i64, only_deletes: bool) {
         let end = [&key[..], &[0]].concat().into();
         self.wait_change_in((key, end), after, only_deletes).await;
     }
 
-    /// The same for an interval.
+    /// Like [`EtcdStore::wait_change`], for an interval of keys.
     pub(super) async fn wait_change_in(
         &self,
         (start, end): (Bytes, Bytes),
@@ -202,7 +202,7 @@ impl EtcdStore {
         }
     }
 
-    /// None: it could not be watched.
+    /// Waits for the first matching event. Returns `None` if the watch fails.
     async fn watch_once(&self, mut asked: Asked, after: i64) -> Option<()> {
         let look = EtcdLook {
             revision: after,
@@ -225,7 +225,7 @@ impl EtcdStore {
         }
     }
 
-    /// Leaves a line, if the place is still the one that was taken.
+    /// Leaves a queue by deleting the key, if it still has this create revision.
     pub(super) async fn leave(&self, key: Bytes, revision: i64) -> Result<ResponseHeader, Status> {
         let delete = DeleteRangeRequest {
             key: key.clone(),
@@ -240,7 +240,7 @@ impl EtcdStore {
     }
 }
 
-/// A place that is given up when its client goes while it waits.
+/// A guard that removes a queue entry if its client goes away while waiting.
 pub(super) struct Waiting {
     store: EtcdStore,
     standing: Option<ReadSnapshot>,
@@ -254,7 +254,7 @@ impl Waiting {
         }
     }
 
-    /// The place is had: it stays.
+    /// Keeps the entry, which has reached the front of the queue.
     pub(super) fn done(mut self) {
         self.standing = None;
     }
@@ -267,7 +267,7 @@ impl Drop for Waiting {
         };
         let store = self.store.clone();
         tokio::spawn(async move {
-            // Where that fails, the end of its lease does it.
+            // If this fails, the entry is removed when its lease ends.
             let _ = store.leave(standing.key, standing.revision).await;
         });
     }

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`: how the store is, its hash, a copy of it.
+//! `etcdserverpb.Maintenance`: status, alarms, hashes, snapshots and leader transfer.
 
 use std::sync::Arc;
 
@@ -21,14 +21,14 @@ use super::steps::Steps;
 use super::streams::{Answers, sent_by};
 use super::{EtcdStore, deadline_of, errors, find};
 
-/// The etcd whose API this is.
+/// The etcd version whose API is implemented.
 pub(super) const ETCD_VERSION: &str = "3.6.0";
 pub(super) const STORAGE_VERSION: &str = "3.6.0";
 /// Maximum number of snapshots and hashes in progress on a node. A snapshot takes a thread and twice
 /// the keyspace's size on disk until its client has read it.
 const FULL_READS_MAX: usize = 8;
 
-/// The service.
+/// The implementation of etcd's `Maintenance` service.
 #[derive(Clone, Debug)]
 pub(super) struct MaintenanceService(EtcdStore, Arc<Semaphore>);
 
@@ -45,7 +45,7 @@ impl MaintenanceService {
 }
 
 impl EtcdStore {
-    /// The hash of all rows as of a revision (0: the newest), and which one that was.
+    /// Hashes all rows at a revision (0 for the latest). Returns the hash and the revision used.
     async fn hash(&self, revision: i64, steps: Steps) -> Result<(u32, i64), Status> {
         let _admitted = self.gateway.admit_etcd(0, true)?;
         let mut hash = crc32fast::Hasher::new();
@@ -59,12 +59,12 @@ impl EtcdStore {
     }
 }
 
-/// An alarm in etcd's words.
+/// Formats an alarm as etcd does.
 fn shown(alarm: AlarmMember) -> String {
     format!("memberID:{} alarm:{}", alarm.member_id, name_of(&alarm))
 }
 
-/// The name of an alarm's kind.
+/// Returns the name of an alarm's type.
 pub(super) fn name_of(alarm: &AlarmMember) -> String {
     let kind = AlarmType::try_from(alarm.alarm);
     kind.map_or(alarm.alarm.to_string(), |kind| {
@@ -119,7 +119,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        // The engine gives back room by itself.
+        // Nothing to do: the engine reclaims disk space automatically.
         let deadline = deadline_of(request.metadata())?;
         let (answered, _) = self.0.look(EtcdLook::default(), deadline).await?;
         Ok(Response::new(DefragmentResponse {

@@ -1,4 +1,4 @@
-//! `/metrics` on etcd's port: this node under etcd's names, for the dashboards and alerts that people have.
+//! `/metrics` on the etcd port: this node's metrics under etcd's names, for existing dashboards and alerts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use super::{EtcdStore, find};
 use crate::access::Asker;
 use crate::server::http::METRICS_CONTENT_TYPE;
 
-/// Metrics of the node that etcd has too.
+/// Quorate metrics that have an etcd equivalent, and their etcd names.
 const RENAMED: [(&str, &str); 7] = [
     (
         "quorate_log_fsync_seconds",
@@ -43,7 +43,7 @@ const RENAMED: [(&str, &str); 7] = [
         "etcd_debugging_mvcc_events_total",
     ),
 ];
-/// Calls that propose something.
+/// The calls that count as Raft proposals.
 const WRITES: [Rpc; 6] = [
     Rpc::EtcdKVPut,
     Rpc::EtcdKVDeleteRange,
@@ -53,7 +53,7 @@ const WRITES: [Rpc; 6] = [
     Rpc::EtcdLeaseLeaseRevoke,
 ];
 
-/// What the page is made of.
+/// The data sources of the metrics page.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) store: EtcdStore,
@@ -61,7 +61,7 @@ pub(super) struct Sources {
     pub(super) node: PrometheusHandle,
 }
 
-/// The page, for those who may see the node's own.
+/// Serves the metrics page. It needs the same permission as the node's own `/metrics`.
 pub(super) async fn show(State(sources): State<Sources>, request: Request) -> Response {
     let asker = Asker::of(request.extensions().get(), request.headers());
     if let Err(error) = sources.store.gateway.permit_one(&asker, &Need::User) {
@@ -86,7 +86,7 @@ fn plain((name, value, help): (&str, u64, &str)) -> String {
     format!("{}{name} {value}\n", head(name, help))
 }
 
-/// Of the one range that etcd's clients see.
+/// Renders the metrics of the etcd keyspace's single range.
 async fn of_range(store: &EtcdStore) -> String {
     let node = store.gateway.node();
     let range = find(&node.catalog(), &store.keyspace)
@@ -153,7 +153,7 @@ fn of_calls(traffic: &Traffic) -> String {
     {
         let labels = labels_of(rpc);
         started += &format!("grpc_server_started_total{{{labels}}} {}\n", calls.started);
-        // Dashboards take open streams as the difference of the two, which needs both.
+        // Dashboards compute open streams as started minus handled, so both series must exist.
         calls.ended.entry(Code::Ok.into()).or_default();
         for (code, count) in &calls.ended {
             let code = name_in_go(Code::from(*code));

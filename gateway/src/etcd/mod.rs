@@ -1,9 +1,9 @@
-//! etcd's v3 API over one keyspace of Quorate's (`keyspace create NAME --api etcd`): services that
-//! etcd's clients speak to, unchanged.
+//! etcd's v3 API on top of one Quorate keyspace (`keyspace create NAME --api etcd`), for unmodified etcd
+//! clients.
 //!
-//! A request becomes an [`EtcdCall`], which a replica of the keyspace's one range serves: this
-//! node's or another's, changes the leader's (`replica`). What it means is decided in the log
-//! (`quorate_raft::machine::etcd`). Served and not served: docs/ETCD.md.
+//! A request becomes an [`EtcdCall`], which a local or remote replica of the keyspace's single range serves
+//! (`replica`). Changes go to the leader, and the state machine implements their semantics
+//! (`quorate_raft::machine::etcd`). docs/ETCD.md lists what is supported.
 
 mod alarms;
 mod auth;
@@ -55,21 +55,21 @@ pub(crate) use self::alarms::without_alarms;
 pub(crate) use self::json::paths_served;
 pub use self::serve::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
 
-/// How long a request may take whose client does not say: as etcd's own servers have it.
+/// The timeout of a request whose client sets none. Same as in etcd.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
 
-/// The store that etcd's clients see: one keyspace, through one gateway. Cheap to clone.
+/// The store that etcd clients see: one keyspace, accessed through one gateway. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdStore {
     gateway: Gateway,
     keyspace: String,
-    /// How its members are reached: `http` or `https`.
+    /// The URL scheme of the members: `http` or `https`.
     scheme: &'static str,
-    /// Whose the changes are that are made through it.
+    /// The author recorded for changes made through this handle.
     author: Author,
 }
 
-/// An answer, and how far the store was.
+/// A replica's response, with the store's revision and Raft term.
 #[derive(Debug)]
 pub(crate) struct Answered {
     revision: i64,
@@ -77,7 +77,7 @@ pub(crate) struct Answered {
     answer: Option<Answer>,
 }
 
-/// The keyspace, and its one range.
+/// Finds an etcd keyspace and its single range.
 fn find<'a>(
     catalog: &'a CatalogView,
     name: &str,
@@ -98,12 +98,12 @@ fn find<'a>(
     }
 }
 
-/// What stands before each key of a keyspace, as it is stored.
+/// Returns the prefix of every stored key of a keyspace.
 fn prefix(keyspace: &KeyspaceView) -> Bytes {
     user_interval(keyspace.id, None, &[], &[]).start
 }
 
-/// When a call must be answered. etcd takes any time that its client gives it, and so do we.
+/// Returns the deadline of a call. As in etcd, the client's timeout is not capped.
 fn deadline_of(metadata: &MetadataMap) -> Result<Instant, Status> {
     let timeout = deadline::asked(metadata)?.map(deadline::less_answer_time);
     Ok(Instant::now() + timeout.unwrap_or(TIMEOUT_DEFAULT))
@@ -119,7 +119,7 @@ impl EtcdStore {
         }
     }
 
-    /// A header as etcd's clients expect it first in each answer.
+    /// Builds the header that etcd clients expect in every response.
     pub(crate) fn header(&self, revision: i64, term: u64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: stable_hash(self.gateway.node().cluster().as_bytes()),
@@ -129,11 +129,11 @@ impl EtcdStore {
         }
     }
 
-    /// Has a replica serve a call: the leader, or one here where any will do.
+    /// Sends a call to a replica: the leader if the call needs it, otherwise preferably the local one.
     ///
     /// # Errors
     ///
-    /// As [`EtcdStore::call`], which is the way in.
+    /// See [`EtcdStore::call`], the entry point for callers.
     async fn ask(&self, call: Call, deadline: Instant) -> Result<Answered, Status> {
         let prefer = if needs_leader(&call) {
             Prefer::Leader
@@ -218,7 +218,7 @@ impl EtcdStore {
         }
     }
 
-    /// How far the store is.
+    /// Queries the store's current revision and Raft state.
     pub(crate) async fn look(
         &self,
         look: EtcdLook,
@@ -232,7 +232,7 @@ impl EtcdStore {
     }
 }
 
-/// Changes are decided by the leader, and leases are measured there.
+/// Whether a call must go to the leader, which commits changes and tracks lease expiry.
 fn needs_leader(call: &Call) -> bool {
     match call {
         Call::Command(_) | Call::Keep(_) | Call::Lease(_) => true,

@@ -1,5 +1,5 @@
-//! Many keys of an etcd keyspace, read page by page as of one revision: nobody holds them all. A
-//! page ends at a number of rows or of bytes, whichever comes first.
+//! Paginated reads of an etcd keyspace at one revision, so that no node has to hold all rows in memory. A
+//! page ends at a row limit or a byte limit, whichever is reached first.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,32 +15,32 @@ use super::responses::hold_range;
 use super::steps::Steps;
 use crate::request::response::detached;
 
-/// Rows of one page. Its bytes: see what serves it (`replica`).
+/// Maximum number of rows per page. The byte limit is in `replica`.
 const PAGE_ROWS: i64 = 1_000;
 
-/// A range in the order of its keys, of which pages are asked for when they are wanted.
+/// A read of a key range in key order, whose pages are fetched on demand.
 #[derive(Debug)]
 pub(super) struct Pages {
     next: Option<RangeRequest>,
-    /// As of which revision all of it is read. 0: not known yet.
+    /// The revision at which all pages are read, or 0 if it is not known yet.
     pub(super) revision: i64,
-    /// Rows of all pages; 0: all there are.
+    /// The row limit across all pages, or 0 for no limit.
     limit: i64,
     sent: i64,
 }
 
-/// One page.
+/// One page of a paginated read.
 #[derive(Debug)]
 pub(super) struct Page {
-    /// As etcd answers a range; what it counts are the rows of all pages so far and, in the last
-    /// one, those behind the limit.
+    /// The page as an etcd range response. `count` is the number of rows in all pages so far. In the last
+    /// page it also includes the rows beyond the limit.
     pub(super) response: RangeResponse,
-    /// Nothing follows.
+    /// Whether this is the last page.
     pub(super) is_last: bool,
 }
 
 impl Pages {
-    /// What a request asks for. Its limit is one over all pages.
+    /// Starts a paginated read. The request's limit applies to all pages together.
     pub(super) fn new(request: RangeRequest) -> Pages {
         Pages {
             revision: request.revision.max(0),
@@ -50,7 +50,7 @@ impl Pages {
         }
     }
 
-    /// All rows of a store; revision 0: the newest.
+    /// Starts a read of all rows at a revision (0 for the latest).
     pub(super) fn all(revision: i64, serializable: bool) -> Pages {
         Pages::new(RangeRequest {
             key: Bytes::from_static(&[0]),
@@ -61,16 +61,16 @@ impl Pages {
         })
     }
 
-    /// Rows that are still allowed; none: all.
+    /// Returns how many more rows the limit allows, or `None` if there is no limit.
     fn left(&self) -> Option<i64> {
         (self.limit > 0).then(|| self.limit - self.sent)
     }
 
-    /// The next page; none: the last one was there.
+    /// Fetches the next page. Returns `None` after the last one.
     ///
     /// # Errors
     ///
-    /// As etcd's `Range`: also that what is read was compacted meanwhile.
+    /// The errors of etcd's `Range`, including compaction of the revision during the read.
     pub(super) async fn next(
         &mut self,
         store: &EtcdStore,
@@ -83,7 +83,7 @@ impl Pages {
         let call = Call::Page(request.clone());
         let mut response = store.read(call, steps.next()).await?;
         if self.revision == 0 {
-            // The others are read as of the same moment.
+            // Read the remaining pages at the same revision.
             self.revision = response.header.as_ref().map_or(0, |header| header.revision);
         }
         if request.count_only {
@@ -101,7 +101,7 @@ impl Pages {
             if is_full {
                 let behind = count(store, request, steps.next()).await?;
                 response.count += behind;
-                // A page that was full by its bytes only guessed.
+                // A page that ended at the byte limit sets `more` without knowing whether rows follow.
                 response.more = behind > 0;
             } else {
                 self.next = Some(request);
@@ -114,7 +114,7 @@ impl Pages {
     }
 }
 
-/// Whether a range's rows are answered as they come: all of them, in the order of their keys.
+/// Whether rows can be returned as they are read: unfiltered and in ascending key order.
 fn is_plain(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
@@ -128,8 +128,8 @@ fn is_plain(request: &RangeRequest) -> bool {
 }
 
 impl EtcdStore {
-    /// Reads a range of which there is no replica here, page by page: what nodes tell each other at
-    /// a time is limited, what a client asks for is not.
+    /// Reads a range page by page on a node without a replica. Messages between nodes are limited in size,
+    /// and a client's range may exceed that.
     pub(super) async fn range_afar(
         &self,
         request: RangeRequest,
@@ -174,7 +174,7 @@ impl EtcdStore {
     }
 }
 
-/// How many rows there are.
+/// Counts the rows that match a request.
 async fn count(store: &EtcdStore, request: RangeRequest, deadline: Instant) -> Result<i64, Status> {
     let counting = Call::Page(RangeRequest {
         count_only: true,

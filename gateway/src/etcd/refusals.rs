@@ -1,5 +1,5 @@
-//! What etcd's port does not serve, and what to do instead: no refusal without a word. gRPC's own
-//! refusal of a call that no service has is an empty one; here it gets its words.
+//! Errors for calls that the etcd port does not support, with advice on what to do instead. gRPC's own error
+//! for an unknown method has no message, so this module adds one.
 
 use axum::extract::Request;
 use axum::middleware::Next;
@@ -7,7 +7,7 @@ use axum::response::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// What to do instead of calls that etcd has.
+/// Alternatives to the unsupported etcd calls, by method name.
 const INSTEAD: &[(&str, &str)] = &[
     (
         "MemberAdd",
@@ -30,10 +30,10 @@ const INSTEAD: &[(&str, &str)] = &[
         "its nodes are Quorate's, and so are their releases: docs/OPERATIONS.md",
     ),
 ];
-/// The same of all others.
+/// The advice for all other unsupported calls.
 const SEE_LIST: &str = "docs/ETCD.md lists what this port serves";
 
-/// Refuses a call of etcd's by its name.
+/// Returns the error for an unsupported etcd method.
 pub(super) fn not_served(method: &str) -> Status {
     let instead = INSTEAD.iter().find(|(name, _)| *name == method);
     let instead = instead.map_or(SEE_LIST, |(_, instead)| instead);
@@ -42,7 +42,7 @@ pub(super) fn not_served(method: &str) -> Status {
     ))
 }
 
-/// Refuses a call by its path, `/service/method`.
+/// Returns the error for an unknown call, given its path `/service/method`.
 fn no_such_call(path: &str) -> Status {
     let (service, method) = path
         .trim_start_matches('/')
@@ -58,7 +58,7 @@ fn no_such_call(path: &str) -> Status {
     ))
 }
 
-/// Gives words to refusals that have none.
+/// Middleware that adds a message to `UNIMPLEMENTED` responses that have none.
 pub(super) async fn with_words(request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let response = next.run(request).await;

@@ -1,4 +1,4 @@
-//! What a replica of an etcd keyspace's range does for a gateway, its own or another's.
+//! The replica side of etcd calls: serves them for the local gateway and for other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,13 +29,13 @@ use crate::gateway::Gateway;
 use crate::request::admission::Admission;
 use crate::routing::attempt::{self, ReplicaError};
 
-/// Rows of one page of a range, and bytes that end it.
+/// Maximum rows per page, and the size in bytes at which a page ends.
 const PAGE_ROWS: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
-/// Longest that a peer may have this node work on a call.
+/// Maximum timeout of a call forwarded by another node.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// Why a replica did not serve a call, in etcd's words.
+/// The reason why a replica did not serve a call, with errors as etcd statuses.
 type Unserved = attempt::Unserved<Status>;
 
 impl ReplicaError for Status {
@@ -65,7 +65,7 @@ impl From<EngineError> for Unserved {
 }
 
 impl Gateway {
-    /// What another node's gateway asks of a replica here.
+    /// Serves a call forwarded by another node's gateway.
     pub(crate) async fn etcd_for_peer(&self, range: RangeId, call: EtcdCall) -> EtcdAnswer {
         let timeout = Duration::from_millis(u64::from(call.timeout_ms)).min(PEER_TIMEOUT_MAX);
         let deadline = Instant::now() + timeout;
@@ -100,7 +100,7 @@ fn for_peer(mut call: Call) -> Call {
     call
 }
 
-/// Serves a call at a replica of this node.
+/// Serves a call on this node's replica.
 pub(super) async fn serve(
     admission: &Admission,
     group: &Arc<Group>,
@@ -137,7 +137,8 @@ pub(super) async fn serve(
         Call::Look(look) => look_at(group, look, deadline).await?,
         Call::Keep(keep) => {
             let ids = keep.ids.into_iter().map(LeaseId).collect();
-            // From before: a lease that ends right after is not said to live at that revision.
+            // Read the revision first, so that a lease that ends right after the renewal is not reported as
+            // alive at a later revision.
             let revision = group.etcd(Revisions::current);
             let ttls = group.keep_alive(ids, deadline).await?;
             (revision, Answer::Kept(EtcdKept { ttls }))
@@ -157,7 +158,7 @@ fn done(response: RangeResponse) -> (i64, Answer) {
     (revision, Answer::Done(ResponseOp { response }))
 }
 
-/// An answer as another node's gateway gets it.
+/// Encodes a result for the gateway that forwarded the call.
 fn answer_to_wire(served: Result<Answered, Unserved>) -> EtcdAnswer {
     let refused = match served {
         Ok(answered) => {
@@ -191,7 +192,7 @@ fn refused(status: &Status) -> EtcdRefused {
     }
 }
 
-/// What another node's replica has answered.
+/// Decodes the result from another node's replica.
 pub(super) fn answer_from_wire(answer: EtcdAnswer) -> Result<Answered, Unserved> {
     match answer.answer {
         Some(Answer::Refused(refused)) if refused.elsewhere => Err(Unserved::Elsewhere {
@@ -243,11 +244,11 @@ async fn look_at(
     let looked = group.etcd(|revisions| {
         let moment = match look.revision {
             ..=0 => Ok(revisions.moment()),
-            // One that is to come is waited for from now on.
+            // For a future revision, the caller waits from the current timestamp on.
             asked if asked > revisions.current() => Ok(revisions.moment()),
             asked => revisions.moment_of(asked),
         };
-        // What was compacted is said by the oldest revision.
+        // The caller detects a compacted revision by comparing it with `compacted`.
         let looked = EtcdLooked {
             compacted: revisions.compacted(),
             revision: revisions.at(Revision(look.moment)),
@@ -300,8 +301,8 @@ async fn leases(
     Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
 }
 
-/// Reads a range: what was acknowledged before is in it, unless the client does not want that. Once
-/// the answer has so many bytes of rows, it ends, and more may follow.
+/// Reads a range. Unless the request is serializable, the result includes all previously acknowledged writes.
+/// The response ends, with `more` set, once its rows reach `bytes_max`.
 async fn range(
     admission: &Admission,
     group: &Arc<Group>,
@@ -333,7 +334,7 @@ async fn range(
         let mut assembling = admission.assembling();
         loop {
             let step = walk.step();
-            // A page is bounded by itself, and its stream was admitted as a whole.
+            // Pages skip this accounting: their size is bounded, and their stream was admitted as a whole.
             if bytes_max > PAGE_BYTES {
                 hold_range(&mut assembling, walk.answer.held_bytes())?;
             }
@@ -347,7 +348,7 @@ async fn range(
                 Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
                 Ok(true) => tokio::task::yield_now().await,
                 Ok(false) => return Ok(walk.answer.finish(current)),
-                // Compacted meanwhile: what is asked for is told anew.
+                // The revision was compacted during the read: resolve the requested revision again.
                 Err(Unserved::Elsewhere { .. }) => break,
                 Err(unserved) => return Err(unserved),
             }
@@ -355,7 +356,8 @@ async fn range(
     }
 }
 
-/// The newest state of one key; none: something has changed meanwhile, read it as of a moment.
+/// Reads the latest version of one key. Returns `None` if the store's revision changed during the read, in
+/// which case the caller reads at a fixed timestamp instead.
 fn one(
     group: &Group,
     prefix: &Bytes,
@@ -366,7 +368,7 @@ fn one(
     let stored = [&prefix[..], &key[..]].concat();
     group.count_request(Some(&stored));
     let version = group.table().get(&stored)?;
-    // Under the machine's lock: what apply has made visible is counted by then.
+    // This takes the state machine's lock, so the revision includes every write that apply has made visible.
     if group.etcd(Revisions::current) != before {
         return Ok(None);
     }
@@ -376,14 +378,14 @@ fn one(
     Ok(Some(answer.finish(before)))
 }
 
-/// A range that is read page by page, as of one moment.
+/// A page-by-page scan of a key range at one timestamp.
 struct Walk<'a> {
     group: &'a Group,
     prefix: &'a Bytes,
     next: Option<Bytes>,
     end: Bytes,
     at: Revision,
-    /// Of the rows that are answered.
+    /// The total size of the rows read for the response.
     bytes: usize,
     keeps_values: bool,
     answer: RangeAnswer<'a>,
@@ -402,7 +404,7 @@ impl<'a> Walk<'a> {
         Walk {
             group,
             prefix,
-            // Before the first change there is nothing.
+            // The store is empty before its first change.
             next: (!span.is_empty() && at > Revision::ZERO).then_some(start),
             end,
             at,
@@ -412,7 +414,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Takes one page. False: it was the last.
+    /// Reads one page. Returns false if it was the last.
     fn step(&mut self) -> Result<bool, Unserved> {
         let Some(start) = self.next.take() else {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! What requests of etcd's clients need, each by the keys that it names: as etcd has it, in the one
-//! keyspace that they see.
+//! The permissions that each etcd request needs in the etcd keyspace, derived from the keys it names. The
+//! rules follow etcd's.
 
 use bytes::Bytes;
 use quorate_cluster::access::Permission::{self, Admin, Read, Write};
@@ -24,15 +24,15 @@ use super::edge::refused;
 use super::lock_queue::prefix_of;
 use crate::access::{Asker, Demand, Demands, Hold};
 
-/// Takes keys of the keyspace that etcd's clients see, and the permission that they need.
+/// A callback that checks a permission on keys of the etcd keyspace.
 type Wanted<'a> = &'a mut dyn FnMut(Keys, Permission) -> Result<(), Refusal>;
 
-/// What a message needs, in whichever keyspace it is for.
+/// The permissions that an etcd message needs, independent of the keyspace.
 pub(super) trait Wants {
-    /// Names the keys of one need after the other.
+    /// Calls `of` for each set of keys and the permission needed on it.
     fn wants(&self, of: Wanted<'_>) -> Result<(), Refusal>;
 
-    /// Whether some right to write is enough: leases are of no key.
+    /// Whether write permission on any key is enough. True for lease calls, which name no key.
     const IS_OF_NO_KEY: bool = false;
 }
 
@@ -49,16 +49,17 @@ impl<T: Wants> Demands for InKeyspace<'_, T> {
 }
 
 impl EtcdStore {
-    /// Checks what a call needs, before anything is done for it.
+    /// Checks the permissions of a call. Must precede any work for the call.
     ///
     /// # Errors
     ///
-    /// In etcd's words, that it is not permitted.
+    /// etcd's authentication and permission errors.
     pub(super) fn permit<T: Wants>(&self, request: &Request<T>) -> Result<(), Status> {
         self.permit_message(&Asker::of_call(request.extensions()), request.get_ref())
     }
 
-    /// The same for a call that changes keys. Returns the store with the caller as its author.
+    /// Like [`EtcdStore::permit`], for a call that changes keys. Returns the store with the caller as its
+    /// author.
     pub(super) fn permit_change<T: Wants>(
         &self,
         request: &Request<T>,
@@ -75,7 +76,7 @@ impl EtcdStore {
         })
     }
 
-    /// The same for one message of a stream.
+    /// Like [`EtcdStore::permit`], for one message of a stream.
     pub(super) fn permit_message<T: Wants>(
         &self,
         asker: &Asker,
@@ -96,7 +97,7 @@ impl EtcdStore {
         hold.map_err(refused)
     }
 
-    /// Checks the keys of a lease: those who end it delete them.
+    /// Checks write permission on a lease's keys, because revoking the lease deletes them.
     pub(super) async fn permit_end(
         &self,
         request: &Request<LeaseRevokeRequest>,
@@ -111,7 +112,7 @@ impl EtcdStore {
             id: id.cast_unsigned(),
             keys: true,
         };
-        // An id of 0 means all of them, and is no lease's.
+        // No lease has ID 0, and looking it up would return all leases.
         let leases = match id {
             0 => Vec::new(),
             _ => self.leases(look, deadline).await?.1,
@@ -121,7 +122,7 @@ impl EtcdStore {
             .try_for_each(|lease| self.permit_attached(&asker, id, &lease.keys, Write))
     }
 
-    /// Checks keys that are attached to a lease.
+    /// Checks a permission on the keys attached to a lease.
     pub(super) fn permit_attached(
         &self,
         asker: &Asker,
@@ -137,7 +138,7 @@ impl EtcdStore {
     }
 }
 
-/// What a key and an end of range mean together.
+/// Converts etcd's `key` and `range_end` to a set of keys.
 fn span(key: &Bytes, range_end: &Bytes) -> Keys {
     if range_end.is_empty() {
         return Keys::One(key.clone());
@@ -187,7 +188,7 @@ impl Wants for RequestOp {
             Some(request_op::Request::RequestPut(put)) => put.wants(of),
             Some(request_op::Request::RequestDeleteRange(delete)) => delete.wants(of),
             Some(request_op::Request::RequestTxn(txn)) => txn.wants(of),
-            // It is refused for that later.
+            // Validation rejects an empty operation later.
             None => Ok(()),
         }
     }
@@ -199,7 +200,7 @@ impl Wants for WatchCreateRequest {
     }
 }
 
-/// Of calls about a lease itself.
+/// Implements `Wants` for lease calls, which name no key.
 macro_rules! of_no_key {
     ($($message:ty),*) => {
         $(impl Wants for $message {
@@ -219,7 +220,7 @@ of_no_key!(
 );
 
 impl Wants for AlarmRequest {
-    /// Seeing alarms takes no right.
+    /// Listing alarms needs no permission.
     fn wants(&self, of: Wanted<'_>) -> Result<(), Refusal> {
         match self.action {
             0 => Ok(()),
@@ -228,7 +229,7 @@ impl Wants for AlarmRequest {
     }
 }
 
-/// Whoever stands in a line reads it, and has a key there.
+/// Joining a queue needs read and write permission on its prefix.
 fn in_line(name: &[u8], of: Wanted<'_>) -> Result<(), Refusal> {
     of(Keys::Prefix(prefix_of(name)), Read)?;
     of(Keys::Prefix(prefix_of(name)), Write)
@@ -258,7 +259,7 @@ impl Wants for LeaderRequest {
     }
 }
 
-/// Both compare the key before they change it.
+/// `Proclaim` and `Resign` compare the leader's key before changing it, so they need both permissions.
 fn of_leader(leader: Option<&LeaderKey>, of: Wanted<'_>) -> Result<(), Refusal> {
     let key = leader.map(|leader| leader.key.clone()).unwrap_or_default();
     of(Keys::One(key.clone()), Read)?;

@@ -1,5 +1,5 @@
-//! Whether what etcd's clients put fits the schemas of its keys: of a transaction, what any of its
-//! lists would put. Refused before anything is asked of the log.
+//! Schema validation of the values that etcd clients put, including those in every branch of a transaction.
+//! Invalid values are refused before anything is proposed to the log.
 
 use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::{PutRequest, TxnRequest};
@@ -12,11 +12,11 @@ use crate::request::schema::Checker;
 use crate::request::validate::within;
 
 impl EtcdStore {
-    /// Holds a change against the keyspace's schemas, if it has any.
+    /// Validates a change against the keyspace's schemas, if it has any.
     ///
     /// # Errors
     ///
-    /// `INVALID_ARGUMENT`, with the place in the request and in the value.
+    /// `INVALID_ARGUMENT`, with the location of the error in the request and in the value.
     pub(super) async fn fits(
         &self,
         deadline: Instant,
@@ -33,7 +33,7 @@ impl EtcdStore {
 }
 
 pub(super) fn put(checker: &mut Checker<'_>, put: &PutRequest) -> Result<(), GatewayError> {
-    // The value that is there was held against them when it was put.
+    // The existing value was validated when it was written.
     if put.ignore_value {
         return Ok(());
     }

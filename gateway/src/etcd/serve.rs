@@ -1,4 +1,4 @@
-//! The port that etcd's clients connect to.
+//! The server for the etcd port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,25 +40,25 @@ use crate::server::grpc::{ServeError, serve_routes, watch_health};
 use crate::server::secure::Listener;
 use crate::server::unsent::count_unsent;
 
-/// What etcd's port serves.
+/// Options for the etcd port.
 #[derive(Clone, Debug)]
 pub struct EtcdOptions {
-    /// The keyspace.
+    /// The name of the keyspace that etcd clients use.
     pub keyspace: String,
-    /// How often a watch without events says how far it has come, if its client wants that; at
-    /// least [`PROGRESS_INTERVAL_MIN`].
+    /// The interval between progress notifications on an idle watch that requested them. Raised to
+    /// [`PROGRESS_INTERVAL_MIN`] if it is shorter.
     pub progress_interval: Duration,
-    /// The node's metrics, of which some are shown under etcd's names.
+    /// The node's metrics. Some are also exported under etcd's names.
     pub metrics: PrometheusHandle,
 }
 
-/// How often watches say how far they have come, unless configured otherwise: as etcd has it.
+/// The default interval between watch progress notifications. Same as in etcd.
 pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10 * 60);
-/// More often they do not, as etcd's.
+/// The minimum interval between watch progress notifications. Same as in etcd.
 pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Serves etcd's clients on a listener, over gRPC and over its JSON gateway, until `stopped`, and then
-/// until the calls in work have ended.
+/// Serves etcd clients on a listener, over gRPC and the JSON gateway. Once `stopped` completes, it waits for
+/// the calls in flight and returns.
 ///
 /// # Errors
 ///
@@ -130,7 +130,8 @@ async fn serve(
     serve_routes("etcd", router.into(), true, listener, stopped).await
 }
 
-/// Keeps gRPC's health service up to date. It knows the server as a whole (no name), as etcd's does.
+/// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service
+/// name).
 async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthReporter) {
     let is_ready = |gateway: &Gateway| {
         let has_keyspace = find(&gateway.node().catalog(), &keyspace).is_ok();

@@ -1,5 +1,5 @@
-//! The time that a call of many steps has, as a list of many pages: no limit as long as it makes
-//! progress, but its client's.
+//! Deadlines for calls with many steps, such as paginated reads. While such a call makes progress, only the
+//! client's timeout limits it.
 
 use tokio::time::Instant;
 use tonic::Status;
@@ -8,19 +8,19 @@ use tonic::metadata::MetadataMap;
 use super::TIMEOUT_DEFAULT;
 use crate::request::deadline;
 
-/// The deadlines of one call's steps: each has as long as a call that is one step.
+/// The deadlines of one call's steps. Each step gets the default timeout of a single call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Steps {
-    /// When its client stops waiting.
+    /// The client's deadline, if it set one.
     over: Option<Instant>,
 }
 
 impl Steps {
-    /// As the client of a call has it.
+    /// Reads the client's timeout from the call's metadata.
     ///
     /// # Errors
     ///
-    /// A header that gRPC does not define.
+    /// The timeout header is malformed.
     pub(super) fn of(metadata: &MetadataMap) -> Result<Steps, Status> {
         let timeout = deadline::asked(metadata)?;
         Ok(Steps {
@@ -28,12 +28,12 @@ impl Steps {
         })
     }
 
-    /// All of them by then.
+    /// Requires all steps to finish by `over`.
     pub(super) fn until(over: Instant) -> Steps {
         Steps { over: Some(over) }
     }
 
-    /// The deadline of a step that begins now.
+    /// Returns the deadline of a step that starts now.
     pub(super) fn next(&self) -> Instant {
         let step = Instant::now() + TIMEOUT_DEFAULT;
         self.over.map_or(step, |over| over.min(step))

@@ -1,4 +1,4 @@
-//! Answers that a task makes one after the other, as streams of a service.
+//! Response streams that are fed by a background task.
 
 use std::pin::Pin;
 
@@ -7,17 +7,17 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// What a streaming call of a service answers.
+/// The response stream of a streaming call.
 pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-/// Where the task puts them.
+/// The sending half of a response stream.
 pub(super) type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// What comes by a queue.
+/// Converts a channel receiver to a response stream.
 pub(super) fn received<T: Send + 'static>(queue: mpsc::Receiver<Result<T, Status>>) -> Answers<T> {
     Box::pin(ReceiverStream::new(queue))
 }
 
-/// What a task sends, each when its forerunner has been taken; and its error, which ends it.
+/// Spawns a task and streams its responses, buffering one at a time. An error from the task ends the stream.
 pub(super) fn sent_by<T, F>(task: impl FnOnce(Sender<T>) -> F) -> Answers<T>
 where
     T: Send + 'static,
@@ -27,7 +27,7 @@ where
     let task = task(sender.clone());
     tokio::spawn(async move {
         if let Err(status) = task.await {
-            // Who asked may have gone.
+            // The client may have disconnected.
             let _ = sender.send(Err(status)).await;
         }
     });

@@ -1,4 +1,4 @@
-//! Calls and bytes on etcd's port, counted as etcd counts its own.
+//! Counts calls and bytes on the etcd port, the way etcd does.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,24 +16,24 @@ use parking_lot::Mutex;
 use quorate_proto::Rpc;
 use tonic::{Code, Status};
 
-/// Since the port was opened.
+/// Traffic totals since the port was opened.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
-    /// By path.
+    /// Call counts by gRPC path.
     pub(super) calls: Mutex<BTreeMap<&'static str, Calls>>,
     pub(super) received_bytes: AtomicU64,
     pub(super) sent_bytes: AtomicU64,
 }
 
-/// Of one method.
+/// The call counts of one method.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Calls {
     pub(super) started: u64,
-    /// By the number of the code that they ended with.
+    /// The number of finished calls, by numeric status code.
     pub(super) ended: BTreeMap<i32, u64>,
 }
 
-/// A call that has ended when this is dropped.
+/// A guard that counts a call as finished when it is dropped.
 struct Running {
     traffic: Arc<Traffic>,
     rpc: Rpc,
@@ -60,7 +60,7 @@ impl Drop for Running {
     }
 }
 
-/// Counts a call, and what goes in and out with it.
+/// Middleware that counts a call and its request and response bytes.
 pub(super) async fn count(
     State(traffic): State<Arc<Traffic>>,
     call: Request,
@@ -94,7 +94,7 @@ fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {
     );
 }
 
-/// A body, and who sees each of its frames.
+/// A body that passes each frame to a callback.
 struct Watched<F>(Body, F);
 
 impl<F: FnMut(&Frame<Bytes>) + Unpin> HttpBody for Watched<F> {

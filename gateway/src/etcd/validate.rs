@@ -1,4 +1,4 @@
-//! What of a request is refused before anything is asked of the log.
+//! Validates etcd requests before anything is proposed to the log.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use tonic::Status;
 
 use super::errors;
 
-/// Compares, and operations, of one list of a transaction.
+/// Maximum number of compares in a transaction, and of operations in each of its branches.
 const TXN_OPERATIONS_MAX: usize = 128;
-/// Compares and operations of a transaction and of all transactions nested in it.
+/// Maximum total number of compares and operations in a transaction, including nested transactions.
 const TXN_TOTAL_MAX: usize = 16_384;
-/// Bytes of one change.
+/// Maximum encoded size of a write request: 1.5 MiB.
 const REQUEST_BYTES_MAX: usize = 1_572_864;
 
 pub(crate) fn range(request: &RangeRequest) -> Result<(), Status> {
@@ -51,7 +51,7 @@ pub(crate) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Status> {
     }
 }
 
-/// Bytes of a change.
+/// Checks the encoded size of a write request.
 pub(crate) fn size(message: &impl Message) -> Result<(), Status> {
     if message.encoded_len() > REQUEST_BYTES_MAX {
         Err(errors::request_too_large())
@@ -104,15 +104,15 @@ fn shape(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
             Some(Request::RequestPut(one)) => put(one)?,
             Some(Request::RequestDeleteRange(one)) => delete_range(one)?,
             Some(Request::RequestTxn(inner)) => shape(inner, left)?,
-            // Like the call that is not there.
+            // etcd returns this error for an empty operation.
             None => return Err(errors::key_not_found()),
         }
     }
     Ok(())
 }
 
-/// Keys that a list of operations puts, and spans that it deletes: no key is touched twice on one
-/// way through it. The two lists of a transaction inside are two ways.
+/// Returns the keys that a list of operations puts and the spans that it deletes. Fails if one execution path
+/// puts a key twice, or both puts and deletes it. The branches of a nested transaction are separate paths.
 fn touched(operations: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<Span>), Status> {
     let mut deleted = Vec::new();
     for operation in operations {

@@ -1,8 +1,8 @@
-//! `etcdserverpb.Watch`: many watches on one stream, each a task that asks for the next events
-//! behind its place, as our own watches do (`crate::watch`).
+//! `etcdserverpb.Watch`: many watches multiplexed on one stream. Each is a task that fetches the events after
+//! its position, as native watches do (`crate::watch`).
 //!
-//! Events of one revision go out together, in fragments only where the client takes these. What a
-//! slow client has not taken stays where it is: a watch holds one page of events.
+//! The events of one revision are sent together, and fragmented only if the client allows it. A slow client
+//! causes backpressure instead of buffering: a watch holds one page of events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,27 +36,27 @@ use crate::server::secure::address_of;
 use crate::watch::limits::{Opened, WATCHES_PER_CONNECTION_MAX};
 use crate::watch::{Asked, MESSAGE_BYTES_MAX, Page, Watched};
 
-/// Messages of all watches of one stream that wait for its client.
+/// Maximum number of messages queued for a stream's client, across all its watches.
 const QUEUE_MESSAGES: usize = 16;
-/// The id of a watch that could not be made.
+/// The watch ID in a response that belongs to no watch: a failed creation, or progress of the whole stream.
 const NO_WATCH: i64 = -1;
-/// Longest wait for the first event of a page.
+/// Maximum time to wait for the first event of a page.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// A response is cut at about so many bytes, where the client takes fragments.
+/// The approximate size of a fragment, for clients that allow fragmentation.
 const FRAGMENT_BYTES: usize = 1 << 20;
 /// Maximum number of watch IDs that a stream remembers. A watch that the server ended keeps its ID
 /// until the client cancels it, or until the stream reaches this limit.
 const WATCH_IDS_MAX: usize = 2 * WATCHES_PER_CONNECTION_MAX;
 /// Maximum size of a watch's `key` and `range_end` together. The watch keeps them while it runs.
 const WATCHED_KEYS_MAX_BYTES: usize = 4 * KEY_MAX_BYTES;
-/// The client's wish to be told when there is no leader.
+/// The metadata key with which a client asks for an error when there is no leader.
 const REQUIRE_LEADER: &str = "hasleader";
 
-/// The service.
+/// The implementation of etcd's `Watch` service.
 #[derive(Clone, Debug)]
 pub(super) struct WatchService {
     pub(super) store: EtcdStore,
-    /// How often a watch without events says how far it has come, if its client wants that.
+    /// The interval between progress notifications on an idle watch that requested them.
     pub(super) progress_interval: Duration,
 }
 
@@ -84,11 +84,11 @@ impl Watch for WatchService {
     }
 }
 
-/// One watch as its stream knows it. Ends when dropped.
+/// A stream's handle to one watch. Dropping it stops the watch.
 struct Running {
     task: JoinHandle<()>,
     nudge: Arc<Notify>,
-    /// Everything up to it has gone out.
+    /// All events up to this timestamp have been sent.
     told: watch::Receiver<Revision>,
 }
 
@@ -98,7 +98,7 @@ impl Drop for Running {
     }
 }
 
-/// All watches of one stream.
+/// The state of one stream and all its watches.
 struct Session {
     store: EtcdStore,
     progress_interval: Duration,
@@ -119,7 +119,7 @@ impl Session {
         loop {
             let answers = self.answers.clone();
             let request = tokio::select! {
-                // Who asks for nothing more still listens.
+                // A client that has closed its sending side still receives events.
                 Some(request) = requests.next() => request,
                 () = answers.closed() => return,
                 () = stops(&mut stopping) => Err(errors::stopped()),
@@ -127,7 +127,7 @@ impl Session {
             let request = match request {
                 Ok(request) => request,
                 Err(status) => {
-                    // A client that has gone needs no word.
+                    // Ignore a send error: the client has disconnected.
                     let _ = self.answers.send(Err(status)).await;
                     return;
                 }
@@ -139,7 +139,7 @@ impl Session {
                 None => Ok(()),
             };
             if let Err(status) = answered {
-                // As above.
+                // Ignore a send error: the client has disconnected.
                 let _ = self.answers.send(Err(status)).await;
                 return;
             }
@@ -147,7 +147,7 @@ impl Session {
     }
 
     async fn answer(&self, response: WatchResponse) {
-        // The loop ends when the client has gone.
+        // Ignore a send error: `run` returns when the client disconnects.
         let _ = self.answers.send(Ok(response)).await;
     }
 
@@ -179,7 +179,7 @@ impl Session {
         let hold = match self.store.permit_watch(&self.asker, &create) {
             Ok(hold) => hold,
             Err(status) => {
-                // As Go prints a status: etcd's clients compare it to know when to log in again.
+                // Use Go's status format: etcd clients compare it to decide when to log in again.
                 let (code, words) = (status.code(), status.message());
                 let response = refuse(&format!("rpc error: code = {code:?} desc = {words}"));
                 self.answer(response).await;
@@ -222,7 +222,7 @@ impl Session {
         self.answer(response.clone()).await;
         if create.start_revision > 0 && create.start_revision < looked.compacted {
             let canceled = WatchResponse {
-                // As etcd has it: of no revision.
+                // As in etcd, the header's revision is 0.
                 header: Some(self.store.header(0, answered.term)),
                 created: false,
                 canceled: true,
@@ -329,7 +329,8 @@ impl Session {
         Ok(())
     }
 
-    /// Says how far all watches of the stream have come, once all have told all up to now.
+    /// Handles a progress request. Responds once every watch of the stream has sent all events up to the
+    /// current revision.
     async fn progress(&mut self) -> Result<(), Status> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let look = EtcdLook {
@@ -341,7 +342,7 @@ impl Session {
         for running in self.watches.values_mut() {
             while *running.told.borrow_and_update() < now {
                 running.nudge.notify_one();
-                // One that is over tells no more.
+                // The watch has ended, so it will make no further progress.
                 if running.told.changed().await.is_err() {
                     break;
                 }
@@ -357,17 +358,17 @@ impl Session {
     }
 }
 
-/// One watch while it runs.
+/// The state of one running watch.
 struct One {
     store: EtcdStore,
     watched: Watched,
     range: RangeId,
     id: i64,
-    /// Events of earlier revisions are not wanted.
+    /// The start revision. Earlier events are skipped.
     from: i64,
     asked: Asked,
     place: EventPosition,
-    /// Events whose revision may have more.
+    /// Events held back because the next page may have more of the same revision.
     held: Vec<Event>,
     /// The approximate memory of `held`.
     held_bytes: usize,
@@ -376,7 +377,7 @@ struct One {
     nudge: Arc<Notify>,
     answers: Sender<WatchResponse>,
     fragments: bool,
-    /// How often it says how far it has come.
+    /// The interval between progress notifications, if the client requested them.
     notifies: Option<Duration>,
     requires_leader: bool,
     said_at: Instant,
@@ -413,7 +414,7 @@ impl One {
                 Err(error) => self.missed(error).await,
             };
             if let Some(last) = over {
-                // A client that has gone needs no word.
+                // Ignore a send error: the client has disconnected.
                 let _ = self.answers.send(last).await;
                 return;
             }
@@ -434,7 +435,7 @@ impl One {
         })
     }
 
-    /// Sends what a page brings, and moves on behind it.
+    /// Sends the complete revisions of a page, and advances the watch's position past it.
     async fn take(&mut self, page: Page) -> Result<(), Status> {
         for event in page.events {
             let event = told(event)?;
@@ -447,7 +448,7 @@ impl One {
         self.place = page.place;
         let events: Vec<Event> = match self.place.key {
             None => std::mem::take(&mut self.held),
-            // The revision goes on in the next page.
+            // The last revision continues in the next page.
             Some(_) => {
                 let last = self.held.last().map_or(0, revision_of);
                 let whole = self.held.partition_point(|event| revision_of(event) < last);
@@ -485,13 +486,13 @@ impl One {
                 events,
                 ..response.clone()
             };
-            // The stream's loop sees that its client has gone.
+            // Ignore a send error: the stream's loop notices the disconnect.
             let _ = self.answers.send(Ok(part)).await;
         }
         Ok(())
     }
 
-    /// The messages of some events; true: more fragments follow.
+    /// Splits events into messages. Each has a flag that is true if more fragments follow.
     fn cut(&self, events: Vec<Event>) -> Vec<(bool, Vec<Event>)> {
         if !self.fragments {
             return vec![(false, events)];
@@ -514,7 +515,7 @@ impl One {
         marked.map(|(at, part)| (at < last, part)).collect()
     }
 
-    /// What a failed page means: the end of the watch, or another try.
+    /// Handles a failure to fetch a page. Returns the watch's final message, or `None` to retry.
     async fn missed(&self, error: GatewayError) -> Option<Result<WatchResponse, Status>> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let over = |revision: i64, term: u64| WatchResponse {
@@ -544,7 +545,7 @@ impl One {
 
 /// Waits until the node is about to stop.
 async fn stops(stopping: &mut watch::Receiver<bool>) {
-    // An error means that it is gone.
+    // An error means that the node has already stopped.
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
@@ -556,7 +557,7 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// An event of ours, as etcd's clients know it.
+/// Converts a native watch event to an etcd event.
 fn told(event: v1::WatchEvent) -> Result<Event, Status> {
     let row = |entry: v1::KeyValue| {
         let decoded = KeyValue::decode(entry.value);

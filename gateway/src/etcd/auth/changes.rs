@@ -1,5 +1,5 @@
-//! Changes of users and roles as etcd means them: what it refuses, in its words, and where it does more
-//! than the catalog would. Plain code over one catalog.
+//! etcd's semantics for changes to users and roles: the errors that it returns, and the cases where it does
+//! more than the catalog would. Pure functions of one catalog.
 
 use quorate_cluster::access::ROLE_ROOT;
 use quorate_cluster::access::change::{Change, is_on_same};
@@ -9,17 +9,17 @@ use tonic::Status;
 
 use crate::etcd::errors;
 
-/// The user without whom etcd checks no rights.
+/// The user that must exist before etcd enables authentication.
 const USER_ROOT: &str = "root";
 const NOTHING: Change = Change::Several(Vec::new());
 
-/// A user by name.
+/// Finds a user by name.
 pub(super) fn user<'a>(access: &'a CatalogAccess, name: &str) -> Result<&'a CatalogUser, Status> {
     let found = access.users.iter().find(|user| user.name == name);
     found.ok_or_else(errors::user_not_found)
 }
 
-/// The grants of a role. `root` needs none.
+/// Returns the grants of a role. `root` needs none.
 pub(super) fn grants<'a>(access: &'a CatalogAccess, role: &str) -> Result<&'a [Grant], Status> {
     match access.roles.iter().find(|known| known.name == role) {
         Some(known) => Ok(&known.grants),
@@ -28,14 +28,14 @@ pub(super) fn grants<'a>(access: &'a CatalogAccess, role: &str) -> Result<&'a [G
     }
 }
 
-/// The roles as etcd's clients see them: `root` is there once somebody has it.
+/// Lists the roles as etcd clients see them. `root` is listed once a user has it.
 pub(super) fn roles(access: &CatalogAccess) -> Vec<String> {
     let had = access.users.iter().flat_map(|user| &user.roles);
     let named = access.roles.iter().map(|role| &role.name);
     sorted(named.chain(had))
 }
 
-/// Names in their order, each once.
+/// Sorts and deduplicates names.
 pub(super) fn sorted<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     let names: std::collections::BTreeSet<&String> = names.into_iter().collect();
     names.into_iter().cloned().collect()
@@ -45,12 +45,12 @@ fn refuse_if(is_wrong: bool, refusal: fn() -> Status) -> Result<(), Status> {
     if is_wrong { Err(refusal()) } else { Ok(()) }
 }
 
-/// What the catalog is to do for a change that one of etcd's clients asks for. `is_secure`: clients can
-/// have certificates.
+/// Translates a change requested by an etcd client to the catalog change with etcd's semantics. `is_secure`
+/// is true if clients can authenticate with certificates.
 ///
 /// # Errors
 ///
-/// As etcd's.
+/// The errors that etcd returns.
 pub(super) fn as_meant(
     access: &CatalogAccess,
     change: &Change,
@@ -83,7 +83,7 @@ pub(super) fn as_meant(
                 errors::role_not_granted,
             )?;
         }
-        // It always exists here, and may do everything.
+        // In Quorate the root role always exists and has all permissions.
         Change::AddRole(role) | Change::Grant { role, .. } if role == ROLE_ROOT => {
             return Ok(NOTHING);
         }
@@ -103,7 +103,7 @@ pub(super) fn as_meant(
         Change::RemoveRole(role) => {
             grants(access, role)?;
         }
-        // A permission takes the place of the one for the same keys.
+        // A new permission replaces an existing one for the same keys.
         Change::Grant { role, grant } if has_grant(role, grant)? => {
             let permissions = vec![Permission::Read.into(), Permission::Write.into()];
             let taken = Change::Revoke {

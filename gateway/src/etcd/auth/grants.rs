@@ -1,4 +1,4 @@
-//! etcd's permissions as grants in the keyspace that its clients see, and back.
+//! Converts between etcd permissions and grants on the etcd keyspace.
 
 use bytes::Bytes;
 use quorate_cluster::access::EVERY_KEYSPACE;
@@ -8,16 +8,16 @@ use quorate_proto::v1::Grant;
 use quorate_proto::v1::Permission::{Read, Write};
 use quorate_types::prefix_end;
 
-/// As a key the first one, and as an end none.
+/// As a key, `\0` means the first key. As a range end, it means no upper bound.
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
-/// The grant that gives a permission.
+/// Converts an etcd permission to a grant.
 pub(super) fn grant_of(keyspace: &str, permission: Permission) -> Grant {
     let permissions = match Type::try_from(permission.perm_type) {
         Ok(Type::Read) => vec![Read.into()],
         Ok(Type::Write) => vec![Write.into()],
         Ok(Type::Readwrite) => vec![Read.into(), Write.into()],
-        // It is refused for that.
+        // A grant without permissions is rejected later.
         Err(_) => Vec::new(),
     };
     let Permission { key, range_end, .. } = permission;
@@ -36,7 +36,8 @@ pub(super) fn grant_of(keyspace: &str, permission: Permission) -> Grant {
     }
 }
 
-/// What a grant lets etcd's clients read and write; none: nothing.
+/// Converts a grant to an etcd permission. Returns `None` if it allows neither reads nor writes in this
+/// keyspace.
 pub(super) fn permission_of(keyspace: &str, grant: &Grant) -> Option<Permission> {
     if ![keyspace, EVERY_KEYSPACE].contains(&&*grant.keyspace) {
         return None;

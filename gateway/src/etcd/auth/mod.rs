@@ -1,5 +1,5 @@
-//! `etcdserverpb.Auth`, on the cluster's own users and roles: what `etcdctl user` makes, `quorate user`
-//! shows, and the other way round. `changes` has what etcd refuses, `grants` its permissions.
+//! `etcdserverpb.Auth`, backed by the cluster's own users and roles, so `etcdctl user` and `quorate user`
+//! manage the same users. `changes` implements etcd's checks, and `grants` converts its permissions.
 
 mod changes;
 mod grants;
@@ -29,16 +29,16 @@ use super::{EtcdStore, deadline_of, errors};
 use crate::access::Asker;
 use crate::access::service::{ADMIN, about};
 
-/// How long an answer waits to learn the store's revision, which is no part of what was asked.
+/// Maximum time to wait for the revision in a response header, which is incidental to the request.
 const HEADER_WAIT_MAX: Duration = Duration::from_millis(250);
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// The service of users and roles.
+/// The implementation of etcd's `Auth` service.
 #[derive(Clone, Debug)]
 pub(super) struct AuthService(pub(super) EtcdStore);
 
-/// One call of it.
+/// The context of one `Auth` call.
 struct Call<'a> {
     store: &'a EtcdStore,
     asker: Asker,
@@ -75,7 +75,7 @@ impl Call<'_> {
         Some(self.store.header(revision, term))
     }
 
-    /// Lets administrators see something, and users whose own it is.
+    /// Permits administrators, and users for whom `is_own` is true.
     fn permit_own(&self, is_own: impl FnOnce(&CatalogUser) -> bool) -> Result<(), Status> {
         let gateway = &self.store.gateway;
         let name = gateway.name_of_asker(&self.asker);
@@ -85,7 +85,8 @@ impl Call<'_> {
         gateway.permit_one(&self.asker, &ADMIN).map_err(refused)
     }
 
-    /// Makes a change, and in the same step one that follows from it. The door has checked the right.
+    /// Applies a change atomically with an optional follow-up change. The auth middleware has already checked
+    /// the permission.
     async fn change(
         &self,
         asked: Asked,
@@ -106,7 +107,7 @@ impl Call<'_> {
             ),
             None => None,
         };
-        // Of the last catalog that it was tried with.
+        // The etcd error from the last attempt to update the catalog, if any.
         let refusal = Mutex::new(None);
         let change = |base: &Catalog| {
             let meant = as_meant(access_of(base), &first, self.store.scheme == "https");

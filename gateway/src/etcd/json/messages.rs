@@ -1,5 +1,6 @@
-//! Messages of calls as JSON, by their descriptors: bytes in base64, 64-bit numbers as strings,
-//! fields by either of their names; what is unknown is passed over, and what is not set not told.
+//! Converts messages to and from JSON using their descriptors. Bytes are base64 and 64-bit integers are
+//! strings. Input may use either the proto or the JSON name of a field. Unknown fields are ignored, and unset
+//! fields are omitted.
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,11 +8,11 @@ use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, Seria
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// The message that JSON tells of.
+/// Parses a message from JSON.
 ///
 /// # Errors
 ///
-/// Refused where it is no JSON, or does not fit.
+/// `INVALID_ARGUMENT` if the input is not JSON or does not match the message type.
 pub(super) fn read(kind: MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
     let mut json = serde_json::Deserializer::from_slice(json);
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
@@ -20,11 +21,11 @@ pub(super) fn read(kind: MessageDescriptor, json: &[u8]) -> Result<DynamicMessag
         .map_err(|error| Status::invalid_argument(format!("json: {error}")))
 }
 
-/// The JSON that tells of a message.
+/// Serializes a message to JSON.
 ///
 /// # Errors
 ///
-/// Internal: every message of ours can be told.
+/// `INTERNAL`, which is not expected: every etcd message can be serialized.
 pub(super) fn written(message: &DynamicMessage) -> Result<Bytes, Status> {
     let mut json = Vec::new();
     let as_etcd = SerializeOptions::new().use_proto_field_name(true);
@@ -34,7 +35,8 @@ pub(super) fn written(message: &DynamicMessage) -> Result<Bytes, Status> {
     Ok(json.into())
 }
 
-/// Messages whose kind is known by a descriptor alone: that of the answers.
+/// A gRPC codec for messages whose type is known only at runtime. It holds the descriptor of the response
+/// type.
 #[derive(Clone, Debug)]
 pub(super) struct Dynamic(pub(super) MessageDescriptor);
 
@@ -85,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// JSON of a message, read and written again; or what is wrong with it.
+    /// Asserts the result of parsing and reserializing JSON, which is `refused` if parsing fails.
     fn check(kind: &str, json: &str, expected: &str) {
         let pool = DescriptorPool::decode(ETCD_DESCRIPTOR_SET).unwrap();
         let kind = format!("etcdserverpb.{kind}");

@@ -1,10 +1,9 @@
-//! etcd's JSON gateway: its calls over plain HTTP, as `POST` with JSON (`/v3/kv/put`), beside gRPC on
-//! the same port.
+//! etcd's JSON gateway: serves its calls as HTTP `POST` requests with JSON bodies (`/v3/kv/put`), on the same
+//! port as gRPC.
 //!
-//! One bridge for all calls: a path names a method, the method's descriptor says how JSON becomes
-//! its message (`messages`), and the message goes to the same services that gRPC clients speak to,
-//! in this process. So nothing here knows what a call means. Pages that are no calls, `/version` and
-//! `/health`, are in `pages`.
+//! One generic bridge handles all calls. The path selects a method, the method's descriptor converts the JSON
+//! to a message (`messages`), and the message goes in process to the same services that gRPC clients use.
+//! This module therefore has no per-call logic. Plain pages such as `/version` and `/health` are in `pages`.
 
 mod messages;
 mod objects;
@@ -42,14 +41,14 @@ use crate::request::deadline;
 use crate::server::grpc::ServeError;
 
 const JSON: &str = "application/json";
-/// Headers that become metadata of the call, and their names there.
+/// HTTP headers that are passed on as gRPC metadata, with their metadata names.
 const METADATA: [(&str, &str); 3] = [
     ("authorization", "authorization"),
     (deadline::TIMEOUT_HEADER, deadline::TIMEOUT_HEADER),
     ("grpc-metadata-hasleader", "hasleader"),
 ];
 
-/// The gateway: services, and what their messages look like. Cheap to clone.
+/// The JSON gateway: the gRPC services and their message descriptors. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct JsonGateway {
     store: EtcdStore,
@@ -58,22 +57,22 @@ pub(super) struct JsonGateway {
     pool: DescriptorPool,
 }
 
-/// Paths of this port that are no calls of gRPC's, and the call that each stands for, if it does.
+/// Returns the non-gRPC paths of this port, each with the service and method that it maps to, if any.
 pub(crate) fn paths_served() -> impl Iterator<Item = (String, Option<(&'static str, &'static str)>)>
 {
     let pages = pages::PATHS.iter().map(|path| ((*path).to_owned(), None));
     pages.chain(paths::all())
 }
 
-/// What a call answers, message by message.
+/// The stream of a call's responses.
 type Answers = BoxStream<'static, Result<DynamicMessage, Status>>;
 
 impl JsonGateway {
-    /// A gateway to these services.
+    /// Creates a JSON gateway for these services.
     ///
     /// # Errors
     ///
-    /// [`ServeError::Descriptors`].
+    /// [`ServeError::Descriptors`] if the descriptors fail to decode.
     pub(super) fn new(
         store: EtcdStore,
         door: Door,
@@ -87,7 +86,7 @@ impl JsonGateway {
         })
     }
 
-    /// Answers whatever no service of gRPC's has a path for.
+    /// Handles every request that no gRPC route matches.
     pub(super) async fn serve(self, request: Request<Body>) -> Response {
         let (parts, body) = request.into_parts();
         if is_grpc(&parts) {
@@ -114,8 +113,8 @@ impl JsonGateway {
         service.methods().find(|method| method.name() == name)
     }
 
-    /// A call, within the time that its client gives it. What serves the port would cut it off
-    /// without a word of JSON, and with a status that says that all went well.
+    /// Runs a call within the client's timeout. The server's own timeout would end it without a JSON error,
+    /// and with a successful HTTP status.
     async fn in_time(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Response {
         let calling = self.call(method, parts, body);
         if !parts.headers.contains_key(deadline::TIMEOUT_HEADER) {
@@ -135,7 +134,7 @@ impl JsonGateway {
                 Ok(self.ask_many(method, parts, body).await)
             }
             Ok(Some(body)) => self.ask(method, parts, body).await,
-            // The door has the words for it, and tells the audit log.
+            // Send the call without its body, so that the auth middleware returns the error and audits it.
             Ok(None) => Ok(self.send(method, parts, stream::empty()).await),
             Err(status) => Err(status),
         };
@@ -150,8 +149,8 @@ impl JsonGateway {
         }
     }
 
-    /// A call with one request: the body's first object. None at all is a request without fields,
-    /// and what follows is not looked at: both as etcd has it.
+    /// Sends a call with one request, the first object in the body. As in etcd, an empty body is an empty
+    /// request, and anything after the first object is ignored.
     async fn ask(
         &self,
         method: &MethodDescriptor,
@@ -165,8 +164,8 @@ impl JsonGateway {
         Ok(self.send(method, parts, stream::iter([request])).await)
     }
 
-    /// A call with a stream of requests, which are read as the service takes them. One that is none
-    /// ends the call.
+    /// Sends a client-streaming call, reading requests as the service consumes them. An invalid request ends
+    /// the call.
     async fn ask_many(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Answers {
         let (fail, failed) = oneshot::channel();
         let start = (Objects::new(body), fail, method.input());
@@ -179,7 +178,7 @@ impl JsonGateway {
             match request {
                 Ok(request) => Some((request, (objects, fail, input))),
                 Err(status) => {
-                    // A call that has ended needs no reason to.
+                    // Sending fails only if the call has already ended.
                     let _ = fail.send(status);
                     None
                 }
@@ -191,7 +190,7 @@ impl JsonGateway {
         stream::select(failed.boxed(), answers.boxed()).boxed()
     }
 
-    /// Has the service do it.
+    /// Sends the requests to the gRPC service in process.
     fn send(
         &self,
         method: &MethodDescriptor,
@@ -216,7 +215,7 @@ impl JsonGateway {
             let answered = async {
                 let path = path.map_err(|error| Status::internal(error.to_string()))?;
                 let mut grpc = grpc.max_decoding_message_size(usize::MAX);
-                // A service in this process is always ready.
+                // An in-process service is always ready, so there is no need to poll for readiness.
                 let answered = grpc.streaming(request, path, codec).await?;
                 Ok(answered.into_inner())
             };
@@ -237,7 +236,7 @@ fn is_grpc(parts: &Parts) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// One answer.
+/// Builds the HTTP response for a single message.
 fn shown(answer: &DynamicMessage) -> Response {
     match written(answer) {
         Ok(json) => ([(CONTENT_TYPE, JSON)], json).into_response(),
@@ -245,7 +244,7 @@ fn shown(answer: &DynamicMessage) -> Response {
     }
 }
 
-/// An error, as a whole answer.
+/// Builds the HTTP response for an error.
 fn refused(status: &Status) -> Response {
     let json = error(status).to_string();
     (http_code(status.code()), [(CONTENT_TYPE, JSON)], json).into_response()
@@ -255,8 +254,8 @@ fn error(status: &Status) -> serde_json::Value {
     json!({ "code": i32::from(status.code()), "message": status.message() })
 }
 
-/// Answers as they come, each in a line. The first one decides the code: where nothing went well, it
-/// says so.
+/// Streams responses, one per line. The first one determines the HTTP status, so a call that fails
+/// immediately gets an error status.
 async fn told(mut answers: Answers) -> Response {
     let first = answers.next().await;
     let code = match &first {
@@ -264,7 +263,7 @@ async fn told(mut answers: Answers) -> Response {
         Some(Ok(_)) | None => StatusCode::OK,
     };
     let answers = first.is_some().then_some(answers);
-    // A line goes out before the next answer is waited for.
+    // Send each line before waiting for the next response.
     let lines = stream::unfold((first, answers), |(first, answers)| async {
         let mut answers = answers?;
         let answer = match first {
@@ -278,7 +277,7 @@ async fn told(mut answers: Answers) -> Response {
     (code, [(CONTENT_TYPE, JSON)], Body::from_stream(lines)).into_response()
 }
 
-/// An answer's line, and whether it is the last.
+/// Formats a response as a line, and returns whether it is the last.
 fn line(answer: Result<DynamicMessage, Status>) -> (Bytes, bool) {
     match answer.and_then(|answer| written(&answer)) {
         Ok(json) => (
@@ -292,7 +291,7 @@ fn line(answer: Result<DynamicMessage, Status>) -> (Bytes, bool) {
     }
 }
 
-/// How HTTP says what gRPC's code says: as the gateway of etcd has it.
+/// Maps a gRPC code to an HTTP status, as etcd's gateway does.
 fn http_code(code: Code) -> StatusCode {
     let number = match code {
         Code::Ok => 200,
@@ -328,7 +327,7 @@ mod tests {
         read(kind.unwrap(), br#"{"ID":7}"#).unwrap()
     }
 
-    /// The lines of a body that are there without waiting, up to so many.
+    /// Returns up to `most` lines of a body that are available without waiting.
     fn lines(response: Response, most: usize) -> Vec<Bytes> {
         let mut body = response.into_body().into_data_stream();
         let next = || body.next().now_or_never().flatten().map(Result::unwrap);

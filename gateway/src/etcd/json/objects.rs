@@ -1,27 +1,28 @@
-//! JSON objects out of a request's body, one after the other, as they come in: a call reads the
-//! first, a stream of requests all. What is in them is not looked at here.
+//! Splits a request body into JSON objects as it arrives, without parsing their contents. A unary call reads
+//! the first object, and a streaming call reads all.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
 use tonic::Status;
 
-/// Bytes of one object: etcd takes requests of 1.5 MiB, base64 adds a third, and then there are names.
+/// Maximum size of one object. etcd accepts requests of 1.5 MiB, base64 adds a third, and field names add
+/// more.
 pub(super) const OBJECT_MAX_BYTES: usize = 4 << 20;
 
-/// The objects of a body.
+/// Reads the JSON objects of a body one at a time.
 pub(super) struct Objects {
     body: BodyDataStream,
     cutter: Cutter,
 }
 
-/// Finds where objects end, in bytes that come in pieces. It looks at each byte once.
+/// Finds object boundaries in bytes that arrive in chunks. It examines each byte once.
 #[derive(Debug, Default)]
 struct Cutter {
     bytes: BytesMut,
-    /// So many of them were looked at.
+    /// The number of buffered bytes already examined.
     seen: usize,
-    /// Open braces and brackets.
+    /// The number of open braces and brackets.
     depth: usize,
     is_text: bool,
     is_escaped: bool,
@@ -35,11 +36,11 @@ impl Objects {
         }
     }
 
-    /// The next one, or none where the body ends.
+    /// Returns the next object, or `None` at the end of the body.
     ///
     /// # Errors
     ///
-    /// Refused where something else comes, the body breaks off, or an object is too long.
+    /// The input is not an object, the body ends early or fails, or an object is too large.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(object) = self.cutter.cut()? {
@@ -48,7 +49,7 @@ impl Objects {
             match self.body.next().await {
                 Some(Ok(bytes)) => self.cutter.bytes.extend_from_slice(&bytes),
                 None if self.cutter.bytes.is_empty() => return Ok(None),
-                // In etcd's words.
+                // etcd's message.
                 None => return Err(Status::invalid_argument("unexpected EOF")),
                 Some(Err(error)) => return Err(Status::cancelled(error.to_string())),
             }
@@ -57,7 +58,7 @@ impl Objects {
 }
 
 impl Cutter {
-    /// The next object, if it is here as a whole.
+    /// Returns the next object, if it has arrived completely.
     fn cut(&mut self) -> Result<Option<Bytes>, Status> {
         if self.seen == 0 {
             let blank = |byte: &&u8| byte.is_ascii_whitespace();
@@ -106,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// Cuts a body that comes in pieces of a size.
+    /// Splits a body that arrives in chunks of `piece` bytes.
     async fn cut(body: &str, piece: usize) -> Result<Vec<String>, Status> {
         let pieces = body.as_bytes().chunks(piece);
         let pieces: Vec<_> = pieces

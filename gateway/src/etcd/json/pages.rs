@@ -1,4 +1,4 @@
-//! What etcd's port says of itself over plain HTTP: `/version`, `/health`, `/livez`, `/readyz`.
+//! The plain HTTP pages of the etcd port: `/version`, `/health`, `/livez` and `/readyz`.
 
 use axum::http::header::{ALLOW, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -12,7 +12,7 @@ use super::JSON;
 use crate::etcd::maintenance::{ETCD_VERSION, name_of};
 use crate::etcd::{EtcdStore, TIMEOUT_DEFAULT};
 
-/// A check of health, and whether it asks a majority.
+/// A health check, and whether it needs a majority.
 #[derive(Clone, Copy, Debug)]
 struct Check {
     name: &'static str,
@@ -28,7 +28,8 @@ const MAJORITY: Check = Check {
     linearizable: true,
 };
 
-/// The pages. Everybody may see them, as with etcd: they tell whether the store serves.
+/// The paths of the pages. As in etcd they need no authentication: they only report whether the store is
+/// serving.
 pub(super) const PATHS: [&str; 7] = [
     "/version",
     "/health",
@@ -39,7 +40,7 @@ pub(super) const PATHS: [&str; 7] = [
     "/readyz/linearizable_read",
 ];
 
-/// The page at a path, if there is one.
+/// Serves the page at the request's path, if there is one.
 pub(super) async fn show(store: &EtcdStore, parts: &Parts) -> Option<Response> {
     let path = *PATHS.iter().find(|path| **path == parts.uri.path())?;
     let checks: &[Check] = match path {
@@ -58,7 +59,7 @@ pub(super) async fn show(store: &EtcdStore, parts: &Parts) -> Option<Response> {
     })
 }
 
-/// Nothing is there.
+/// Returns a 404 response.
 pub(super) fn not_found() -> Response {
     (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
 }
@@ -95,7 +96,7 @@ async fn health(store: &EtcdStore, query: &[&str]) -> Response {
     }
 }
 
-/// A page of checks: how each went if that is asked for, or one failed.
+/// Runs health checks. Lists each result if the request is `verbose` or a check failed.
 async fn checked(store: &EtcdStore, checks: &[Check], query: &[&str]) -> Response {
     let excluded = |check: &&Check| !query.contains(&&*format!("exclude={}", check.name));
     let mut lines = String::new();

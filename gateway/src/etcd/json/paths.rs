@@ -1,17 +1,18 @@
-//! Which path is which call: a fact of etcd's API. What calls of other names would do is not.
+//! Maps the HTTP paths of etcd's JSON API to gRPC methods. etcd defines the paths, and they cannot be derived
+//! from the method names.
 
-/// What a path stands for.
+/// The result of looking up a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Path {
-    /// A service's method, by their names. Not all of them are served.
+    /// A service name and a method name. Not all of these methods are supported.
     Method(&'static str, &'static str),
-    /// No call of the API.
+    /// A path under `/v3/` that matches no call.
     Unknown,
-    /// Not of the API at all.
+    /// A path outside `/v3/`.
     None,
 }
 
-/// Where the API begins.
+/// The prefix of all API paths.
 const API: &str = "/v3/";
 
 const PATHS: &[(&str, &str, &str)] = &[
@@ -112,13 +113,13 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// All paths, with the service and the method of each.
+/// Returns all paths, each with its service and method.
 pub(super) fn all() -> impl Iterator<Item = (String, Option<(&'static str, &'static str)>)> {
     let paths = PATHS.iter();
     paths.map(|(path, service, method)| (format!("{API}{path}"), Some((*service, *method))))
 }
 
-/// What stands at a path.
+/// Looks up a path.
 pub(super) fn find(path: &str) -> Path {
     let Some(call) = path.strip_prefix(API) else {
         return Path::None;
@@ -138,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    /// Calls without a path: etcd has none for it either.
+    /// The only call without a path. etcd has none for it either.
     const WITHOUT_PATH: &str = "RangeStream";
 
     #[test]

@@ -1,8 +1,9 @@
-//! A file of bbolt, etcd's engine, written once from rows that come sorted.
+//! Writes a database file for bbolt, etcd's storage engine, in one pass from sorted rows.
 //!
-//! Pages of 4 KiB: two that name the root, a list of free pages, which is empty, then trees of leaves and
-//! branches, each below all that it points to. A page that is too small for one row goes on in the next ones.
-//! Numbers are little-endian. Described in bbolt's `internal/common/page.go` and `meta.go`.
+//! The file consists of 4 KiB pages: two meta pages that point to the root, an empty freelist, and then
+//! B+trees of leaf and branch pages, each written after the pages that it points to. A row that does not fit
+//! in one page overflows into the following pages. Integers are little-endian. The format is defined in
+//! bbolt's `internal/common/page.go` and `meta.go`.
 
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 
@@ -15,16 +16,16 @@ const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
 const FREE_LIST: u16 = 0x10;
-/// Of a leaf's row: it names a bucket.
+/// The flag of a leaf element that refers to a bucket.
 const IS_BUCKET: u32 = 0x01;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Both pages that name the root, and the free list.
+/// The number of pages before the trees: the two meta pages and the freelist.
 const FIRST_PAGES: u64 = 3;
 const FREE_LIST_PAGE: u64 = 2;
 
-/// A row of a leaf, or of a branch: then the value is the number of the page below.
+/// An element of a leaf or branch page. In a branch, the value is the child's page number.
 struct Element {
     kind: u32,
     key: Vec<u8>,
@@ -37,14 +38,14 @@ impl Element {
     }
 }
 
-/// The file being written.
+/// A writer for one bbolt file.
 pub(super) struct BoltWriter<W: Write + Seek> {
     file: BufWriter<W>,
     next_page: u64,
 }
 
 impl<W: Write + Seek> BoltWriter<W> {
-    /// An empty file: it is written from its beginning.
+    /// Creates a writer. `file` must be empty.
     pub(super) fn new(mut file: W) -> io::Result<Self> {
         file.seek(SeekFrom::Start(FIRST_PAGES * PAGE_BYTES as u64))?;
         Ok(BoltWriter {
@@ -53,7 +54,7 @@ impl<W: Write + Seek> BoltWriter<W> {
         })
     }
 
-    /// Writes the rows of a bucket, sorted by their keys, of which none comes twice. Returns its root.
+    /// Writes a bucket and returns its root page. The rows must be sorted by key, without duplicates.
     pub(super) fn bucket(
         &mut self,
         rows: impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
@@ -69,10 +70,10 @@ impl<W: Write + Seek> BoltWriter<W> {
         self.tree(rows)
     }
 
-    /// Writes what names the buckets, by their names in order, and completes the file.
+    /// Writes the root bucket and completes the file. `buckets` lists names and root pages, sorted by name.
     pub(super) fn finish(mut self, buckets: &[(&str, u64)]) -> io::Result<W> {
         let buckets = buckets.iter().map(|(name, root)| {
-            // The second number is a counter for the bucket's users; etcd has none.
+            // The second number is the bucket's sequence counter, which etcd does not use.
             let value = [root.to_le_bytes(), 0_u64.to_le_bytes()].concat();
             Ok(Element {
                 kind: IS_BUCKET,
@@ -97,7 +98,7 @@ impl<W: Write + Seek> BoltWriter<W> {
         Ok(file)
     }
 
-    /// Writes leaves, and branches above them until there is one page. Returns that.
+    /// Writes the leaves, then levels of branches until one page remains. Returns that root page.
     fn tree(&mut self, rows: impl Iterator<Item = io::Result<Element>>) -> io::Result<u64> {
         let mut level = self.level(LEAF, rows)?;
         while level.len() > 1 {
@@ -109,7 +110,7 @@ impl<W: Write + Seek> BoltWriter<W> {
         }
     }
 
-    /// Writes the pages of one level. Returns their first keys and numbers.
+    /// Writes the pages of one tree level. Returns the first key and the page number of each.
     fn level(
         &mut self,
         kind: u16,
@@ -147,7 +148,7 @@ impl<W: Write + Seek> BoltWriter<W> {
         let mut elements = Vec::with_capacity(rows.len() * ELEMENT_BYTES);
         let mut data: Vec<u8> = Vec::new();
         for (at, row) in rows.iter().enumerate() {
-            // From the element's own place to its key.
+            // The offset from this element to its key.
             let distance = (rows.len() - at) * ELEMENT_BYTES + data.len();
             if kind == BRANCH {
                 elements.extend(number(distance)?.to_le_bytes());
@@ -190,7 +191,7 @@ fn header(id: u64, kind: u16, count: usize, further: usize) -> Vec<u8> {
     header
 }
 
-/// The page's header and content, filled up to whole pages.
+/// Concatenates a page's header and content, padded to a whole number of pages.
 fn padded(mut header: Vec<u8>, content: &[u8]) -> Vec<u8> {
     header.extend(content);
     header.resize(header.len().next_multiple_of(PAGE_BYTES), 0);
@@ -210,7 +211,7 @@ fn meta(root: u64, pages: u64, generation: u64) -> Vec<u8> {
     meta
 }
 
-/// FNV-1a, 64 bits.
+/// Computes the 64-bit FNV-1a hash.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -229,7 +230,7 @@ mod tests {
         u64::from_le_bytes(file[at..at + 8].try_into().unwrap())
     }
 
-    /// The rows below a page, read as bbolt does.
+    /// Reads all rows in the subtree of a page, as bbolt does.
     fn rows(file: &[u8], page: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
         let page = &file[page as usize * PAGE_BYTES..];
         let short = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
@@ -275,7 +276,7 @@ mod tests {
         check(0, 0);
         check(3, 5);
         check(3, 3 * PAGE_BYTES);
-        // Three levels.
+        // Enough rows for a tree of three levels.
         check(60_000, 8);
     }
 

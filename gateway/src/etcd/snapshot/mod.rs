@@ -1,8 +1,9 @@
-//! A copy of an etcd keyspace as a file of etcd's own: `etcdctl snapshot save` gets it, and `etcdutl snapshot
-//! restore` makes an etcd of it with the same keys, revisions and leases.
+//! Exports an etcd keyspace in etcd's snapshot format. `etcdctl snapshot save` downloads it, and
+//! `etcdutl snapshot restore` turns it into an etcd with the same keys, revisions and leases.
 //!
-//! etcd sorts by revision, ranges by key. So rows are put aside first, in a file without a name, and the copy
-//! is made of them in another. Both are in the node's folder and gone with this process.
+//! etcd orders rows by revision, but ranges are read in key order. The rows are therefore spooled to one
+//! temporary file, and the snapshot is built in a second. Both are unnamed files in the node's data
+//! directory, and do not outlive the process.
 
 mod bolt;
 
@@ -27,16 +28,16 @@ use super::steps::Steps;
 use super::streams::Sender;
 use bolt::BoltWriter;
 
-/// Bytes of one part of the answer.
+/// Maximum number of snapshot bytes in one response message.
 const PART_BYTES: usize = 64 << 10;
 const MICROSECONDS: u64 = 1_000_000;
 
-/// Rows that were put aside, and where each is. 24 bytes of memory a row.
+/// Rows spooled to a temporary file, with an index that uses 24 bytes of memory per row.
 struct Aside {
     file: File,
     bytes: u64,
     rows: Vec<Place>,
-    /// Leases that keys go with.
+    /// The IDs of the leases that the rows are attached to.
     leases: BTreeSet<i64>,
 }
 
@@ -77,7 +78,8 @@ impl Aside {
         Ok(())
     }
 
-    /// The rows by revision, as etcd names them: those of one transaction are counted.
+    /// Returns the rows in revision order, keyed as in etcd. Rows of one transaction get consecutive
+    /// sub-revisions.
     fn by_revision(&mut self) -> impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> {
         self.rows.sort_by_key(|place| place.revision);
         let mut last = (0, 0);
@@ -94,20 +96,20 @@ impl Aside {
     }
 }
 
-/// A revision as a key of etcd's engine.
+/// Encodes a revision as a key of etcd's `key` bucket.
 fn revision_key(main: i64, sub: i64) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
 }
 
-/// `leasepb.Lease`.
+/// etcd's `leasepb.Lease` message.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct SavedLease {
     #[prost(int64, tag = "1")]
     id: i64,
-    /// Seconds.
+    /// The granted TTL, in seconds.
     #[prost(int64, tag = "2")]
     ttl: i64,
-    /// Seconds.
+    /// The remaining TTL, in seconds.
     #[prost(int64, tag = "3")]
     remaining: i64,
 }
@@ -123,16 +125,17 @@ impl From<&EtcdLease> for SavedLease {
     }
 }
 
-/// What is known of the store beside its rows.
+/// The state of the store other than its rows.
 struct Standing {
     revision: i64,
     term: u64,
     leases: Vec<EtcdLease>,
 }
 
-/// Makes the copy. Returns the file from its beginning, and its length.
+/// Builds the snapshot. Returns the file, rewound to its start, and its length.
 fn copy(dir: &Path, mut aside: Aside, mut standing: Standing) -> io::Result<(File, u64)> {
-    // Leases are read after the rows. One that is missing has ended since, and its keys go with it soon.
+    // Leases are read after the rows, so a missing lease has ended since. Save it with a TTL of one second,
+    // so that its keys expire soon after a restore.
     let known: BTreeSet<u64> = standing.leases.iter().map(|lease| lease.id).collect();
     let used = aside.leases.iter().map(|id| id.cast_unsigned());
     let ended = used.filter(|id| !known.contains(id)).map(|id| EtcdLease {
@@ -149,8 +152,8 @@ fn copy(dir: &Path, mut aside: Aside, mut standing: Standing) -> io::Result<(Fil
         let saved = SavedLease::from(lease);
         Ok((saved.id.to_be_bytes().to_vec(), saved.encode_to_vec()))
     }))?;
-    // What lies before this revision is not in the copy. So etcd takes it as compacted, and goes on counting
-    // after it, also where the last change was a delete.
+    // The snapshot has no history before this revision. Marking it as compacted also makes etcd continue from
+    // this revision, even if the last change was a delete.
     let revision = revision_key(standing.revision, 0);
     let voters = br#"{"voters":[1],"auto_leave":false}"#.to_vec();
     let index = standing.revision.cast_unsigned().to_be_bytes().to_vec();
@@ -169,7 +172,7 @@ fn copy(dir: &Path, mut aside: Aside, mut standing: Standing) -> io::Result<(Fil
     Ok((file, bytes))
 }
 
-/// Sends the file and, as etcd does, its SHA-256 behind it.
+/// Sends the file followed by its SHA-256, as etcd does.
 fn send(mut file: File, mut left: u64, parts: &Sender<SnapshotResponse>) -> io::Result<()> {
     let mut sum = Sha256::new();
     while left > 0 {
@@ -177,7 +180,7 @@ fn send(mut file: File, mut left: u64, parts: &Sender<SnapshotResponse>) -> io::
         file.read_exact(&mut blob)?;
         sum.update(&blob);
         left -= blob.len() as u64;
-        // The sum is still to come.
+        // Report one extra remaining byte, because the checksum still follows.
         if parts
             .blocking_send(Ok(part(blob.into(), left + 1)))
             .is_err()
@@ -185,7 +188,7 @@ fn send(mut file: File, mut left: u64, parts: &Sender<SnapshotResponse>) -> io::
             return Ok(());
         }
     }
-    // Who asked may have gone, and there is nothing more to do.
+    // Ignore a send error: the client may have disconnected, and nothing is left to do.
     let _ = parts.blocking_send(Ok(part(sum.finalize().to_vec().into(), 0)));
     Ok(())
 }
@@ -199,7 +202,7 @@ fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
     }
 }
 
-/// Work with files, on a thread that may wait for a disk.
+/// Runs file I/O on a blocking thread.
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
@@ -212,7 +215,7 @@ async fn on_disk<T: Send + 'static>(
 }
 
 impl EtcdStore {
-    /// All rows as of one moment, and the leases that there are, as a file of etcd's.
+    /// Streams an etcd snapshot file with all rows at one revision and the current leases.
     pub(super) async fn snapshot(
         self,
         steps: Steps,
