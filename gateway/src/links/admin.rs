@@ -1,4 +1,4 @@
-//! What operators do with links: make one, see how far they are, end one.
+//! Operator commands for links: create, list with progress, and drop or promote.
 
 use std::time::Duration;
 
@@ -18,17 +18,17 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::known;
 
-/// Of an operator's time, what is kept for this cluster when the other one does not answer.
+/// The part of a request's timeout that is reserved for this cluster, in case the other one does not respond.
 const OWN_TIME: Duration = Duration::from_millis(500);
-/// Before a link's memory is asked again that its worker has changed meanwhile.
+/// The pause before retrying an update of a link's state that conflicted with its worker.
 const END_PAUSE: Duration = Duration::from_millis(10);
 
 impl Gateway {
-    /// Makes a link, and its keyspace where that is not here yet.
+    /// Creates a link, and also its keyspace if this cluster does not have it yet.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` says what the other cluster answers, or what does not fit.
+    /// `FIELD_INVALID`, with the other cluster's error or the reason why the keyspaces are incompatible.
     pub(crate) async fn create_link(
         &self,
         request: v1::CreateLinkRequest,
@@ -65,7 +65,8 @@ impl Gateway {
             return Err(GatewayError::field("keyspace", problem));
         }
         let options = options_here(&catalog, theirs);
-        // A copy is made in one change with its link: it takes no write in between.
+        // A copy and its link are created in one catalog change, so that the copy cannot accept a write in
+        // between.
         let mut is_to_make = catalog.keyspace(name).is_none();
         if link.kind() == Kind::BothWays {
             if std::mem::take(&mut is_to_make) {
@@ -125,7 +126,7 @@ impl Gateway {
         Err(GatewayError::field("endpoints", problem))
     }
 
-    /// All links, and how far those are that this cluster works.
+    /// Lists all links, with the progress of those that this cluster runs.
     ///
     /// # Errors
     ///
@@ -149,11 +150,11 @@ impl Gateway {
         Ok(v1::ListLinksResponse { links })
     }
 
-    /// Ends a link. Nothing is written to a copy for it any more once this returns.
+    /// Drops a link. Once this returns, the link makes no more writes to a copy.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID`: there is no such link, or it is not to be ended so.
+    /// `FIELD_INVALID` if the link does not exist or cannot be ended in the requested way.
     pub(crate) async fn drop_link(
         &self,
         request: &v1::DropLinkRequest,
@@ -194,7 +195,7 @@ impl Gateway {
         })
     }
 
-    /// Takes a copy's link from its worker for good.
+    /// Permanently stops the worker of a copy's link, by marking the link's state as ended.
     async fn end_copy(
         &self,
         link: &v1::Link,
@@ -235,7 +236,8 @@ fn status(link: &v1::Link, memory: Option<Memory>) -> v1::LinkStatus {
     }
 }
 
-/// The options of a keyspace that is made for a link. A copy takes whatever its source has taken.
+/// Returns the options of a keyspace created for a link. A copy must accept every write that its source
+/// accepted.
 fn options_here(catalog: &CatalogView, theirs: KeyspaceOptions) -> KeyspaceOptions {
     let usual = defaults(catalog, None);
     if theirs.mode != Mode::Strong {
@@ -255,7 +257,7 @@ fn options_here(catalog: &CatalogView, theirs: KeyspaceOptions) -> KeyspaceOptio
     }
 }
 
-/// Why the keyspaces of both clusters cannot be linked.
+/// Returns the reason why the two clusters' keyspaces cannot be linked, if there is one.
 fn misfit(
     catalog: &CatalogView,
     link: &v1::Link,

@@ -1,5 +1,5 @@
-//! A link of keyspaces with an eventual store: each key that has changed in either cluster, or differs, is read
-//! in both, and each takes what `pairs` says.
+//! Bidirectional links, for keyspaces with an eventual store. Each key that changed in either cluster or
+//! differs between them is read from both, and `pairs` computes the changes that each side applies.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -21,17 +21,17 @@ use super::side::{Side, Sides, hear};
 use super::{LinkError, compare};
 use crate::request::key::keyspace;
 
-/// Keys of one step, and of one round.
+/// Maximum number of keys in one step, and the number of pending keys at which a round stops collecting more.
 const STEP_KEYS: usize = 256;
 const ROUND_KEYS: usize = 4_096;
-/// How long a link with nothing to do waits for a change before it looks around.
+/// How long an idle link waits for a change before it runs its periodic checks.
 const IDLE: Duration = Duration::from_millis(250);
-/// Watches tell of eventual writes at best. So both sides are compared again after this, or after so many times
-/// as long as that has taken.
+/// Watches deliver eventual writes on a best-effort basis, so the sides are compared periodically. The pause
+/// is `REST_MIN`, or `REST_TIMES` times the duration of the last comparison if that is longer.
 const REST_MIN: Duration = Duration::from_secs(30);
 const REST_TIMES: u32 = 20;
 
-/// A comparison under way.
+/// A full comparison in progress.
 struct Pass {
     position: Bytes,
     began: Instant,
@@ -46,18 +46,18 @@ impl Pass {
     }
 }
 
-/// What a link has in hand.
+/// The working state of a bidirectional link.
 struct Carrier<'a> {
     sides: &'a Sides,
     memory: &'a mut Memory,
     is_typed: bool,
-    /// Positions to be looked at.
+    /// The positions of the keys that need to be reconciled.
     due: BTreeSet<Bytes>,
-    /// Why a key was left out since the last comparison began.
+    /// The reason why a key was skipped since the last comparison started. Empty if none was.
     refused: String,
 }
 
-/// Carries writes both ways until something fails.
+/// Replicates writes in both directions until an error occurs.
 pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
     let [here, there] = sides;
     let catalog = here.gateway.node().catalog();
@@ -72,7 +72,7 @@ pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallib
         due: BTreeSet::new(),
         refused: String::new(),
     };
-    // `has_gap`: what the pass under way has seen may have changed without a word.
+    // `has_gap`: a watch skipped events, so keys that the current pass has already compared may have changed.
     let (mut pass, mut next_pass, mut has_gap, mut heard_at) =
         (Pass::begin(), Instant::now(), false, 0);
     loop {
@@ -124,7 +124,8 @@ pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallib
 }
 
 impl Carrier<'_> {
-    /// Finds the keys of one page that differ, or are not remembered as they are. Returns where it ends.
+    /// Compares one page, and queues the keys that differ between the clusters or from the link's stored
+    /// state. Returns the end of the page.
     async fn compare(&mut self, start: &Bytes) -> Result<Bytes, LinkError> {
         let page = compare::page(self.sides, start).await?;
         let remembered = self.memory.hashes(start, &page.end).await?;
@@ -134,7 +135,7 @@ impl Carrier<'_> {
         Ok(page.end)
     }
 
-    /// Looks at all keys that are due.
+    /// Reconciles all pending keys.
     async fn round(&mut self) -> Result<(), LinkError> {
         let due = Vec::from_iter(std::mem::take(&mut self.due));
         let mut rest = &due[..];
@@ -145,10 +146,10 @@ impl Carrier<'_> {
         Ok(())
     }
 
-    /// Brings some keys together. Returns how many of the first ones it has come to.
+    /// Reconciles a batch of keys. Returns how many of the leading positions it processed.
     async fn step(&mut self, positions: &[Bytes]) -> Result<usize, LinkError> {
         let [here, there] = self.sides;
-        // Before the keys: a pair never names a value that is newer than what was read.
+        // Read the pairs before the keys, so that no pair refers to a value newer than those read.
         let remembered = self.memory.keys(positions).await?;
         let (own, theirs) = try_join(read(here, positions), read(there, positions)).await?;
         let keys: Vec<Key<'_>> = own
@@ -228,7 +229,7 @@ fn row_of(position: &Bytes, key: &Key<'_>, pairs: &[Pair]) -> v1::LinkedKey {
     }
 }
 
-/// Pairs the values that went over with the names that they have got.
+/// Pairs each copied value with the dot that it received in the other cluster.
 fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
     for (side, written) in written.into_iter().enumerate() {
         let dots = written.iter().flat_map(|it| &it.dots);
@@ -240,7 +241,7 @@ fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
     }
 }
 
-/// What a side knows of the first ones of some keys.
+/// Reads the state of keys from one side. The result may cover only the leading positions.
 async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<KeyState>, LinkError> {
     let answer = side
         .step(Step::Read(Read {
@@ -257,7 +258,7 @@ async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<KeyState>, LinkErr
         .map_err(|error| LinkError::Other(format!("a key does not decode: {error}")))
 }
 
-/// Has a side take its changes; of each what came of it, or none where there was nothing to take.
+/// Applies changes to one side. Returns the result of each, or `None` for an empty change.
 async fn write(
     side: &Side,
     changes: Vec<(&Bytes, &Change)>,

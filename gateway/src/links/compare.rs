@@ -1,7 +1,7 @@
-//! Finds the keys in which two clusters differ, page by page.
+//! Finds the keys that differ between two clusters, page by page.
 //!
-//! Each cluster reads its own keys. What travels is one sum for a page that is equal; for one that is not, a
-//! sum for each block of it, and the hashes of the blocks that differ.
+//! Each cluster reads its own keys. An equal page costs one checksum on the wire. For an unequal page, the
+//! other cluster also sends a checksum per block, and then the key hashes of the blocks that differ.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use quorate_proto::v1::link_step_response::Row;
 use super::LinkError;
 use super::side::Sides;
 
-/// Keys of one block.
+/// The number of keys per block.
 const BLOCK_KEYS: usize = 16;
 
-/// What one page has come to.
+/// The result of comparing one page.
 pub(super) struct Compared {
-    /// Positions that one side alone has, or each with another hash.
+    /// The positions that exist on only one side or have different hashes.
     pub(super) differing: Vec<Bytes>,
-    /// What this cluster has in the page.
+    /// This cluster's rows in the page.
     pub(super) own: Vec<Row>,
-    /// Where the next page begins; empty: this was the last.
+    /// The start of the next page. Empty if this page is the last.
     pub(super) end: Bytes,
-    /// The other cluster's clock.
+    /// The other cluster's time, in microseconds since the epoch.
     pub(super) now: u64,
 }
 
@@ -32,7 +32,7 @@ fn sum(rows: &[Row]) -> u64 {
     rows.iter().fold(0, |sum, row| sum.wrapping_add(row.hash))
 }
 
-/// Compares one page, from a position on.
+/// Compares the page that begins at `start`.
 pub(super) async fn page([here, there]: &Sides, start: &Bytes) -> Result<Compared, LinkError> {
     let list = |start: &Bytes, end: &Bytes| {
         Step::List(List {
@@ -71,7 +71,7 @@ pub(super) async fn page([here, there]: &Sides, start: &Bytes) -> Result<Compare
         .map(|(start, end)| there.step(list(start, end)))
         .collect();
     for ((start, end), theirs) in spans.iter().zip(try_join_all(lists).await?) {
-        // The other cluster has more there than one page holds: this one ends with that.
+        // If the other cluster has more keys in this span than fit in a page, this page ends where they stop.
         let is_cut = !theirs.resume.is_empty();
         let end = if is_cut { &theirs.resume } else { end };
         let is_before = |row: &Row| end.is_empty() || row.position < *end;
@@ -90,7 +90,7 @@ pub(super) async fn page([here, there]: &Sides, start: &Bytes) -> Result<Compare
     Ok(compared)
 }
 
-/// The blocks whose sums differ or are not known, neighbours as one.
+/// Returns the spans of the blocks whose checksums differ or are missing. Adjacent blocks are merged.
 fn differing_spans(
     start: &Bytes,
     ends: &[Bytes],
@@ -109,7 +109,7 @@ fn differing_spans(
     spans
 }
 
-/// The positions of which two lists do not have the same hash.
+/// Returns the positions that are missing from one list or have different hashes in the two.
 pub(super) fn differing<'a>(one: impl Iterator<Item = &'a Row>, other: &'a [Row]) -> Vec<Bytes> {
     let mut left: BTreeMap<&Bytes, u64> = one.map(|row| (&row.position, row.hash)).collect();
     for row in other {
@@ -134,7 +134,7 @@ mod tests {
             })
             .collect();
         let ends = [at(16), at(32), at(48), at(64), Bytes::new()];
-        // The last sum was not told.
+        // The checksum of the last block is missing.
         let spans = differing_spans(&Bytes::new(), &ends, &own, &[16, 15, 17, 16]);
         assert_eq!(spans, [(at(16), at(48)), (at(64), Bytes::new())]);
         let theirs = [(1, 1), (2, 7), (90, 1)].map(|(number, hash)| Row {

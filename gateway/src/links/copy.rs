@@ -1,8 +1,8 @@
-//! A link of a strong keyspace: this cluster keeps a copy of the other one's.
+//! One-way links, for strong keyspaces: this cluster keeps a read-only copy of the other cluster's keyspace.
 //!
-//! Whole revisions of the source are applied as transactions, so the copy is always a state that the source
-//! has had. Where the source's history no longer reaches back to the copy, both are compared instead, and the
-//! copy is such a state again once its watch has passed the end of that.
+//! Whole source revisions are applied as transactions, so the copy is always a past state of the source. If
+//! the source's history no longer reaches back to the copy's revision, the two are compared instead. The copy
+//! is consistent again once its watch has passed the end of that comparison.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,25 +19,26 @@ use super::memory::{APPLY_TIMEOUT, Memory};
 use super::side::{Changed, Sides, hear};
 use super::{LinkError, compare};
 
-/// Keys and bytes of one transaction; a larger one of the source arrives in parts.
+/// Maximum keys and bytes per transaction. A larger source transaction is applied in parts.
 const TXN_KEYS_MAX: usize = 1_000;
 const TXN_BYTES_MAX: usize = 4 << 20;
-/// Changes that wait for other ranges of the source to come as far. Past it they are applied as they are.
+/// Maximum size of the changes buffered while other source ranges catch up. Above it, they are applied
+/// without waiting.
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// What a change takes in memory beside its key and value.
+/// The memory overhead of a change, in addition to its key and value.
 const CHANGE_BYTES: usize = 128;
-/// Messages that are heard before any of them is applied.
+/// Maximum number of watch messages received before any of them is applied.
 const ROUND_MESSAGES: usize = 64;
 const IDLE: Duration = Duration::from_millis(250);
 
-/// Of each key what it is to be.
+/// The new value of each key, or `None` for a delete.
 type Values = BTreeMap<Bytes, Option<v1::LinkValue>>;
 
 fn bytes_of(key: &Bytes, value: Option<&v1::LinkValue>) -> usize {
     CHANGE_BYTES + key.len() + value.map_or(0, |it| it.payload.len())
 }
 
-/// Changes that were heard and not applied, by revision.
+/// Changes that were received but not yet applied, by revision.
 #[derive(Default)]
 struct Waiting {
     revisions: BTreeMap<u64, Vec<Changed>>,
@@ -53,8 +54,9 @@ impl Waiting {
             .push(changed);
     }
 
-    /// Takes the next revisions up to `complete` that fit one transaction, and names the last. All up to `applied`
-    /// go together: they may be there already, and the copy must not go back.
+    /// Removes the next revisions up to `complete` that fit in one transaction, and returns the last revision
+    /// and the values. All revisions up to `applied` are taken together: the copy may already contain them,
+    /// and must not move backwards.
     fn take(&mut self, complete: u64, applied: u64) -> Option<(u64, Values)> {
         let (mut values, mut bytes, mut last) = (Values::new(), 0, None);
         while let Some(next) = self
@@ -80,7 +82,7 @@ impl Waiting {
     }
 }
 
-/// Keeps the copy until something fails.
+/// Keeps the copy up to date until an error occurs.
 pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
     let Err(error) = follow(sides, memory).await;
     if matches!(&error, LinkError::There(error) if error.reason() == Some(Reason::RevisionCollected))
@@ -95,7 +97,7 @@ async fn follow(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkEr
     let mut changes = sides[1]
         .changes(from.map(|complete| Revision(complete + 1)), false)
         .await?;
-    // A watch goes by the keyspace's name alone.
+    // A watch identifies its keyspace only by name, so check the incarnation too.
     sides[1].step(Step::Describe(true)).await?;
     let mut position = from.is_none().then(Bytes::new);
     let (mut waiting, mut complete) = (Waiting::default(), 0);
@@ -137,7 +139,8 @@ async fn follow(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkEr
     }
 }
 
-/// Makes one page of the copy what the source has now. Returns where the next begins.
+/// Repairs one page of the copy to match the source's current state. Returns the start of the next page, if
+/// any.
 async fn mend_page(
     sides: &Sides,
     memory: &mut Memory,
@@ -161,8 +164,8 @@ async fn mend_page(
     Ok(Some(page.end).filter(|end| !end.is_empty()))
 }
 
-/// Writes values to the copy, in one transaction where they fit one. The memory says so before each: whoever
-/// takes the link over, or ends it, waits for that.
+/// Writes values to the copy, in one transaction if they fit. Before each transaction it saves the deadline
+/// in the link's state, so that a node that takes over or ends the link can wait for the transaction.
 async fn apply([here, _]: &Sides, memory: &mut Memory, values: Values) -> Result<(), LinkError> {
     let mut values = values.into_iter().peekable();
     while values.peek().is_some() {
@@ -216,7 +219,7 @@ mod tests {
 
     fn waiting() -> Waiting {
         let mut waiting = Waiting::default();
-        // Three transactions of 600 keys each, as ranges tell of them.
+        // Three transactions of 600 keys each, interleaved as if reported by several ranges.
         for number in 0..1_800_u64 {
             let key = Bytes::from(number.to_string());
             waiting.add(Changed {

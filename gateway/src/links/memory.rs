@@ -1,7 +1,7 @@
-//! What a link remembers, in a strong keyspace of its own: how far it is, and the pairs of each key.
+//! A link's durable state, stored in its own strong keyspace: its progress and the pairs of each key.
 //!
-//! Every row is replaced by compare-and-set. So a node that has lost the link without noticing finds out
-//! with its next word, and changes nothing that its successor relies on.
+//! Every row is updated by compare-and-set. A node that has lost the link without noticing therefore finds
+//! out on its next write, and changes nothing that its successor relies on.
 
 use std::time::Duration;
 
@@ -20,28 +20,28 @@ use crate::request::errors::GatewayError;
 
 const PROGRESS_KEY: Bytes = Bytes::from_static(b"progress");
 const PAIRS_PREFIX: &[u8] = b"key/";
-/// Of a longer position the row's key has so much, and a hash.
+/// A row key keeps this many bytes of a longer position, followed by a hash of the rest.
 const POSITION_KEPT_BYTES: usize = KEY_MAX_BYTES - 32;
-/// How often progress is saved where nothing needs that sooner.
+/// The interval between routine saves of the progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// What a transaction of a copy may take.
+/// The timeout of a transaction that writes to a copy.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One link's memory.
+/// A handle to one link's durable state.
 pub(super) struct Memory {
     gateway: Gateway,
     name: String,
     keyspace: String,
     pub(super) progress: v1::LinkProgress,
-    /// Of the row with the progress; 0: there is none.
+    /// The revision of the progress row, or 0 if it does not exist.
     revision: u64,
     saved: Instant,
 }
 
-/// What is remembered of one key, and the revision of its row; 0: there is none.
+/// The stored state of one key, and the revision of its row (0 if there is no row).
 pub(super) type Remembered = (v1::LinkedKey, u64);
 
-/// Takes a link's lag out of this node's metrics once it works the link no more.
+/// A guard that resets a link's lag metric to zero when this node stops running the link.
 pub(super) struct LagShown(pub(super) String);
 
 impl Drop for LagShown {
@@ -70,7 +70,7 @@ fn decoded<T: Message + Default>(entry: Option<v1::KeyValue>) -> Result<(T, u64)
 }
 
 impl Memory {
-    /// Reads how far a link is.
+    /// Reads a link's progress.
     pub(super) async fn open(
         gateway: &Gateway,
         link: &v1::Link,
@@ -94,7 +94,8 @@ impl Memory {
         })
     }
 
-    /// The same for whoever is to work it: the one before does nothing any more once this returns.
+    /// Opens a link's state for a new worker and fences the previous one, which can do nothing once this
+    /// returns.
     pub(super) async fn take_over(gateway: &Gateway, link: &v1::Link) -> Result<Memory, LinkError> {
         let mut memory = Memory::open(gateway, link, Instant::now() + STEP_TIMEOUT).await?;
         if memory.progress.is_ended {
@@ -105,14 +106,14 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Waits until a transaction is over that whoever had the link may have begun.
+    /// Waits until any transaction that the previous worker may have started has finished or timed out.
     pub(super) async fn await_last_transaction(&self) {
         let until = Timestamp(self.progress.applying_until).saturating_add(CLOCK_OFFSET_MAX);
         let left = until.saturating_duration_since(self.gateway.node().now());
         tokio::time::sleep(left.min(APPLY_TIMEOUT + CLOCK_OFFSET_MAX)).await;
     }
 
-    /// How long ago all had arrived; none: it never has.
+    /// Returns the time since the link was last fully caught up, or `None` if it never was.
     pub(super) fn lag(&self) -> Option<Duration> {
         let complete = Some(Timestamp(self.progress.complete)).filter(|at| at.0 > 0)?;
         Some(
@@ -127,7 +128,7 @@ impl Memory {
     ///
     /// # Errors
     ///
-    /// Also where somebody else has since it was read.
+    /// The write fails, or another node has saved the progress since it was read.
     pub(super) async fn save(&mut self) -> Result<(), LinkError> {
         show_lag(&self.name, self.lag().unwrap_or_default());
         let saved = self
@@ -139,7 +140,7 @@ impl Memory {
         Ok(())
     }
 
-    /// The same, unless that was done a moment ago.
+    /// Saves the progress, unless it was saved within the last [`SAVE_INTERVAL`].
     pub(super) async fn save_now_and_then(&mut self) -> Result<(), LinkError> {
         if self.saved.elapsed() < SAVE_INTERVAL {
             return Ok(());
@@ -147,7 +148,7 @@ impl Memory {
         self.save().await
     }
 
-    /// The new revision of a row; none: it had not the expected one.
+    /// Replaces a row by compare-and-set. Returns its new revision, or `None` if it was not at `revision`.
     async fn replace(
         &self,
         key: Bytes,
@@ -173,7 +174,7 @@ impl Memory {
         Ok(done.succeeded.then_some(done.revision))
     }
 
-    /// What is remembered of some keys.
+    /// Reads the stored state of the given keys.
     pub(super) async fn keys(&self, positions: &[Bytes]) -> Result<Vec<Remembered>, GatewayError> {
         let get = |position: &Bytes| v1::Operation {
             operation: Some(operation::Operation::Get(operation::Get {
@@ -196,7 +197,8 @@ impl Memory {
         done.results.into_iter().map(found).collect()
     }
 
-    /// Remembers a key, unless its row has changed since it was read. Returns whether it has.
+    /// Stores a key's state, or deletes its row if it has no pairs. Both require that the row is unchanged
+    /// since it was read. Returns false if a store fails that check.
     pub(super) async fn remember(&self, (key, revision): Remembered) -> Result<bool, GatewayError> {
         let row = row_of(&key.position);
         if !key.pairs.is_empty() {
@@ -214,7 +216,8 @@ impl Memory {
         deleted.await.map(|_| true)
     }
 
-    /// The hashes of what is remembered from one position on, before another one; empty: no end.
+    /// Returns the stored hashes from `start` up to, but excluding, `end`. An empty `end` means no upper
+    /// bound.
     pub(super) async fn hashes(
         &self,
         start: &Bytes,

@@ -1,10 +1,10 @@
-//! Links between clusters that share no catalog.
+//! Links: replication of a keyspace between two independent clusters.
 //!
-//! One of the two clusters works a link, on the node that leads its catalog. It follows watches for what
-//! changes, and compares both sides (`compare`) for what they did not tell. A strong keyspace becomes a copy
-//! to read (`copy`); others go both ways (`both_ways`), where `pairs` decides what a side has to take.
-//! `side` asks either cluster for a step, `steps` serves it, `memory` is what outlives the node, and `admin`
-//! what operators call.
+//! One of the two clusters runs a link, on the leader of its meta range. It follows watches for changes, and
+//! compares both sides (`compare`) to find those that the watches missed. A strong keyspace is replicated to
+//! a read-only copy (`copy`). Other keyspaces are replicated in both directions (`both_ways`), and `pairs`
+//! decides which changes each side applies. `side` sends steps to either cluster, `steps` serves them,
+//! `memory` holds the durable state, and `admin` has the operator commands.
 
 mod admin;
 mod both_ways;
@@ -34,14 +34,14 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::response::Answer;
 
-/// Between two looks whether this node is to work the links.
+/// The interval between checks of which links this node should run.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Before a link that has failed begins again.
+/// The pause before a failed link restarts.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// What one step of either cluster may take.
+/// The timeout of one step in either cluster.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a link does not go on now. It begins again where its memory says.
+/// An error that interrupts a link. The link restarts from its saved progress.
 #[derive(Debug, thiserror::Error)]
 enum LinkError {
     #[error(transparent)]
@@ -52,7 +52,7 @@ enum LinkError {
     Other(String),
 }
 
-/// Works the links while this node leads the catalog, for as long as the gateway is there.
+/// Runs the links whenever this node leads the meta range, until the gateway stops.
 pub(crate) async fn watch(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
@@ -97,7 +97,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
     }
 }
 
-/// Works one link until the task is ended, and notes why it fails.
+/// Runs one link until the task is aborted. After a failure, it records the error and retries.
 async fn work(gateway: Gateway, link: v1::Link) {
     let _lag = memory::LagShown(link.name.clone());
     loop {
@@ -113,7 +113,7 @@ async fn work(gateway: Gateway, link: v1::Link) {
                     );
                 }
                 memory.progress.problem = problem;
-                // Whoever has it now says how it goes.
+                // If saving fails because another node took over, that node reports the link's status.
                 let _ = memory.save().await;
             }
             Err(error) => tracing::debug!(link = link.name, %error, "a link is not taken over"),
@@ -135,17 +135,17 @@ async fn carry(
 }
 
 impl Gateway {
-    /// Keeps clients from writing to a copy.
+    /// Refuses client writes to a read-only copy.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID`, with the command that makes it take writes.
+    /// `FIELD_INVALID`, with the command that makes the copy writable.
     pub(crate) fn may_change(
         &self,
         request: &Request,
         context: &Context,
     ) -> Result<(), GatewayError> {
-        // Leases from before the link are renewed and ended as ever.
+        // Leases granted before the link was created can still be renewed and revoked.
         let is_of_lease = matches!(
             request,
             Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_)
@@ -172,7 +172,7 @@ impl Gateway {
         }
     }
 
-    /// Serves a request of a link's own.
+    /// Executes a request that a link itself issues.
     async fn for_link<T: Answer>(
         &self,
         request: Request,

@@ -1,10 +1,10 @@
-//! What two clusters have to take of each other for one key: plain code over values.
+//! Computes the changes that two clusters must exchange for one key. Pure functions without I/O.
 //!
-//! Names of writes mean something in one cluster alone. So a value has one in each, and the link remembers
-//! the pair. A value without a pair is new, and goes over. Where a cluster knows one name of a pair and no
-//! longer shows it, a write there has seen and replaced the value, and it goes in the other cluster too.
-//! Nothing else ever removes a value, but for a second copy of one: so writes that did not see each other
-//! stay side by side, as within one cluster.
+//! A dot has meaning only within one cluster, so a replicated value has a dot in each, and the link stores
+//! the pair. A value without a pair is new, and is copied to the other cluster. If a cluster's causal context
+//! contains its dot of a pair but the value is gone, a write there has seen and replaced the value, so it is
+//! removed from the other cluster too. Apart from that, only duplicates are ever removed. Concurrent writes
+//! therefore remain siblings, as they do within one cluster.
 
 use std::collections::BTreeMap;
 
@@ -13,39 +13,40 @@ use quorate_proto::v1;
 use quorate_types::causal::{Actor, Dot, Dots, KeyState, Origin, Value};
 use quorate_types::{Timestamp, stable_hash};
 
-/// Values that one side takes of a key at a time.
+/// Maximum number of values added to a key on one side in one change.
 pub(super) const ADDS_MAX: usize = 256;
 
-/// The names of one value: here, and there.
+/// The dots of one value, in this cluster and in the other.
 pub(super) type Pair = [Dot; 2];
 
-/// A key in both clusters: here, and there.
+/// The state of a key in both clusters. Index 0 is this cluster, and index 1 the other.
 pub(super) struct Key<'a> {
     pub(super) is_typed: bool,
     pub(super) incarnations: [u64; 2],
     pub(super) states: [&'a KeyState; 2],
 }
 
-/// What one side has to take.
+/// The change that one side must apply to a key.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Change {
     pub(super) replaces: Dots,
-    /// With the names that they have on the other side.
+    /// The values to add, with their dots on the other side.
     pub(super) adds: Vec<(Dot, Value)>,
 }
 
-/// What is to be done for a key.
+/// The result of reconciling one key.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
-    /// Those that stay, and those that were found; what is added makes more.
+    /// The pairs that remain valid or were newly matched. Applying the adds creates more.
     pub(super) pairs: Vec<Pair>,
     pub(super) changes: [Change; 2],
-    /// Something is left for the next time.
+    /// Whether work remains for another round.
     pub(super) is_partial: bool,
 }
 
-/// What tells that two values are of one write, where no pair does: the link may have failed before it
-/// remembered one. Two equal values of one microsecond may count as one; two equal amounts may not.
+/// Identifies the write that a value came from when no pair does, because the link may have failed before
+/// storing one. Equal values with the same microsecond timestamp may count as one write. Equal counter
+/// amounts must not, so typed values are identified by their origin.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Identity {
     Value(Timestamp, Bytes),
@@ -66,7 +67,7 @@ impl Key<'_> {
         }))
     }
 
-    /// What the two sides have to take, by the pairs that are remembered.
+    /// Computes the changes for both sides, given the stored pairs.
     pub(super) fn plan(&self, remembered: &[Pair]) -> Plan {
         let mut plan = Plan::default();
         let mut fresh = self
@@ -76,7 +77,7 @@ impl Key<'_> {
             self.states[side].context().contains(dot) && !fresh.contains_key(&dot)
         };
         let live = fresh.clone();
-        // Of each identity whether its pair is remembered already.
+        // For each identity, whether its pair is already stored.
         let mut paired: BTreeMap<Identity, bool> = BTreeMap::new();
         for pair in remembered {
             let gone = [0, 1].map(|side| is_gone(&live[side], side, pair[side]));
@@ -115,12 +116,13 @@ impl Key<'_> {
                 };
                 let brought = origin.filter(|origin| origin.keyspace == self.incarnations[other]);
                 match (paired.get(&identity), brought) {
-                    // A second copy. Until the pair is remembered, another worker may take this one for the first.
+                    // A duplicate. Remove it only once the pair is stored: until then, another worker may
+                    // treat it as the original.
                     (Some(true), _) => drop(plan.changes[side].replaces.insert(*dot)),
                     (None, Some(origin)) if is_gone(&live[other], other, origin.dot) => {
                         plan.changes[side].replaces.insert(*dot);
                     }
-                    // It never goes back to where it is from.
+                    // Never copy a value back to the cluster that it came from.
                     (None, Some(_)) => {}
                     (None, None) if plan.changes[other].adds.len() < ADDS_MAX => {
                         let mut value = (*value).clone();
@@ -137,7 +139,7 @@ impl Key<'_> {
         plan
     }
 
-    /// The hash that both sides have once exactly the values of these pairs are there.
+    /// Returns the hash that the key has on both sides once it holds exactly the values of these pairs.
     pub(super) fn hash(&self, position: &[u8], pairs: &[Pair]) -> u64 {
         let live = self
             .states
@@ -149,13 +151,13 @@ impl Key<'_> {
     }
 }
 
-/// Of one value, the same in both clusters.
+/// Hashes one value. The result is the same in both clusters.
 pub(super) fn hash_of(position: &[u8], timestamp: u64, payload: &[u8]) -> u64 {
     let parts = [stable_hash(position), timestamp, stable_hash(payload)];
     stable_hash(parts.map(u64::to_be_bytes).as_flattened())
 }
 
-/// Of a key of the eventual store, in whichever order its values are; none: it has none.
+/// Hashes a key of the eventual store, independently of the order of its values. `None` if it has no values.
 pub(super) fn hash_of_values<'a>(
     position: &[u8],
     is_typed: bool,
@@ -200,7 +202,7 @@ mod tests {
 
     use super::*;
 
-    /// One key in two clusters, whose writes have the same names.
+    /// One key in two clusters that assign the same dots to their writes.
     struct Linked {
         policy: ConflictPolicy,
         states: [KeyState; 2],
@@ -254,7 +256,8 @@ mod tests {
             self.store(side, Seen::Coordinator, &update, Timestamp(self.now));
         }
 
-        /// One round of the link: each change is made so many times, and the pairs may be forgotten.
+        /// Runs one round of the link. Each add is repeated `times` times, and pairs are stored only if
+        /// `remembers`.
         fn carry(&mut self, times: usize, remembers: bool) {
             let [here, there] = &self.states;
             let key = Key {

@@ -1,7 +1,7 @@
-//! One of a link's two clusters, as its worker sees it: steps, and what changes there.
+//! A link worker's interface to one of the two clusters: it runs steps and watches for changes.
 //!
-//! What the other cluster wants to be shown lies on each node, in `links/NAME` of its folder: `ca.crt` with a
-//! user's certificate and key for TLS, and `token` with an access token.
+//! Each node reads the credentials for the other cluster from `links/NAME` in its data directory: `ca.crt`
+//! with a user's certificate and key for TLS, and `token` with an access token.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -17,45 +17,46 @@ use tokio::time::Instant;
 use super::{LinkError, STEP_TIMEOUT};
 use crate::gateway::Gateway;
 
-/// How often a watch says how far it is.
+/// The interval between a watch's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// So long a watch looks for another node before the link begins again.
+/// Maximum time that a watch tries to reach another node before the link restarts.
 const WATCH_PATIENCE: Duration = Duration::from_secs(3);
 
-/// One cluster.
+/// One of a link's two clusters.
 pub(super) struct Side {
     pub(super) gateway: Gateway,
-    /// None: it is this one.
+    /// The client for the other cluster. `None` for this cluster.
     client: Option<Client>,
     pub(super) keyspace: String,
     pub(super) incarnation: u64,
     link: u64,
 }
 
-/// This cluster, and the other one.
+/// This cluster at index 0, and the other at index 1.
 pub(super) type Sides = [Side; 2];
 
 /// A key that has changed.
 pub(super) struct Changed {
     pub(super) key: Bytes,
-    /// Of a strong keyspace: when, and what it is now.
+    /// The revision of the change. It and the new `value` are used only for strong keyspaces.
     pub(super) revision: u64,
     pub(super) value: Option<v1::LinkValue>,
 }
 
-/// One message of a watch.
+/// The contents of one watch message.
 #[derive(Default)]
 pub(super) struct Heard {
     pub(super) changed: Vec<Changed>,
-    /// Of the other cluster: all up to this revision was told. None: the message is this cluster's.
+    /// The other cluster has reported all changes up to this revision. `None` for a message from this
+    /// cluster.
     pub(super) complete: Option<u64>,
-    /// Some changes were not told.
+    /// Whether the watch skipped some changes.
     pub(super) has_gap: bool,
 }
 
 pub(super) type Changes = BoxStream<'static, Result<Heard, LinkError>>;
 
-/// Where a node has what the other cluster wants to be shown.
+/// Returns the directory that holds this node's credentials for the other cluster.
 pub(super) fn credentials_folder(gateway: &Gateway, link: &v1::Link) -> PathBuf {
     gateway.node().dir().join("links").join(&link.name)
 }
@@ -74,7 +75,7 @@ impl Side {
         }
     }
 
-    /// Connects when it is first asked, and to another node first each time.
+    /// Creates the side for the other cluster. It connects on first use, starting with a random endpoint.
     pub(super) fn there(gateway: &Gateway, link: &v1::Link) -> Result<Side, LinkError> {
         let mut endpoints = link.endpoints.clone();
         let first = gateway.node().random() as usize % endpoints.len().max(1);
@@ -125,7 +126,9 @@ impl Side {
         }
     }
 
-    /// What changes from a revision on, or from now on; with `tentative` as soon as it is visible.
+    /// Watches for changes from a revision, or from now. With `tentative`, changes are reported as soon as
+    /// they are visible. The watch of this cluster ignores both arguments: it is always tentative and starts
+    /// now.
     pub(super) async fn changes(
         &self,
         from: Option<Revision>,
@@ -196,7 +199,7 @@ fn heard(batch: WatchBatch) -> Heard {
     }
 }
 
-/// The next message, if one comes within some time.
+/// Returns the next message, or `None` if none arrives in time.
 pub(super) async fn hear(
     changes: &mut Changes,
     within: Duration,

@@ -1,7 +1,7 @@
-//! The steps that a link asks of a cluster: hashes of its keys, what some keys hold, and changes.
+//! Serves the steps that a link runs in a cluster: hashing keys, reading keys and applying changes.
 //!
-//! Reads and writes of the eventual store take a majority of primaries: so what a link has written once, it
-//! finds again.
+//! Reads and writes of the eventual store use a majority of the primaries, so a link always reads its own
+//! writes.
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -31,25 +31,25 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::validate;
 
-/// Keys of one page, and the bytes that end it or the answer to a read.
+/// Maximum keys per page, and the size in bytes at which a page or a read response ends.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
-/// Pages that one step sums.
+/// Maximum number of pages that one step checksums.
 const SUM_PAGES_MAX: usize = 4;
-/// Keys that are read or written at once.
+/// Maximum number of keys read or written concurrently.
 const AT_ONCE: usize = 32;
-/// What a part of a typed key may take beside the largest value: the names of its fields, and its origin.
+/// The bytes by which a part of a typed key may exceed the value size limit, for its field names and origin.
 const PART_BYTES_MAX: usize = 64 << 10;
 
-/// Keys with their hashes, and where the next page begins; empty: nowhere.
+/// Keys with their hashes, and the start of the next page (empty after the last page).
 type Page = (Vec<Row>, Bytes);
 
 impl Gateway {
-    /// Serves one step.
+    /// Serves one step of a link.
     ///
     /// # Errors
     ///
-    /// `FIELD_INVALID` where the keyspace is not the link's; else see [`GatewayError`].
+    /// `FIELD_INVALID` if the keyspace does not belong to the link. See also [`GatewayError`].
     pub(crate) async fn link_step(
         &self,
         request: v1::LinkStepRequest,
@@ -126,7 +126,7 @@ impl Gateway {
         Ok(answer)
     }
 
-    /// One page of the positions from `start` on, before `end`.
+    /// Returns one page of key hashes from `start` up to, but excluding, `end`.
     async fn hashes(
         &self,
         keyspace: &KeyspaceView,
@@ -210,7 +210,7 @@ impl Gateway {
         }
     }
 
-    /// The sums of as many spans as a few pages cover.
+    /// Returns the checksums of the leading spans that [`SUM_PAGES_MAX`] pages cover completely.
     async fn sums(
         &self,
         keyspace: &KeyspaceView,
@@ -275,8 +275,8 @@ impl Gateway {
         Ok(Key { state, value: None })
     }
 
-    /// The first value takes the place of what goes, in one write: a counter's folded amount is never counted
-    /// beside the one before it.
+    /// Applies a change to one key. The first added value replaces the removed ones in a single write, so
+    /// that a counter's folded amount is never counted together with the amount that it supersedes.
     async fn take_change(
         &self,
         keyspace: &KeyspaceView,
@@ -342,13 +342,13 @@ impl Gateway {
     }
 }
 
-/// A key without what has expired: that counts as replaced.
+/// Returns a key's state without its expired values, which then count as replaced.
 fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
     let live = state.visible(keyspace.options.conflict, now).into_iter();
     KeyState::of(live.cloned(), state.context().clone())
 }
 
-/// What a change replaces, if its keyspace can hold what it brings.
+/// Validates a change against the keyspace's limits, and returns the dots that it replaces.
 fn fits(
     keyspace: &KeyspaceView,
     key: &Bytes,
