@@ -1,12 +1,12 @@
-//! A dashboard for Grafana: what users notice first, then what is behind it.
+//! The Grafana dashboard. User-visible symptoms come first, followed by their possible causes.
 
 use serde_json::{Value, json};
 
 struct Panel {
     title: &'static str,
-    /// As Grafana names units.
+    /// A Grafana unit ID.
     unit: &'static str,
-    /// Legend and expression.
+    /// The legend and PromQL expression of each series.
     lines: &'static [(&'static str, &'static str)],
 }
 
@@ -130,11 +130,11 @@ const PANELS: &[Panel] = &[
     panel("Watches", "short", &[("{{instance}}", "quorate_watches")]),
 ];
 
-/// Grafana's grid has 24 columns.
+/// The width of a panel: half of Grafana's 24 columns.
 const WIDTH: usize = 12;
 const HEIGHT: usize = 8;
 
-/// The dashboard as Grafana imports it; it asks which Prometheus to use.
+/// Returns the dashboard in Grafana's import format. A variable selects the Prometheus data source.
 pub(super) fn as_json() -> Value {
     let source = json!({"type": "prometheus", "uid": "${source}"});
     let panels = PANELS.iter().enumerate().map(|(at, panel)| {

@@ -1,20 +1,20 @@
-//! What each metric means, for `# HELP` in its text.
+//! The description of each metric, for the `# HELP` lines of the Prometheus text format.
 
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
-/// What a metric does.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// It only rises.
+    /// A value that only increases.
     Counter,
-    /// It rises and falls.
+    /// A value that can go up and down.
     Gauge,
-    /// It sorts durations, seconds.
+    /// A distribution of durations, in seconds.
     Histogram,
 }
 use Kind::{Counter, Gauge, Histogram};
 
-/// All metrics of a node.
+/// The type, name and description of every metric of a node.
 pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     (
         Counter,
@@ -321,7 +321,7 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     (Gauge, "quorate_watches", "Open watches."),
 ];
 
-/// Tells the process's recorder what all metrics mean.
+/// Registers all metric descriptions with the process's recorder.
 pub(crate) fn describe_all() {
     for (kind, name, help) in METRICS {
         match kind {

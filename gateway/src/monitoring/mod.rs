@@ -1,5 +1,5 @@
-//! What a node gives to those who watch it with Prometheus and Grafana: the meaning of each metric, rules for
-//! alerts, and a dashboard. All of it is made of tables, and names no metric that is not described.
+//! Support for Prometheus and Grafana: metric descriptions, alerting rules and a dashboard. All three are
+//! generated from tables, and the rules and dashboard use only metrics that have a description.
 
 mod dashboard;
 mod described;
@@ -12,12 +12,12 @@ use axum::{Json, Router};
 
 pub(crate) use described::describe_all;
 
-/// Where the rules for alerts are, as a file for Prometheus.
+/// The URL path of the Prometheus alerting rules file.
 pub(crate) const RULES_PATH: &str = "/rules";
-/// Where the dashboard is, as Grafana imports it.
+/// The URL path of the dashboard, in Grafana's import format.
 pub(crate) const DASHBOARD_PATH: &str = "/dashboards";
 
-/// The pages with both.
+/// Returns the routes for the alerting rules and the dashboard.
 pub(crate) fn router() -> Router {
     let rules =
         || async { ([(CONTENT_TYPE, "application/yaml")], rules::as_yaml()).into_response() };
@@ -35,7 +35,7 @@ mod tests {
 
     use super::*;
 
-    /// Each name that begins as ours do, without what a histogram adds.
+    /// Extracts all names that start with `quorate_`, without histogram suffixes.
     fn named(text: &str) -> BTreeSet<String> {
         let starts = text.match_indices("quorate_").map(|(at, _)| &text[at..]);
         let is_of_name = |c: char| c.is_ascii_lowercase() || c == '_';
@@ -86,7 +86,7 @@ mod tests {
                 counted.extend(names.map(str::to_owned));
             }
         }
-        // Crates, as filters of the log name them, and the name that `top` looks for.
+        // Names with this prefix are not metrics: log filters use them to refer to the crate.
         counted.retain(|name| !name.starts_with("quorate_raft"));
         let unknown: Vec<_> = counted.difference(&described()).cloned().collect();
         assert!(

@@ -1,8 +1,8 @@
-//! Alerts for Prometheus: what somebody must look at, and what to do.
+//! Prometheus alerting rules, each with a summary and a suggested action.
 
 use std::fmt::Write;
 
-/// How urgent an alert is, as most set-ups route them.
+/// An alert's `severity` label, with the values that most setups route by.
 #[derive(Clone, Copy, Debug)]
 enum Severity {
     Critical,
@@ -11,9 +11,9 @@ enum Severity {
 
 struct Alert {
     name: &'static str,
-    /// True while something is wrong.
+    /// The PromQL expression that is true while the problem exists.
     when: &'static str,
-    /// Prometheus' duration.
+    /// How long the expression must hold before the alert fires, as a Prometheus duration.
     lasts: &'static str,
     severity: Severity,
     summary: &'static str,
@@ -112,12 +112,12 @@ const ALERTS: &[Alert] = &[
     },
 ];
 
-/// A text in YAML: JSON's strings are valid there.
+/// Quotes a string for YAML, in which JSON strings are valid.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// The rules as Prometheus reads them.
+/// Returns the rules in Prometheus's rule file format.
 pub(super) fn as_yaml() -> String {
     let mut yaml = "groups:\n  - name: quorate\n    rules:\n".to_owned();
     for alert in ALERTS {
