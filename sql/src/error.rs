@@ -1,4 +1,4 @@
-//! Why a statement failed. None of these has changed any data.
+//! SQL errors. A failed statement never changes data.
 
 use quorate_client::ClientError;
 use thiserror::Error;
@@ -6,36 +6,36 @@ use thiserror::Error;
 /// Why a statement failed.
 #[derive(Clone, Debug, Error)]
 pub enum SqlError {
-    /// The statement is wrong: its syntax, a setting, or what it computes.
+    /// The statement has a syntax error, an invalid setting, or an expression that fails to evaluate.
     #[error("{0}")]
     Invalid(String),
-    /// It names a table that is not there.
+    /// The statement refers to an unknown table.
     #[error("no such table: {0}")]
     NoTable(String),
-    /// It names a column that is not there.
+    /// The statement refers to an unknown column.
     #[error("no such column: {0}")]
     NoColumn(String),
-    /// It asks for something that is not offered.
+    /// The statement uses an unsupported feature.
     #[error("{what} is not supported")]
     Unsupported {
-        /// What was asked for.
+        /// The unsupported feature.
         what: String,
-        /// What to do instead.
+        /// A suggested alternative.
         hint: &'static str,
     },
-    /// It needs more memory than all queries of this process may take together.
+    /// The query exceeded the memory limit that all queries of this process share.
     #[error("the query needs more memory than it may take")]
     Memory,
-    /// This machine failed it: no room for temporary files, for instance.
+    /// A local failure, such as no disk space for temporary files.
     #[error("{0}")]
     Local(String),
-    /// What the replicas have summed cannot stand for the rows. The query is then run on those.
+    /// The replicas' partial aggregates cannot replace the rows. The query is then rerun on the rows.
     #[error("the query needs the rows themselves")]
     NeedsRows,
-    /// Its caller ended it.
+    /// The caller cancelled the query.
     #[error("the query was cancelled")]
     Cancelled,
-    /// The cluster refused a read, or did not answer.
+    /// The cluster rejected a read or did not respond.
     #[error(transparent)]
     Client(#[from] ClientError),
 }
@@ -46,7 +46,7 @@ impl SqlError {
         Self::Unsupported { what, hint }
     }
 
-    /// What to do about it, if there is something to say.
+    /// A suggestion for fixing the error, if there is one.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
             Self::NoTable(_) => Some(
@@ -72,7 +72,7 @@ impl From<rusqlite::Error> for SqlError {
         };
         let code = error.sqlite_error_code();
         let text = match error {
-            // Its own text repeats the statement as it was rewritten.
+            // Use only the message: the full error text quotes the rewritten statement.
             rusqlite::Error::SqlInputError { msg, .. } => msg,
             other => other.to_string(),
         };

@@ -1,4 +1,5 @@
-//! Functions that SQLite lacks, and that `text::dialect` writes for Postgres' operators and casts.
+//! SQL functions that SQLite lacks, including those that `text::dialect` emits for Postgres operators and
+//! casts.
 
 use regex_lite::Regex;
 use rusqlite::functions::{Context, FunctionFlags};
@@ -7,7 +8,7 @@ use rusqlite::{Connection, Error};
 
 use crate::value::{Cell, parse_boolean, parse_bytea};
 
-/// Functions of their arguments alone.
+/// Flags for functions whose result depends only on their arguments.
 pub(crate) const PURE: FunctionFlags = FunctionFlags::SQLITE_UTF8
     .union(FunctionFlags::SQLITE_DETERMINISTIC)
     .union(FunctionFlags::SQLITE_INNOCUOUS);
@@ -36,7 +37,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
     database.create_scalar_function("split_part", 3, PURE, split_part)
 }
 
-/// The nth part of a text, from 1, or from the end if negative; empty where there are fewer.
+/// The nth part of a string, counting from 1, or from the end if negative. Empty if there are too few parts.
 fn split_part(call: &mut Context<'_>) -> rusqlite::Result<Value> {
     let (Some(whole), Some(separator), Some(number)) =
         (text(call, 0), text(call, 1), call.get::<Option<i64>>(2)?)
@@ -50,7 +51,7 @@ fn split_part(call: &mut Context<'_>) -> rusqlite::Result<Value> {
     Ok(Value::Text(String::from_utf8_lossy(part).into_owned()))
 }
 
-/// `LIKE` that takes capital and small letters of ASCII for the same.
+/// `LIKE`, but case-insensitive for ASCII letters.
 fn ilike(call: &mut Context<'_>) -> rusqlite::Result<Option<bool>> {
     matches(call, |pattern| {
         let parts = pattern.chars().map(|c| match c {
@@ -62,7 +63,7 @@ fn ilike(call: &mut Context<'_>) -> rusqlite::Result<Option<bool>> {
     })
 }
 
-/// Whether the second argument matches the regular expression that is made of the first.
+/// Whether the second argument matches the regular expression that `expression` builds from the first.
 fn matches(
     call: &mut Context<'_>,
     expression: fn(&str) -> String,

@@ -1,9 +1,9 @@
-//! SQL over keyspaces. SQLite plans and runs a query in the process that asks, and reads each
-//! keyspace through a virtual table, as any client does. So a query cannot take a node's memory, and
-//! may read what its user may read.
+//! SQL over keyspaces. SQLite plans and runs a query in the client's process and reads each keyspace through
+//! a virtual table, using the ordinary client API. A query therefore cannot exhaust a node's memory, and it
+//! has the read permissions of its user.
 //!
-//! [`Session`] runs [`Statement`]s, and [`postgres`] serves sessions to Postgres' clients. Nothing
-//! here writes to a cluster.
+//! [`Session`] runs [`Statement`]s, and [`postgres`] serves sessions to Postgres clients. This crate never
+//! writes to a cluster.
 
 mod catalog;
 mod error;

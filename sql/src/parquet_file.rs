@@ -1,4 +1,4 @@
-//! A result as a Parquet file, made as its rows come.
+//! Streams a query result into a Parquet file.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use parquet::schema::types::Type;
 use crate::error::SqlError;
 use crate::value::{Cell, Column, Kind, Row};
 
-/// Rows are held until they take so many bytes, and are one row group then.
+/// Rows are buffered until they reach this size, and are then written as one row group.
 const GROUP_MAX_BYTES: usize = 32 << 20;
 
-/// Turns rows into the bytes of a file: all columns optional, compressed by Snappy.
+/// Encodes rows as a Parquet file. All columns are optional and compressed with Snappy.
 pub struct ParquetFile {
     writer: SerializedFileWriter<Vec<u8>>,
     columns: Vec<Column>,
@@ -30,11 +30,11 @@ impl From<ParquetError> for SqlError {
 }
 
 impl ParquetFile {
-    /// Begins a file whose columns have different names.
+    /// Starts a file. Column names must be distinct.
     ///
     /// # Errors
     ///
-    /// Parquet has no such columns.
+    /// The Parquet writer rejects the schema.
     pub fn new(columns: Vec<Column>) -> Result<ParquetFile, SqlError> {
         let fields = columns.iter().map(field).collect::<Result<_, _>>()?;
         let schema = Type::group_type_builder("result").with_fields(fields);
@@ -48,11 +48,11 @@ impl ParquetFile {
         })
     }
 
-    /// Takes rows, and returns the next bytes of the file, mostly none.
+    /// Buffers rows and returns the next bytes of the file, which are empty until a row group is full.
     ///
     /// # Errors
     ///
-    /// A cell is not of its column's type.
+    /// A cell does not match its column's type.
     pub fn add(&mut self, rows: Vec<Row>) -> Result<Vec<u8>, SqlError> {
         for (cell, column) in rows.iter().flat_map(|row| row.iter().zip(&self.columns)) {
             self.bytes += cell.size();
@@ -71,11 +71,11 @@ impl ParquetFile {
         Ok(std::mem::take(self.writer.inner_mut()))
     }
 
-    /// The last bytes. Without them no reader takes the file.
+    /// Returns the remaining bytes, including the footer, without which the file is unreadable.
     ///
     /// # Errors
     ///
-    /// As [`ParquetFile::new`].
+    /// The Parquet writer fails.
     pub fn finish(mut self) -> Result<Vec<u8>, SqlError> {
         if !self.rows.is_empty() {
             self.write_group()?;

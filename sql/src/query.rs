@@ -1,5 +1,5 @@
-//! One query, on a thread and in a SQLite database of its own, which has no file and no tables but
-//! ours. So a result that nobody reads holds up no other query of its session.
+//! Runs one query on its own thread, in its own in-memory SQLite database that contains only this crate's
+//! tables. An unread result therefore does not block other queries of the session.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,49 +18,49 @@ use crate::{catalog, functions};
 
 const BATCH_MAX_ROWS: usize = 1000;
 const BATCH_MAX_BYTES: usize = 1 << 20;
-/// SQLite looks whether the query was cancelled after so many of its steps.
+/// Number of SQLite VM steps between checks for cancellation.
 const CANCEL_STEPS: i32 = 10_000;
-/// Deep expressions are planned by recursion.
+/// Stack size of a query thread. SQLite plans nested expressions recursively.
 const STACK_BYTES: usize = 16 << 20;
-/// Sorts and temporary tables go to disk beyond 16 MiB each. `LIKE` tells letters' cases apart, so
-/// that its prefix is a span of keys.
+/// Sorts and temporary tables spill to disk above 16 MiB each. `LIKE` is case-sensitive, so that a pattern's
+/// prefix maps to a span of keys.
 const PRAGMAS: &str =
     "PRAGMA temp_store = FILE; PRAGMA cache_size = -16384; PRAGMA case_sensitive_like = ON";
-/// Stands before the number of our plan in a line of SQLite's.
+/// Precedes the plan number in a line of SQLite's `EXPLAIN QUERY PLAN` output.
 const PLAN_MARK: &str = " VIRTUAL TABLE INDEX ";
 
-/// What is wanted of a query.
+/// The output to produce for a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Rows,
-    /// Its columns, without running it.
+    /// Only the columns, without running the query.
     Columns,
     Plan,
 }
 
-/// A query, and what it needs of its session.
+/// A query and the session state that it needs.
 #[derive(Clone)]
 pub(crate) struct Query {
     pub(crate) statement: Statement,
     pub(crate) parameters: Vec<Cell>,
-    /// Each from its name on.
+    /// The session's view definitions, each starting at the view's name.
     pub(crate) views: Vec<Statement>,
     pub(crate) wanted: Wanted,
 }
 
-/// Bounds what SQLite takes for all queries of this process together, in bytes. A query that needs
-/// more ends with [`SqlError::Memory`]. The bound can be lowered later, not raised.
+/// Limits SQLite's total memory for all queries of this process, in bytes. A query that needs more fails with
+/// [`SqlError::Memory`]. The limit can later be lowered, but not raised.
 ///
 /// # Errors
 ///
-/// There is no memory even for this.
+/// There is not enough memory to set the limit.
 pub fn limit_memory(bytes: u64) -> Result<(), SqlError> {
     let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
     Ok(Connection::open_in_memory()?.pragma_update(None, "hard_heap_limit", bytes)?)
 }
 
 impl Query {
-    /// Starts it, and waits for its first rows.
+    /// Starts the query and waits for its first rows.
     pub(crate) async fn start(self, reader: Reader) -> Result<Rows, SqlError> {
         let (sender, parts) = mpsc::channel(1);
         let reader = Arc::new(reader);
@@ -76,7 +76,7 @@ impl Query {
                     .map_err(|_| SqlError::Cancelled)
             };
             let end = self.run(&reader, &send).map(|()| Part::End);
-            // Nobody may be left to take it.
+            // The receiver may already have been dropped.
             let _ = sender.blocking_send(end.map_err(|error| reader.failure().unwrap_or(error)));
         };
         let thread = std::thread::Builder::new().name("query".to_owned());
@@ -128,7 +128,7 @@ impl Query {
             return send(Part::Batch(lines.collect()));
         }
         if let Some((_, finish)) = &mut over_groups {
-            // All groups are read before the first row is given out.
+            // All groups are read before the first row is sent, so falling back to rows is safe.
             let sent = send_rows(finish, &expected, send);
             match sent.map_err(|error| reader.failure().unwrap_or(error)) {
                 Err(SqlError::NeedsRows) => reader.forget_reads(),
@@ -139,7 +139,7 @@ impl Query {
         send_rows(&mut prepared, &expected, send)
     }
 
-    /// The same query over what the replicas have aggregated, if it can be run so.
+    /// Prepares the query over the replicas' partial aggregates, if it supports aggregate pushdown.
     fn over_groups<'a>(
         &self,
         database: &'a Connection,
@@ -166,7 +166,7 @@ impl Query {
 
     fn open(&self, reader: &Arc<Reader>) -> Result<Connection, SqlError> {
         let mut database = Connection::open_in_memory()?;
-        // Else a column that is not there, in double quotes, is taken for text.
+        // Otherwise SQLite treats an unknown column name in double quotes as a string literal.
         database.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
         database.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, false)?;
         database.execute_batch(PRAGMAS)?;
@@ -182,7 +182,7 @@ impl Query {
         Ok(database)
     }
 
-    /// The name of each column, and its type where the table or the text says it.
+    /// The name of each column, and its type if the table or the statement's text determines it.
     fn expected(&self, prepared: &rusqlite::Statement<'_>) -> Vec<(String, Option<Kind>)> {
         let mut items = self.statement.items();
         if items.len() != prepared.column_count() {
@@ -245,7 +245,7 @@ fn next_batch(rows: &mut rusqlite::Rows<'_>, width: usize) -> Result<Vec<Row>, S
     Ok(batch)
 }
 
-/// SQLite's plan as lines for people, and the plans of ours that it has taken.
+/// Returns SQLite's query plan as readable lines, and the virtual table plans that it chose.
 fn explain(
     database: &Connection,
     sql: &str,

@@ -1,11 +1,11 @@
-//! All reads of one query, and what makes them one snapshot.
+//! Performs all reads of one query and pins them to one snapshot.
 //!
-//! A query with one scan takes the revision of its first page. One with more first asks each keyspace
-//! for its revision, over all keys that it may come to read: a later scan must not miss what was
-//! acknowledged before the query began. Where all answers are linearizable, the last request
-//! chooses one snapshot for all keyspaces. Everything after that is read at the revision that was chosen.
+//! A query with one scan uses the revision of its first page. A query with several scans first asks each
+//! keyspace for its revision, covering all keys that it might read, because a later scan must not miss writes
+//! acknowledged before the query began. If all responses are linearizable, the last request chooses one
+//! snapshot for all keyspaces. All further reads use the chosen revision.
 //!
-//! Calls here block: they are made by the query's own thread.
+//! These calls block: they run on the query's own thread.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -27,11 +27,11 @@ use crate::error::SqlError;
 use crate::receipt::{KeyspaceRead, QueryReceipt};
 use crate::table::{Plan, Schema, Schemas, Span};
 
-/// Rows of a scan's first page: `LIMIT` often wants no more. Further pages grow eightfold.
+/// Rows in a scan's first page, often enough for a `LIMIT`. Later pages grow eightfold.
 const PAGE_FIRST_ROWS: u32 = 128;
-/// A node reads a page without a break, and requests behind it wait.
+/// Rows in a full page. A node reads a page without yielding, so queued requests wait for it.
 const PAGE_FULL_ROWS: u32 = 1_000;
-/// Rows that one query keeps in memory for its joins, bytes.
+/// Maximum size of the rows that one query caches in memory for its joins.
 const KEPT_MAX_BYTES: usize = 64 << 20;
 
 /// Reads for one query.
@@ -40,7 +40,7 @@ pub(crate) struct Reader {
     client: Client,
     keyspaces: Vec<v1::Keyspace>,
     schemas: Arc<Schemas>,
-    /// What the query asks for.
+    /// The read options that the query requested.
     read: ReadOptions,
     cancelled: AtomicBool,
     state: Mutex<State>,
@@ -48,23 +48,23 @@ pub(crate) struct Reader {
 
 #[derive(Default)]
 struct State {
-    /// All that SQLite was offered; it names them by their place here.
+    /// All plans offered to SQLite, which refers to them by their index in this list.
     plans: Vec<Arc<Plan>>,
     receipt: QueryReceipt,
     kept_bytes: usize,
-    /// Why a table failed. SQLite passes on only text.
+    /// The error that a virtual table failed with. SQLite propagates only its text.
     failure: Option<SqlError>,
 }
 
-/// The pages of one scan. From the second on, the next is fetched while one is used.
+/// The pages of one scan. From the second page on, the next page is prefetched.
 pub(crate) struct Pages {
     keyspace: String,
-    /// What is still to be asked for; none: nothing.
+    /// The keys still to request, or `None` once the scan is complete.
     span: Option<Span>,
     reverse: bool,
     keys_only: bool,
     rows: u32,
-    /// Of a read by an index. Its pages follow each other by tokens, so all are asked for as the first one.
+    /// Set for an index scan. It pages by token, so every request repeats the first request's options.
     query: Option<QueryOptions>,
     /// Keys of other keyspaces that the snapshot of the first page must cover.
     snapshot_with: Vec<v1::KeyspaceInterval>,
@@ -72,7 +72,7 @@ pub(crate) struct Pages {
 }
 
 impl Reader {
-    /// Must be called within a runtime, which then makes the requests.
+    /// Must be called within a Tokio runtime, which then runs the requests.
     pub(crate) async fn open(
         client: Client,
         read: ReadOptions,
@@ -103,8 +103,8 @@ impl Reader {
         options.is_some_and(|options| options.mode != "eventual" && options.history_ms != Some(0))
     }
 
-    /// Whether the replicas of a keyspace read indexes and aggregate for this query. A level of the log has
-    /// them read at a revision, for which they need a history.
+    /// Whether the keyspace's replicas can serve index scans and aggregates. At a log-backed level they read
+    /// at a revision, which requires MVCC history.
     pub(crate) fn serves_queries(&self, name: &str) -> bool {
         let options = self.keyspace(name).options.as_ref();
         options.is_some_and(|options| options.mode == "eventual" || options.history_ms != Some(0))
@@ -125,7 +125,7 @@ impl Reader {
         self.cancelled.load(Ordering::Relaxed)
     }
 
-    /// Keeps an error for [`Reader::failure`], and gives what SQLite takes.
+    /// Stores an error for [`Reader::failure`] and converts it for SQLite.
     pub(crate) fn fail(&self, error: SqlError) -> rusqlite::Error {
         let text = error.to_string();
         self.state.lock().failure = Some(error);
@@ -136,40 +136,40 @@ impl Reader {
         self.state.lock().failure.is_some()
     }
 
-    /// Why a table has failed, if one has.
+    /// Takes the error that a virtual table failed with, if any.
     pub(crate) fn failure(&self) -> Option<SqlError> {
         self.state.lock().failure.take()
     }
 
-    /// Gives a plan its number.
+    /// Registers a plan and returns its number.
     pub(crate) fn offer(&self, plan: Plan) -> c_int {
         let plans = &mut self.state.lock().plans;
         plans.push(Arc::new(plan));
         c_int::try_from(plans.len() - 1).expect("SQLite bounds its search for a plan")
     }
 
-    /// The plan with a number that [`Reader::offer`] has given.
+    /// Looks up a plan by the number that [`Reader::offer`] returned.
     pub(crate) fn plan(&self, number: c_int) -> Option<Arc<Plan>> {
         let place = usize::try_from(number).ok()?;
         self.state.lock().plans.get(place).cloned()
     }
 
-    /// Bytes that can still be kept in memory.
+    /// The remaining budget for cached rows, in bytes.
     pub(crate) fn room(&self) -> usize {
         KEPT_MAX_BYTES - self.state.lock().kept_bytes
     }
 
-    /// Takes so many bytes of [`Reader::room`].
+    /// Deducts `bytes` from [`Reader::room`].
     pub(crate) fn keep(&self, bytes: usize) {
         self.state.lock().kept_bytes += bytes;
     }
 
-    /// What was delivered so far.
+    /// The receipt for the reads so far.
     pub(crate) fn receipt(&self) -> QueryReceipt {
         self.state.lock().receipt.clone()
     }
 
-    /// Chooses the snapshot of a query that will read by these plans, unless its first page can.
+    /// Chooses the snapshot for a query with these plans, unless its first page can determine it.
     pub(crate) fn choose_snapshot(&self, plans: &[Arc<Plan>]) -> Result<(), SqlError> {
         if self.read.at.is_some() || matches!(plans, [plan] if plan.is_fixed()) {
             return Ok(());
@@ -210,7 +210,7 @@ impl Reader {
         last.ask(self)?;
         last.wait(self)?;
         let reads = &mut self.state.lock().receipt.reads;
-        // This is the last one, unless the cluster is too old to know `snapshot_with`.
+        // The newest revision is the last probe's, unless the cluster predates `snapshot_with`.
         let newest = reads.iter().filter_map(|read| read.revision).max();
         let common = newest.filter(|_| reads.iter().all(is_linearizable));
         for read in reads {
@@ -228,7 +228,7 @@ impl Reader {
         keys_only: bool,
     ) -> Pages {
         let options = self.keyspace(keyspace).options.as_ref();
-        // Without history the levels of the log serve what fits into one page, and no part of it.
+        // Without history, log-backed levels serve a scan only if all of it fits in one page.
         let needs_one = options.is_some_and(|it| it.mode != "eventual" && it.history_ms == Some(0));
         Pages {
             keyspace: keyspace.to_owned(),
@@ -246,7 +246,7 @@ impl Reader {
         }
     }
 
-    /// How a keyspace is read: as the query asks at first, then as the first answer has fixed it.
+    /// Read options for a keyspace: initially the query's, then pinned by the first response.
     fn options(&self, keyspace: &str) -> ReadOptions {
         let receipt = &self.state.lock().receipt;
         let mut options = self.read.clone();
@@ -255,7 +255,7 @@ impl Reader {
             if first.revision.is_none() {
                 options.ladder = first.level.map(Ladder::from).or(options.ladder);
             } else if let Some(ladder) = &mut options.ladder {
-                // Any level of the log shows the same at one revision; the eventual store has none.
+                // At a fixed revision all log-backed levels agree. The eventual store has no revisions.
                 ladder
                     .0
                     .retain(|rung| !matches!(rung.level, Level::Eventual { .. }));
@@ -264,7 +264,7 @@ impl Reader {
         options
     }
 
-    /// How a span of a keyspace is read; none: no key can lie in it.
+    /// Scan options for a span of a keyspace, or `None` if the span cannot contain a key.
     pub(crate) fn scan_options(&self, keyspace: &str, span: &Span) -> Option<ScanOptions> {
         let options = self.keyspace(keyspace).options.as_ref();
         let key_max_bytes = options.and_then(|options| options.key_max_bytes);
@@ -277,7 +277,7 @@ impl Reader {
         })
     }
 
-    /// The next page of an aggregate. `next` then asks for the one after it, if there is one.
+    /// Fetches a page of an aggregate and sets `next` to the request for the following page, if any.
     pub(crate) fn groups(
         &self,
         keyspace: &str,
@@ -289,7 +289,7 @@ impl Reader {
         let client = self.client.keyspace(keyspace)?;
         let page = self.runtime.block_on(client.aggregate(options.clone()));
         let page = page.map_err(|error| match (&error, error.reason()) {
-            // A term is too long to travel, or the cluster is of an older version.
+            // A term is too long to send, or the cluster runs an older version.
             (_, Some(Reason::FieldInvalid)) => SqlError::NeedsRows,
             (ClientError::Server(error), _) if error.code == Code::Unimplemented => {
                 SqlError::NeedsRows
@@ -303,7 +303,7 @@ impl Reader {
         Ok(page.groups)
     }
 
-    /// Begins anew, before any row was given out.
+    /// Discards the recorded reads so that the query can restart. No row may have been sent yet.
     pub(crate) fn forget_reads(&self) {
         self.state.lock().receipt = QueryReceipt::default();
     }
@@ -312,7 +312,7 @@ impl Reader {
         let receipt = &mut self.state.lock().receipt;
         if !receipt.reads.iter().any(|read| read.keyspace == keyspace) {
             let is_eventual = matches!(told.level, Some(Level::Eventual { .. }));
-            // Revision 0, of ranges that were never written to, would ask for the newest.
+            // Ranges that were never written report revision 0, which in a request means "latest".
             let revision = at.max(Revision(1));
             let revision = (self.keeps_history(keyspace) && !is_eventual).then_some(revision);
             receipt
@@ -330,13 +330,13 @@ impl Reader {
 }
 
 impl Pages {
-    /// Has them read by an index, in the order of its terms.
+    /// Reads the pages through an index, in term order.
     pub(crate) fn by_index(&mut self, mut query: QueryOptions) {
         query.first_values = true;
         self.query = Some(query);
     }
 
-    /// The next rows; none: that was all.
+    /// Returns the next rows, or an empty list at the end of the scan.
     pub(crate) fn next(&mut self, reader: &Reader) -> Result<Vec<Entry>, SqlError> {
         loop {
             self.ask(reader)?;
@@ -390,7 +390,7 @@ impl Pages {
         };
         let page = match reader.runtime.block_on(coming) {
             Ok(page) if !reader.is_cancelled() => page?,
-            // A task ends early only with its runtime.
+            // The task ends early only if its runtime shuts down.
             Ok(_) | Err(_) => return Err(SqlError::Cancelled),
         };
         let with_siblings = page.entries.iter().filter(|entry| entry.siblings > 0);

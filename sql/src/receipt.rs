@@ -1,4 +1,4 @@
-//! What a query was really delivered: one snapshot, or what else it was.
+//! Query receipts: the consistency that a query actually got, and whether it read a single snapshot.
 
 use std::fmt::{self, Display};
 use std::time::Duration;
@@ -6,38 +6,38 @@ use std::time::Duration;
 use quorate_client::Receipt;
 use quorate_types::{Level, Revision};
 
-/// What was delivered to one query.
+/// How the reads of one query were served.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueryReceipt {
     /// One for each keyspace that was read.
     pub reads: Vec<KeyspaceRead>,
 }
 
-/// What was delivered of one keyspace.
+/// How the reads of one keyspace were served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceRead {
-    /// Its name.
+    /// The keyspace's name.
     pub keyspace: String,
-    /// The level that was met; none if this version does not know it.
+    /// The consistency level that was served, or `None` if this version does not recognize it.
     pub level: Option<Level>,
-    /// That level's place in the ladder, from 0.
+    /// That level's zero-based position in the ladder.
     pub rung: u32,
-    /// The snapshot that all its rows are of; none: each page showed what there was when it was read.
+    /// The snapshot of all rows, or `None` if each page reflects the state at the time it was read.
     pub revision: Option<Revision>,
-    /// Upper bound on the age of that snapshot when it was chosen; none: no bound is known.
+    /// Upper bound on the snapshot's age when it was chosen, if known.
     pub staleness: Option<Duration>,
-    /// Values exist that the log has not committed.
+    /// Whether there are values that the log has not committed yet.
     pub tentative: bool,
-    /// Rows that came from the cluster, before the query's conditions; of an aggregate its groups.
+    /// Rows received from the cluster, before the query's filters. For an aggregate, the number of groups.
     pub rows: u64,
-    /// Those of them with concurrent values, of which a row shows the first.
+    /// How many of those rows have concurrent values. A row shows only the first value.
     pub rows_with_siblings: u64,
-    /// Requests to the cluster.
+    /// Number of requests sent to the cluster.
     pub requests: u64,
 }
 
 impl QueryReceipt {
-    /// The revision, if all that the query has read is one snapshot.
+    /// The revision, if all reads of the query used the same snapshot.
     pub fn revision(&self) -> Option<Revision> {
         let first = self.reads.first()?.revision?;
         let is_common = self.reads.iter().all(|read| read.revision == Some(first));
@@ -60,7 +60,7 @@ impl KeyspaceRead {
         }
     }
 
-    /// Counts the answer to one request: its rows, and those with siblings.
+    /// Records one response: its number of rows, and how many of them have siblings.
     pub(crate) fn count(&mut self, receipt: &Receipt, (rows, with_siblings): (u64, u64)) {
         self.rows_with_siblings += with_siblings;
         self.rows += rows;
@@ -69,7 +69,7 @@ impl KeyspaceRead {
     }
 }
 
-/// One line, for people.
+/// A human-readable summary on one line.
 impl Display for QueryReceipt {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let common = self.revision();

@@ -1,4 +1,4 @@
-//! A result as it comes from a query's thread: batch by batch, as fast as it is taken.
+//! Streams a result from the query's thread in batches, with backpressure.
 
 use std::sync::Arc;
 
@@ -9,14 +9,15 @@ use crate::reader::Reader;
 use crate::receipt::QueryReceipt;
 use crate::value::{Column, Kind, Row};
 
-/// What a query's thread sends: the columns, batches of rows, and the end; or an error at any point.
+/// A message from the query's thread: the columns, batches of rows, then the end. An error can arrive at any
+/// point instead.
 pub(crate) enum Part {
     Columns(Vec<Column>),
     Batch(Vec<Row>),
     End,
 }
 
-/// The rows of a result. Dropping them ends the query.
+/// The rows of a result. Dropping this cancels the query.
 pub struct Rows {
     columns: Vec<Column>,
     source: Source,
@@ -27,7 +28,7 @@ enum Source {
     Query(Running),
 }
 
-/// A query's thread, as its caller sees it.
+/// The caller's handle to a query's thread.
 pub(crate) struct Running {
     pub(crate) parts: mpsc::Receiver<Result<Part, SqlError>>,
     pub(crate) reader: Arc<Reader>,
@@ -39,7 +40,7 @@ impl Running {
         if self.has_ended {
             return Ok(Part::End);
         }
-        // A result that is cut short must not look complete.
+        // A truncated result must not look complete.
         let broken = || SqlError::Invalid("the query has ended before its last row".to_owned());
         let part = self.parts.recv().await.ok_or_else(broken)??;
         self.has_ended = matches!(part, Part::End);
@@ -63,7 +64,7 @@ impl Rows {
         Ok(Rows { columns, source })
     }
 
-    /// Rows that need no query.
+    /// A result whose rows are already known, so that no query runs.
     pub(crate) fn known(columns: &[(&str, Kind)], rows: Vec<Row>) -> Rows {
         let column = |&(name, kind): &(&str, Kind)| Column {
             name: name.to_owned(),
@@ -75,16 +76,16 @@ impl Rows {
         }
     }
 
-    /// The columns, with types that hold the first batch.
+    /// The columns, with types that fit all cells of the first batch.
     pub fn columns(&self) -> &[Column] {
         &self.columns
     }
 
-    /// The next rows, at most 1,000 and about 1 MiB; none: that was all. Safe to cancel.
+    /// Returns the next batch (at most 1,000 rows and about 1 MiB), or `None` at the end. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// The query has failed, and the rows so far are not its whole result.
+    /// The query failed. The rows returned so far are an incomplete result.
     pub async fn next(&mut self) -> Result<Option<Vec<Row>>, SqlError> {
         Ok(match &mut self.source {
             Source::Known(rows) => Some(std::mem::take(rows)).filter(|rows| !rows.is_empty()),
@@ -95,7 +96,7 @@ impl Rows {
         })
     }
 
-    /// What was delivered: complete after the last row. None where no query ran.
+    /// The query's receipt, which is complete after the last row. `None` if no query ran.
     pub fn receipt(&self) -> Option<QueryReceipt> {
         match &self.source {
             Source::Known(_) => None,

@@ -1,4 +1,4 @@
-//! A session: its settings and views, the columns that it has found, and which part serves a statement.
+//! A SQL session: holds settings, views and cached table schemas, and dispatches statements.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::table::Schemas;
 use crate::text::{Command, Statement, quote_name};
 use crate::value::{Cell, Column, Kind, Row};
 
-/// Most views of one session.
+/// Maximum number of views per session.
 const VIEWS_MAX: usize = 256;
 const RECEIPT_COLUMNS: [(&str, Kind); 7] = [
     ("keyspace", Kind::Text),
@@ -26,23 +26,23 @@ const RECEIPT_COLUMNS: [(&str, Kind); 7] = [
     ("requests", Kind::Integer),
 ];
 
-/// Runs statements, one after the other. Each query has a snapshot of its own.
+/// Runs statements sequentially. Each query uses its own snapshot.
 #[derive(Clone)]
 pub struct Session {
     client: Client,
     settings: Settings,
-    /// By name, each from its name on.
+    /// Each view's name and its definition, starting at that name.
     views: Vec<(String, Statement)>,
     schemas: Arc<Schemas>,
-    /// Of the last query that has ended.
+    /// The receipt of the last finished query.
     receipt: QueryReceipt,
 }
 
-/// What a statement has come to.
+/// The outcome of a statement.
 pub enum Outcome {
-    /// It has a result.
+    /// The statement returned rows.
     Rows(Rows),
-    /// It is done; the word that Postgres answers with.
+    /// The statement completed without rows. Contains the Postgres command tag.
     Done(&'static str),
 }
 
@@ -58,18 +58,18 @@ impl Session {
         }
     }
 
-    /// Sets `level` or `at` as `SET` does, and makes that what `RESET` goes back to.
+    /// Sets `level` or `at` as `SET` does, and makes the value the default that `RESET` restores.
     ///
     /// # Errors
     ///
-    /// There is no such setting, or it cannot have that value.
+    /// The setting is unknown or the value is invalid.
     pub fn set_default(&mut self, name: &str, value: &str) -> Result<(), SqlError> {
         self.settings.set(name, Some(value))?;
         self.settings.keep();
         Ok(())
     }
 
-    /// Another session with the same settings, which finds the columns of tables anew.
+    /// Copies the session, with an empty schema cache.
     pub(crate) fn fork(&self) -> Self {
         Self {
             schemas: Arc::default(),
@@ -77,15 +77,15 @@ impl Session {
         }
     }
 
-    /// Keeps what a result was delivered for `SHOW receipt`, once its rows are read.
+    /// Stores a result's receipt for `SHOW receipt`. Call this after reading its rows.
     pub fn finish(&mut self, rows: &Rows) {
         if let Some(receipt) = rows.receipt().filter(|receipt| !receipt.reads.is_empty()) {
             self.receipt = receipt;
         }
     }
 
-    /// Runs a statement, until it has its first rows. `parameters` are `$1`, `$2` and so on. Dropping
-    /// the future ends a query.
+    /// Runs a statement until its first rows are available. `parameters` are `$1`, `$2` and so on. Dropping
+    /// the future cancels the query.
     ///
     /// # Errors
     ///
@@ -133,7 +133,7 @@ impl Session {
         }))
     }
 
-    /// The result of a statement; none, and nothing is done, if it is one without a result.
+    /// Runs a statement that returns rows. For any other statement, does nothing and returns `None`.
     pub(crate) async fn rows(
         &self,
         statement: &Statement,
@@ -189,7 +189,7 @@ impl Session {
         };
         let had_schemas = !self.schemas.is_empty();
         match start(query.clone()).await {
-            // The field may be newer than what this session knows of the table.
+            // The field may have been added after this session cached the table's schema.
             Err(SqlError::NoColumn(_)) if had_schemas => {
                 self.schemas.forget();
                 start(query).await
@@ -203,7 +203,7 @@ impl Session {
         self.query(&all, &[], Wanted::Columns).await
     }
 
-    /// A view replaces one of the same name, if it can be read.
+    /// Creates a view, replacing any with the same name. Fails if the view cannot be queried.
     async fn create_view(&mut self, name: String, view: Statement) -> Result<(), SqlError> {
         let mut with = self.clone();
         with.views.retain(|other| other.0 != name);

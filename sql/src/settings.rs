@@ -1,5 +1,5 @@
-//! What `SET` changes and `SHOW` shows: a session's level and moment, and the settings that
-//! Postgres' clients send and ask for.
+//! The settings of `SET` and `SHOW`: a session's consistency level and read time, and the settings that
+//! Postgres clients send and query.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use quorate_types::{Ladder, Level, Revision};
 use crate::error::SqlError;
 use crate::text::one_snapshot;
 
-/// Makes a revision of a time as people write it. It is the caller's, who has the clock.
+/// Parses a human-readable time into a revision. The caller supplies it, because this crate has no clock.
 pub type MomentParser = fn(&str) -> Result<Revision, String>;
 
-/// The release of Postgres whose catalog we imitate. Clients choose their queries by it.
+/// The Postgres version whose catalog is emulated. Clients choose their queries based on it.
 pub(crate) const SERVER_VERSION: &str = "15.0";
-/// Settings that change nothing here, with their defaults.
+/// Settings that are accepted but have no effect, with their defaults.
 const WITHOUT_EFFECT: [(&str, &str); 9] = [
     ("application_name", ""),
     ("bytea_output", "hex"),
@@ -26,7 +26,7 @@ const WITHOUT_EFFECT: [(&str, &str); 9] = [
     ("search_path", "public"),
     ("timezone", "UTC"),
 ];
-/// Settings that can have no other value.
+/// Settings whose value is fixed.
 const FIXED: [(&str, &str); 12] = [
     ("client_encoding", "UTF8"),
     ("default_transaction_isolation", "read committed"),
@@ -46,7 +46,7 @@ const FIXED: [(&str, &str); 12] = [
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) read: ReadOptions,
-    /// What the session began with, and `RESET` goes back to.
+    /// The session's initial options, which `RESET` restores.
     first: ReadOptions,
     parse_moment: MomentParser,
     others: BTreeMap<String, String>,
@@ -62,7 +62,7 @@ impl Settings {
         }
     }
 
-    /// Makes the present level and moment those that `RESET` goes back to.
+    /// Makes the current level and read time the defaults that `RESET` restores.
     pub(crate) fn keep(&mut self) {
         self.first = self.read.clone();
     }
@@ -72,7 +72,7 @@ impl Settings {
         self.others.clear();
     }
 
-    /// No value: the default.
+    /// Changes a setting. `None` restores its default.
     pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SqlError> {
         let name = plain(name);
         match (name.as_str(), value) {
@@ -81,7 +81,7 @@ impl Settings {
             ("at", None) => self.read.at = self.first.at,
             ("at", Some(text)) => {
                 let wrong = |problem| SqlError::Invalid(format!("at `{text}`: {problem}"));
-                // Revision 0 would ask for the newest.
+                // Revision 0 would mean "latest".
                 let at = (self.parse_moment)(text).map_err(wrong)?;
                 self.read.at = Some(at.max(Revision(1)));
             }
@@ -117,7 +117,8 @@ impl Settings {
     }
 }
 
-/// Postgres' tools pass on only those settings of others that have a dot in their name.
+/// Normalizes a setting's name. The `quorate.` prefix is accepted because Postgres tools forward custom
+/// settings only if their name contains a dot.
 fn plain(name: &str) -> String {
     match name.to_ascii_lowercase().trim_start_matches("quorate.") {
         "transaction isolation level" => "transaction_isolation".to_owned(),

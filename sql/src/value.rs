@@ -1,4 +1,4 @@
-//! Cells, rows and columns of a result, and how a cell is written as text.
+//! Cells, rows and columns of a result, and the text format of cells.
 
 use std::fmt::{self, Display, Write};
 
@@ -13,11 +13,11 @@ pub type Row = Vec<Cell>;
 pub enum Cell {
     /// SQL's NULL.
     Null,
-    /// A whole number; in a column of [`Kind::Boolean`], 0 or 1.
+    /// An integer. In a column of [`Kind::Boolean`], 0 or 1.
     Integer(i64),
-    /// A number with a fraction.
+    /// A floating-point number.
     Real(f64),
-    /// Text.
+    /// Valid UTF-8 text.
     Text(String),
     /// A blob, or text that is not UTF-8.
     Bytes(Vec<u8>),
@@ -26,26 +26,26 @@ pub enum Cell {
 /// The type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// `true` and `false` of JSON, which are 1 and 0 in a query.
+    /// JSON `true` and `false`, which are 1 and 0 in a query.
     Boolean,
-    /// Whole numbers of 64 bits.
+    /// 64-bit integers.
     Integer,
-    /// Numbers of 64 bits with a fraction.
+    /// 64-bit floating-point numbers.
     Real,
-    /// Text; also a column of several types.
+    /// Text. Also used for columns of mixed types.
     Text,
-    /// Bytes.
+    /// Arbitrary binary data.
     Blob,
-    /// Objects and arrays of JSON, as text.
+    /// JSON objects and arrays, as text.
     Json,
 }
 
 /// One column of a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
-    /// Its name, or its expression.
+    /// The column's name, or the text of its expression.
     pub name: String,
-    /// Its type, as declared or as the first rows show it. A later cell may be of another one.
+    /// The declared type, or the type inferred from the first rows. Later cells may have another type.
     pub kind: Kind,
 }
 
@@ -59,7 +59,7 @@ impl Kind {
         Self::Json,
     ];
 
-    /// The type in a table's declaration. SQLite compares by it.
+    /// The type's name in a table declaration. It determines SQLite's type affinity in comparisons.
     pub(crate) const fn declaration(self) -> &'static str {
         match self {
             Self::Boolean => "BOOLEAN",
@@ -71,7 +71,7 @@ impl Kind {
         }
     }
 
-    /// Its name in Postgres.
+    /// The type's SQL name in Postgres.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Boolean => "boolean",
@@ -83,7 +83,7 @@ impl Kind {
         }
     }
 
-    /// Its type in Postgres' protocol and catalog.
+    /// The corresponding type in the Postgres protocol and catalog.
     pub(crate) fn postgres(self) -> Type {
         match self {
             Self::Boolean => Type::BOOL,
@@ -100,7 +100,7 @@ impl Kind {
         Self::ALL.into_iter().find(is_it)
     }
 
-    /// Whether a column of this type can show the cell without changing it.
+    /// Whether a column of this type can represent the cell without loss.
     pub fn holds(self, cell: &Cell) -> bool {
         match (self, cell) {
             (_, Cell::Null) | (Self::Text, _) => true,
@@ -116,7 +116,7 @@ impl Kind {
         }
     }
 
-    /// The expected type if it holds all cells, else the narrowest that does.
+    /// The expected type if it fits all cells, otherwise the narrowest type that does.
     pub(crate) fn of<'a>(
         expected: Option<Self>,
         cells: impl Iterator<Item = &'a Cell> + Clone,
@@ -131,7 +131,7 @@ impl Kind {
     }
 }
 
-/// Whether the number stays the same as an `f64`.
+/// Whether the integer is within ±2^53, where conversion to `f64` is always exact.
 pub(crate) fn is_exact_as_real(number: i64) -> bool {
     number.unsigned_abs() <= 1 << f64::MANTISSA_DIGITS
 }
@@ -147,7 +147,7 @@ impl Cell {
         }
     }
 
-    /// Bytes that it takes in memory.
+    /// The cell's size in memory, in bytes.
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -157,13 +157,13 @@ impl Cell {
             }
     }
 
-    /// The cell as it is written in a statement.
+    /// The cell as a SQL literal.
     pub(crate) fn literal(&self) -> String {
         match self {
             Self::Null => "NULL".to_owned(),
             Self::Real(number) if number.is_nan() => "NULL".to_owned(),
             Self::Real(number) if number.is_infinite() => format!("({}e999)", number.signum()),
-            // In parentheses, since a minus before a minus begins a comment.
+            // Parenthesized, because two adjacent minus signs would start a comment.
             Self::Integer(number) => format!("({number})"),
             Self::Real(number) => format!("({number:?})"),
             Self::Text(text) if text.contains('\0') => {
@@ -194,7 +194,7 @@ impl From<&str> for Cell {
     }
 }
 
-/// NULL is empty, and bytes are `\x` and two hexadecimal digits each.
+/// NULL is empty. Bytes are `\x` followed by two hexadecimal digits per byte.
 impl Display for Cell {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -223,7 +223,7 @@ impl Display for Hex<'_> {
     }
 }
 
-/// The bytes that Postgres writes as `\x00ff`; none if the text is not of that form.
+/// Parses the Postgres hex format, such as `\x00ff`. Returns `None` for any other text.
 pub(crate) fn parse_bytea(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     let pairs = text.strip_prefix("\\x")?.as_bytes().chunks(2);
@@ -231,7 +231,7 @@ pub(crate) fn parse_bytea(text: &str) -> Option<Vec<u8>> {
     bytes.collect()
 }
 
-/// The ways in which Postgres' clients write a truth value.
+/// Parses the boolean spellings that Postgres clients use.
 pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "t" | "true" | "y" | "yes" | "on" | "1" => Some(true),

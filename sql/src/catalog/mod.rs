@@ -1,5 +1,5 @@
-//! As much of Postgres' catalog as its clients need to list tables and columns. It is built only for
-//! a query that names it.
+//! The subset of the Postgres catalog that clients need to list tables and columns. It is built only for
+//! queries that refer to it.
 
 use std::collections::HashMap;
 
@@ -14,9 +14,9 @@ use crate::settings::SERVER_VERSION;
 use crate::text::{Statement, kind_of_type};
 use crate::value::Kind;
 
-/// Postgres numbers what users make from here on.
+/// The first OID that Postgres assigns to user-defined objects.
 const OID_FIRST: i64 = 16_384;
-/// Tables of the catalog for things that are not here.
+/// Catalog tables for features that Quorate does not have.
 const ABSENT: [&str; 10] = [
     "pg_constraint",
     "pg_index",
@@ -29,7 +29,7 @@ const ABSENT: [&str; 10] = [
     "pg_statistic_ext",
     "pg_trigger",
 ];
-/// Functions about such things, and about sizes, which are not known here.
+/// Functions that return NULL: they describe missing features, or sizes, which are unknown.
 const ALWAYS_NULL: [&str; 9] = [
     "array_to_string",
     "col_description",
@@ -57,7 +57,7 @@ const ALWAYS_TEXT: [(&str, &str); 6] = [
     ("session_user", "quorate"),
 ];
 
-/// Whether our own API serves the keyspace; those of etcd's are no tables.
+/// Whether the keyspace is exposed as a table. Keyspaces served by the etcd API are not.
 pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
     keyspace
         .options
@@ -65,13 +65,13 @@ pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
         .is_none_or(|options| options.api != "etcd")
 }
 
-/// Whether a query is about indexes, constraints or the like. Clients ask for those with arrays and
-/// other forms that SQLite cannot read, and the answer is known: no rows.
+/// Whether a query refers to an `ABSENT` table (indexes, constraints and so on). Clients write such queries
+/// with arrays and other syntax that SQLite cannot parse, and the result is known to be empty.
 pub(crate) fn asks_for_absent(statement: &Statement) -> bool {
     statement.names(|name| ABSENT.contains(&name))
 }
 
-/// Adds what the statements name of the catalog.
+/// Creates the parts of the catalog that the statements refer to.
 pub(crate) fn register(
     database: &Connection,
     reader: &Reader,
@@ -91,7 +91,7 @@ pub(crate) fn register(
         return Ok(());
     }
     database.execute_batch(include_str!("tables.sql"))?;
-    // Columns take a look at each keyspace's values.
+    // Listing columns requires sampling the values of every keyspace.
     let has_columns = names(|name| matches!(name, "pg_attribute" | "columns"));
     let oids = fill(database, reader, has_columns)?;
     if has_standard {
@@ -100,7 +100,7 @@ pub(crate) fn register(
     Ok(register_functions(database, oids)?)
 }
 
-/// Returns the number of each table.
+/// Populates the catalog tables. Returns the OID of each keyspace's table, by name.
 fn fill(
     database: &Connection,
     reader: &Reader,

@@ -1,4 +1,4 @@
-//! Rows and parameters in Postgres' formats, text and binary. No I/O.
+//! Encodes rows and decodes parameters in the Postgres text and binary formats. No I/O.
 
 use bytes::{BufMut, BytesMut};
 use pgwire::api::Type;
@@ -8,7 +8,7 @@ use pgwire::messages::data::DataRow;
 use crate::error::SqlError;
 use crate::value::{Cell, Column, Kind, parse_boolean, parse_bytea};
 
-/// Whether the column or parameter at a place is binary. A client may have named too few formats.
+/// Whether the column or parameter at index `at` is binary. The client may have sent too few format codes.
 pub(super) fn is_binary(format: &Format, at: usize) -> bool {
     match format {
         Format::UnifiedText => false,
@@ -17,11 +17,11 @@ pub(super) fn is_binary(format: &Format, at: usize) -> bool {
     }
 }
 
-/// One row, in the types that the client was told.
+/// Encodes one row with the column types that were described to the client.
 ///
 /// # Errors
 ///
-/// A cell is of another type than its column.
+/// A cell does not match its column's type.
 pub(super) fn encode(
     row: &[Cell],
     columns: &[Column],
@@ -53,7 +53,7 @@ pub(super) fn encode(
             (Kind::Real, Cell::Integer(number), true) => put(&(*number as f64).to_be_bytes())?,
             (Kind::Real, Cell::Real(number), true) => put(&number.to_be_bytes())?,
             (Kind::Blob, Cell::Bytes(bytes), true) => put(bytes)?,
-            // Clients written in C would cut the text there.
+            // Clients written in C would truncate the text at the NUL byte.
             (_, Cell::Text(text), _) if text.contains('\0') => {
                 put(Cell::Bytes(text.clone().into_bytes())
                     .to_string()
@@ -69,7 +69,8 @@ pub(super) fn encode(
     ))
 }
 
-/// One parameter; none if it is not of its type, or of a type that is not known in binary form.
+/// Decodes one parameter. Returns `None` if it is invalid for its type, or if the type's binary format is
+/// unsupported.
 pub(super) fn decode(bytes: &[u8], of: &Type, is_binary: bool) -> Option<Cell> {
     let text = || str::from_utf8(bytes).ok();
     let integer = |number: i64| Some(Cell::Integer(number));

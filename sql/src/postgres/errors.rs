@@ -1,4 +1,4 @@
-//! Our errors as Postgres reports them, with the SQLSTATE that clients decide by.
+//! Converts errors to Postgres error responses, with the SQLSTATE codes that clients act on.
 
 use pgwire::error::{ErrorInfo, PgWireError};
 use quorate_client::Code;

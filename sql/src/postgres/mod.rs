@@ -1,5 +1,5 @@
-//! Serves sessions by Postgres' protocol, for `psql`, drivers, ORMs and BI tools. All connections read
-//! as the user of one client. There is no TLS: the caller decides where to listen.
+//! Serves sessions over the Postgres wire protocol, for `psql`, drivers, ORMs and BI tools. All connections
+//! share one Quorate client and read as its user. There is no TLS: the caller decides where to listen.
 
 mod cells;
 mod errors;
@@ -20,18 +20,18 @@ use tokio::task::JoinSet;
 use self::queries::Portals;
 use crate::session::Session;
 
-/// Most connections that run queries; further ones are refused by name.
+/// Maximum number of connections that run queries. Further connections receive an error.
 const SESSIONS_MAX: usize = 100;
-/// Most open sockets: a request to cancel, and a refusal, take one of their own.
+/// Maximum number of open sockets. Cancel requests and rejected connections also need a socket each.
 const SOCKETS_MAX: usize = 2 * SESSIONS_MAX;
-/// Pause after `accept` has failed, for want of files for instance.
+/// Delay after `accept` fails, for example because file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// One client's connection.
 struct Connection {
-    /// What the client must send; none: nothing.
+    /// The password that the client must send, if any.
     password: Option<Arc<str>>,
-    /// There were too many when it came.
+    /// The connection arrived when `SESSIONS_MAX` was already reached.
     is_refused: bool,
     cancels: Arc<ConnectionManager>,
     session: Mutex<Session>,
@@ -58,8 +58,8 @@ impl PgWireServerHandlers for Handlers {
     }
 }
 
-/// Serves until the future is dropped, which ends all connections. Each begins as a copy of `session`,
-/// once it has sent `password`, if there is one.
+/// Serves until the future is dropped, which closes all connections. Each connection starts with a copy of
+/// `session`, and must first send `password` if one is set.
 pub async fn serve(listener: TcpListener, session: Session, password: Option<String>) {
     let password: Option<Arc<str>> = password.map(Arc::from);
     let cancels = Arc::new(ConnectionManager::new());

@@ -1,8 +1,8 @@
-//! Statements of a connection, simple and prepared. Rows go to the socket as they come: the library's
-//! own way to execute gathers a whole result first.
+//! The simple and extended (prepared statement) query protocols. Rows are streamed to the socket, because
+//! pgwire's default execution buffers the whole result.
 //!
-//! A client decodes rows by the types that it was told last, perhaps for an earlier run of the same
-//! prepared statement. So those are kept with the statement, and later rows are held to them.
+//! A client decodes rows with the types last described to it, possibly for an earlier run of the same
+//! prepared statement. Those types are therefore stored with the statement, and later rows must match them.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt::Debug;
@@ -35,16 +35,16 @@ use crate::session::Outcome;
 use crate::text::Statement;
 use crate::value::{Cell, Column, Row};
 
-/// Most results of one connection that are begun and not read to their end; each has a thread.
+/// Maximum number of partially read results per connection. Each one occupies a thread.
 const RESULTS_MAX: usize = 16;
-/// Longest text of one message, bytes.
+/// Maximum size of the SQL text in one message.
 const TEXT_MAX_BYTES: usize = 4 << 20;
 
 /// A prepared statement.
 #[derive(Debug)]
 pub(super) struct Prepared {
     statement: Statement,
-    /// What the client was told of its columns.
+    /// The columns last described to the client.
     told: Mutex<Option<Vec<Column>>>,
 }
 
@@ -52,15 +52,15 @@ pub(super) struct Prepared {
 #[derive(Default)]
 pub(super) struct Portals(HashMap<String, Begun>);
 
-/// A result that is begun.
+/// The result of a portal whose query has started.
 struct Begun {
-    /// Gone once the portal is closed, or another one has its name.
+    /// Dangles once the portal is closed or replaced by another with the same name.
     portal: Weak<tokio::sync::Mutex<pgwire::api::portal::PortalExecutionState>>,
-    /// None: read to its end.
+    /// `None` once the result has been read to the end.
     result: Option<Sending>,
 }
 
-/// Rows on their way to the client.
+/// A result that is being sent to the client.
 struct Sending {
     rows: Rows,
     columns: Vec<Column>,
@@ -68,7 +68,7 @@ struct Sending {
 }
 
 impl Portals {
-    /// Ends the queries of portals that are closed.
+    /// Cancels the queries of closed portals.
     fn tidy(&mut self) {
         self.0.retain(|_, begun| begun.portal.strong_count() > 0);
     }
@@ -105,7 +105,7 @@ impl Sending {
 }
 
 impl Connection {
-    /// Sends at most `rows_max` rows, and says whether that was all.
+    /// Sends at most `rows_max` rows. Returns whether the result is complete.
     async fn send<C>(
         &self,
         client: &mut C,
@@ -146,7 +146,7 @@ impl Connection {
         match word {
             "BEGIN" | "SAVEPOINT" => client.set_transaction_status(TransactionStatus::Transaction),
             "COMMIT" | "ROLLBACK" => {
-                // Drivers count on the end of a transaction to close what they have left half read.
+                // Drivers expect the end of a transaction to close partially read portals.
                 client.portal_store().clear_portals();
                 client.set_transaction_status(TransactionStatus::Idle);
             }
@@ -163,7 +163,7 @@ fn cancel_handle(client: &impl ClientInfo) -> Option<Arc<ConnectionHandle>> {
     kept.as_deref().cloned()
 }
 
-/// Ends with an error when the client asks, on another connection, to cancel what runs.
+/// Runs `work`, or fails if the client sends a cancel request on another connection.
 async fn cancellable<T>(
     handle: Option<Arc<ConnectionHandle>>,
     work: impl Future<Output = PgWireResult<T>>,
@@ -201,7 +201,7 @@ fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
     columns.iter().enumerate().map(field).collect()
 }
 
-/// As the client has declared them, else as the statement's text suggests.
+/// The parameter types that the client declared, or else those inferred from the statement's text.
 fn parameter_types(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Type> {
     let (declared, written) = (
         &stored.parameter_types,
@@ -255,7 +255,7 @@ impl SimpleQueryHandler for Connection {
         send_ready_for_query(client, status).await
     }
 
-    /// Sends its answers itself, and returns none.
+    /// Writes its responses directly to the client and returns an empty list.
     async fn do_query<C>(&self, client: &mut C, text: &str) -> PgWireResult<Vec<Response>>
     where
         C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin + Send + Sync,
@@ -287,7 +287,7 @@ impl SimpleQueryHandler for Connection {
     }
 }
 
-/// Makes a [`Prepared`] of a text.
+/// Parses SQL text into a [`Prepared`] statement.
 pub(super) struct Preparer;
 
 #[async_trait]
@@ -313,12 +313,12 @@ impl QueryParser for Preparer {
             .map(|statement| Arc::new(Prepared { statement, told })))
     }
 
-    /// Not asked: it takes the session to describe a statement.
+    /// Never called: describing a statement requires the session.
     fn get_parameter_types(&self, _: &Self::Statement) -> PgWireResult<Vec<Type>> {
         Ok(Vec::new())
     }
 
-    /// Not asked either.
+    /// Never called, for the same reason.
     fn get_result_schema(
         &self,
         _: &Self::Statement,
@@ -357,7 +357,7 @@ impl ExtendedQueryHandler for Connection {
         Ok(DescribeStatementResponse::new(types, fields))
     }
 
-    /// Begins the query: its first rows tell the types.
+    /// Starts the query, because its first rows determine the column types.
     async fn do_describe_portal<C>(
         &self,
         client: &mut C,
@@ -414,13 +414,13 @@ impl ExtendedQueryHandler for Connection {
             ExtendedQueryHandler::do_query(self, client, &portal, rows_max.unwrap_or(usize::MAX));
         let done = cancellable(handle, work).await;
         if done.is_err() {
-            // What is left of a result must not be taken for its end, nor run again.
+            // A failed result must neither look complete nor run again.
             client.portal_store().rm_portal(name);
         }
         done.map(drop)
     }
 
-    /// Sends its answers itself; what it returns means nothing.
+    /// Writes its responses directly to the client. The returned response is a placeholder.
     async fn do_query<C>(
         &self,
         client: &mut C,
@@ -462,11 +462,11 @@ impl ExtendedQueryHandler for Connection {
     }
 }
 
-/// A result with the types that the client knows.
+/// Gives a result the column types that were last described to the client.
 fn as_told(rows: Rows, prepared: &Prepared) -> Result<Sending, SqlError> {
     let mut result = Sending::new(rows);
     if let Some(told) = prepared.told.lock().clone() {
-        // A name with a parameter in it differs from run to run; that of a field does not.
+        // A column name that contains a parameter differs between runs. A field's name does not.
         let is_same = |(was, is): (&Column, &Column)| {
             was.name == is.name || !prepared.statement.parameters().is_empty()
         };

@@ -1,4 +1,4 @@
-//! The beginning of a connection: its password, its settings, and the key that cancels its queries.
+//! Connection startup: password authentication, settings, and the secret key for cancel requests.
 
 use std::fmt::Debug;
 
@@ -29,7 +29,7 @@ impl StartupHandler for Connection {
         C::Error: Debug,
         PgWireError: From<C::Error>,
     {
-        // After an error that is not fatal the library would take queries.
+        // Make every error fatal: after a non-fatal error, pgwire would accept queries.
         let done = self.start(client, message).await;
         done.map_err(|error| {
             if error.is_fatal() {
@@ -98,7 +98,7 @@ impl Connection {
     }
 }
 
-/// The settings in `-c name=value --name=value`, where `\` keeps a blank from ending a word.
+/// Parses settings of the form `-c name=value --name=value`, where `\` escapes a space.
 fn settings(options: &str) -> Vec<(String, String)> {
     let words = options.replace("\\ ", "\0");
     let words = words.split_whitespace().filter(|word| *word != "-c");

@@ -1,5 +1,5 @@
-//! The fields of JSON values as columns: which there are, by a keyspace's schemas and some of its
-//! values, and what one value has in them. No I/O.
+//! Maps JSON fields to columns: infers the columns from a keyspace's schemas and sampled values, and extracts
+//! them from a value. No I/O.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -8,17 +8,17 @@ use quorate_types::query::json::members;
 
 use crate::value::{Cell, Kind, is_exact_as_real};
 
-/// Most fields that become columns of one table.
+/// Maximum number of fields that become columns of one table.
 const FIELDS_MAX: usize = 200;
 
-/// One field at the top of a JSON object.
+/// A top-level field of a JSON object.
 #[derive(Debug)]
 pub(crate) struct Field {
-    /// As its values have it.
+    /// The field's name in the JSON values.
     pub(crate) name: String,
-    /// Its name, with `_` behind it where another column has that.
+    /// The column's name: the field's name, with `_` appended until it is unique.
     pub(crate) column: String,
-    /// The types that it was seen with.
+    /// The types observed for this field.
     kinds: Vec<Kind>,
 }
 
@@ -29,11 +29,11 @@ pub(crate) struct Fields {
     places: HashMap<String, usize>,
 }
 
-/// Where each field's text is in one value.
+/// The byte range of each field within one value.
 pub(crate) type Found = Vec<Option<Range<usize>>>;
 
 impl Field {
-    /// Its one type; none if it has several, or was only seen as `null`.
+    /// The field's type, or `None` if it has incompatible types or was only seen as `null`.
     pub(crate) fn kind(&self) -> Option<Kind> {
         match self.kinds[..] {
             [kind] => Some(kind),
@@ -42,13 +42,13 @@ impl Field {
         }
     }
 
-    /// What a row has in this column, from the field's JSON.
+    /// Converts the field's JSON text to a cell.
     pub(crate) fn cell(&self, json: &[u8]) -> Cell {
         let text = String::from_utf8_lossy(json);
         match (self.kind(), kind_of(&text)) {
             (_, None) => Cell::Null,
             (Some(Kind::Json), _) | (_, Some(Kind::Json | Kind::Blob)) => Cell::Text(text.into()),
-            // Half of a surrogate pair is no text: it stays as it was written.
+            // A string with an unpaired surrogate cannot be decoded, so it is kept as written.
             (_, Some(Kind::Text)) => {
                 Cell::Text(serde_json::from_str(&text).unwrap_or_else(|_| text.to_string()))
             }
@@ -64,7 +64,7 @@ impl Field {
 }
 
 impl Fields {
-    /// Takes the `properties` of a JSON Schema. `taken` are the names of the table's other columns.
+    /// Adds the `properties` of a JSON Schema. `taken` lists the names of the table's other columns.
     pub(crate) fn declare(&mut self, schema: &str, taken: &[&str]) {
         members(schema.as_bytes(), |keyword, properties| {
             if keyword != "properties" {
@@ -84,7 +84,7 @@ impl Fields {
         });
     }
 
-    /// Takes the fields of one value.
+    /// Adds the fields of one sampled value.
     pub(crate) fn learn(&mut self, value: &[u8], taken: &[&str]) {
         let mut seen = Vec::new();
         if members(value, |name, json| {
@@ -123,8 +123,8 @@ impl Fields {
         kinds.extend(kind.filter(|kind| !kinds.contains(kind)));
     }
 
-    /// Finds all fields in a value. One that is no JSON object has none; of two with one name the
-    /// first counts, as for SQLite's `->>`.
+    /// Locates all fields in a value. A value that is not a JSON object has none. If a name is duplicated,
+    /// the first occurrence wins, as with SQLite's `->>`.
     pub(crate) fn find(&self, value: &[u8], found: &mut Found) {
         found.clear();
         found.resize(self.list.len(), None);
@@ -151,7 +151,7 @@ fn declared_kind(name: &str) -> Option<Kind> {
     }
 }
 
-/// The type of valid JSON; none for `null`.
+/// The type of a valid JSON value, or `None` for `null`.
 fn kind_of(json: &str) -> Option<Kind> {
     Some(match json.as_bytes().first()? {
         b'n' => return None,

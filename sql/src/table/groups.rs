@@ -1,4 +1,5 @@
-//! What the replicas have aggregated of a keyspace, as a virtual table of SQLite: a row for each group of each page.
+//! Exposes the replicas' partial aggregates of a keyspace as a SQLite virtual table, with one row per group
+//! per page.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, CString, c_int};
@@ -22,7 +23,7 @@ use crate::value::{Kind, is_exact_as_real};
 /// The columns of each summary.
 const OF_SUMMARY: [&str; 4] = ["count", "sum", "min", "max"];
 
-/// What is asked of the replicas, and how their answers are shown.
+/// An aggregate request to the replicas, and the mapping of their responses to columns.
 pub(crate) struct Groups {
     keyspace: String,
     grouping: Grouping,
@@ -34,14 +35,14 @@ pub(crate) struct Groups {
 /// An operand as the replicas compute it.
 struct Computed {
     expression: Expression,
-    /// Of its column.
+    /// The type of the operand's column.
     kind: Option<Kind>,
-    /// SQL's `split_part` takes what is no UTF-8 for text all the same.
+    /// The SQL `split_part` function converts invalid UTF-8 lossily, so its results here must match.
     is_lossy: bool,
 }
 
 impl Groups {
-    /// None: the replicas cannot compute one of its operands.
+    /// Returns `None` if there are too many operands, or if the replicas cannot compute one of them.
     pub(crate) fn new(
         (keyspace, schema): (&str, &Schema),
         grouping: Grouping,
@@ -80,7 +81,7 @@ impl Groups {
         })
     }
 
-    /// Makes the table, and returns the text of the query that reads it.
+    /// Creates the virtual table and returns the SQL of the query that reads it.
     pub(crate) fn register(
         self: &Arc<Self>,
         database: &Connection,
@@ -124,8 +125,8 @@ impl Groups {
         options
     }
 
-    /// Whether each sum that is used is what SQLite would have come to. It takes texts for numbers too, and
-    /// refuses a whole number beyond 64 bits.
+    /// Whether every sum that the query uses equals the sum that SQLite would compute. SQLite also coerces
+    /// text to numbers, and fails on integers that overflow 64 bits.
     fn is_exact(&self, group: &Group) -> bool {
         let used = self
             .grouping
@@ -172,7 +173,7 @@ impl Groups {
     }
 }
 
-/// As `EXPLAIN` shows it.
+/// The description shown by `EXPLAIN`.
 impl Display for Groups {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}, counted by the replicas", self.grouping.span)?;
@@ -227,7 +228,7 @@ unsafe impl VTab for Table {
     }
 
     fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
-        // No dearer with a condition than without: so it is read once, whatever `OR` there is.
+        // The cost is the same with or without a constraint, so SQLite scans once even with `OR`.
         info.set_estimated_cost(1.0);
         Ok(true)
     }
@@ -247,9 +248,9 @@ unsafe impl VTab for Table {
 struct Cursor<'a> {
     base: vtab::sqlite3_vtab_cursor,
     groups: &'a Groups,
-    /// What asks for the next page.
+    /// The request for the next page.
     next: Option<AggregateOptions>,
-    /// The last one is the row.
+    /// The remaining groups of the page. The last element is the current row.
     page: Vec<Group>,
     passed: i64,
 }

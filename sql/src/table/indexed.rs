@@ -1,8 +1,8 @@
-//! Conditions on a column that an index has, as spans of terms. These may have more terms than the conditions
-//! hold for, never fewer: SQLite checks each row again.
+//! Converts conditions on an indexed column to spans of terms. The spans may cover more terms than the
+//! conditions match, but never fewer: SQLite rechecks each row.
 //!
-//! SQLite turns a text into a number, or a number into a text, where a column's type asks for it. So all terms
-//! of the other kind are read too; in most indexes there are none.
+//! SQLite converts between text and numbers according to a column's type affinity. All terms of the other
+//! type are therefore read as well; most indexes have none.
 
 use std::fmt::{self, Display};
 
@@ -13,20 +13,20 @@ use rusqlite::types::ValueRef;
 use super::span::Comparison;
 use crate::value::{Cell, Kind, is_exact_as_real};
 
-/// How a plan reads by an index.
+/// The index scan of a plan.
 #[derive(Clone, Debug)]
 pub(crate) struct ByIndex {
     pub(super) name: String,
-    /// Its column's type.
+    /// The type of the indexed column.
     pub(super) kind: Option<Kind>,
     pub(super) conditions: Vec<(Comparison, Operand)>,
 }
 
-/// What a column is compared with.
+/// The value that a column is compared with.
 #[derive(Clone, Debug)]
 pub(super) enum Operand {
     Constant(Cell),
-    /// Comes when the query runs, at this place among the plan's values.
+    /// A value supplied at run time, at this index among the plan's arguments.
     Later(usize),
 }
 
@@ -36,7 +36,7 @@ impl ByIndex {
         comparisons.any(|comparison| *comparison == Comparison::Equal)
     }
 
-    /// The terms to read; none: the conditions leave out no key that has none.
+    /// The spans of terms to read, or `None` if the conditions cannot exclude keys that have no term.
     pub(super) fn spans(&self, values: &[ValueRef<'_>]) -> Option<Vec<TermSpan>> {
         let mut narrowest: Option<TermSpan> = None;
         for (comparison, operand) in &self.conditions {
@@ -62,7 +62,7 @@ impl ByIndex {
     }
 }
 
-/// The terms of the value's own kind that a condition can hold for; none: it cannot be said.
+/// The terms of the value's own type that can satisfy a condition, or `None` if they cannot be determined.
 pub(super) fn span_of(
     kind: Option<Kind>,
     comparison: Comparison,
@@ -74,7 +74,7 @@ pub(super) fn span_of(
     );
     let term = match value {
         ValueRef::Text(text) if matches!(kind, None | Some(Kind::Text)) => Term::text(text),
-        // Larger numbers in JSON are rounded in a column, and not in an index.
+        // Larger JSON numbers are rounded in a column, but not in an index.
         ValueRef::Integer(whole) if is_numeric && is_exact_as_real(whole) => {
             Term::Integer(whole.into())
         }
@@ -97,7 +97,7 @@ pub(super) fn span_of(
     Some(TermSpan { from, to })
 }
 
-/// What lies in both spans; of two kinds of terms the first.
+/// The intersection of two spans. If their terms differ in type, returns the first span.
 fn both(one: TermSpan, other: TermSpan) -> TermSpan {
     let is_text =
         |it: &TermSpan| matches!(it.from.as_ref().or(it.to.as_ref()), Some(Term::Text(_)));
@@ -110,12 +110,12 @@ fn both(one: TermSpan, other: TermSpan) -> TermSpan {
     }
 }
 
-/// Whether SQLite may write a number so.
+/// Whether the text could be a number that SQLite converted to text.
 fn may_be_number(text: &[u8]) -> bool {
     str::from_utf8(text).is_ok_and(|text| text.trim().parse::<f64>().is_ok())
 }
 
-/// As `EXPLAIN` shows it.
+/// The description shown by `EXPLAIN`.
 impl Display for ByIndex {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "index {}", self.name)?;

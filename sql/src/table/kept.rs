@@ -1,5 +1,5 @@
-//! Rows that a query reads again and again, as the inner table of a join, kept in memory and found by
-//! key or by the hash of a column. SQLite makes no index of its own for a virtual table.
+//! Caches rows that a query reads repeatedly, such as the inner table of a join, for lookup by key or by the
+//! hash of a column. SQLite does not build automatic indexes on virtual tables.
 
 use std::collections::HashMap;
 
@@ -11,16 +11,16 @@ use super::fields::Found;
 use super::schema::Schema;
 use super::span::Span;
 
-/// All rows of a plan's span, in the order of their keys.
+/// All rows of a plan's span, in key order.
 #[derive(Debug)]
 pub(super) struct Kept {
     pub(super) rows: Vec<Entry>,
-    /// The places of the rows, by the hash of what they have in one column.
+    /// Row positions, by the hash of each row's value in the lookup column.
     places: HashMap<u64, Vec<usize>>,
 }
 
 impl Kept {
-    /// Memory that a row takes here, bytes.
+    /// The memory that a cached row uses, in bytes.
     pub(super) fn size(entry: &Entry) -> usize {
         2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
     }
@@ -37,29 +37,29 @@ impl Kept {
         Kept { rows, places }
     }
 
-    /// The places of the rows in a span.
+    /// The positions of the rows in a span.
     pub(super) fn within(&self, span: &Span) -> Vec<usize> {
         let first = |key: &[u8]| self.rows.partition_point(|row| row.key[..] < *key);
         (first(&span.start)..span.end.as_deref().map_or(self.rows.len(), first)).collect()
     }
 
-    /// The places of the rows whose column may equal the value.
+    /// The positions of the rows whose column may equal the value.
     pub(super) fn equal(&self, value: ValueRef<'_>) -> Vec<usize> {
         let places = hash(value).and_then(|hash| self.places.get(&hash));
         places.cloned().unwrap_or_default()
     }
 }
 
-/// The same for all values that SQLite can find equal: 5, 5.0 and, by a column's type, `'05'`.
+/// Hashes all values that SQLite can consider equal alike: 5, 5.0 and, depending on type affinity, `'05'`.
 fn hash(value: ValueRef<'_>) -> Option<u64> {
-    // Adding zero makes one of 0.0 and -0.0.
+    // Adding zero normalizes -0.0 to 0.0.
     let of_number = |number: f64| (number + 0.0).to_bits();
     Some(match value {
         ValueRef::Null => return None,
         ValueRef::Integer(number) => of_number(number as f64),
         ValueRef::Real(number) => of_number(number),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
-            // SQLite reads a number up to a zero byte.
+            // SQLite stops parsing a number at a NUL byte.
             let head = bytes.split(|byte| *byte == 0).next().unwrap_or(bytes);
             let number = str::from_utf8(head)
                 .ok()

@@ -1,4 +1,4 @@
-//! A keyspace as a virtual table of SQLite. The rows come from the query's `Reader`.
+//! Exposes a keyspace as a SQLite virtual table. The rows come from the query's `Reader`.
 
 mod fields;
 mod groups;
@@ -31,12 +31,12 @@ pub(crate) use self::span::{Comparison, Span};
 use crate::error::SqlError;
 use crate::reader::{Pages, Reader};
 
-/// Tells our plans from those of other virtual tables, in what SQLite explains.
+/// Distinguishes keyspace plans from those of other virtual tables in SQLite's `EXPLAIN` output.
 pub(crate) const PLAN_NAME: &str = "keyspace";
-/// After so many reads of single keys or spans, all of a plan's rows are tried in memory.
+/// After this many reads of single keys or spans, the table tries to cache all of a plan's rows.
 const REQUESTS_BEFORE_KEEPING: u32 = 500;
 
-/// Makes each keyspace a table. Its columns are found when a query first names it.
+/// Registers each keyspace as a table. Its columns are inferred when a query first refers to it.
 pub(crate) fn register(database: &Connection, reader: &Arc<Reader>) -> rusqlite::Result<()> {
     const MODULE: Module<Table> = Module::eponymous_only_module().without_rowid();
     for keyspace in reader.keyspaces() {
@@ -52,7 +52,7 @@ struct Table {
     keyspace: String,
     schema: Arc<Schema>,
     reader: Arc<Reader>,
-    /// By the number of a plan. Not the cursor's: a subquery gets a new one each time.
+    /// Keyed by plan number. Not stored in the cursor, because a subquery opens a new one on each run.
     repeats: Mutex<HashMap<c_int, Repeats>>,
 }
 
@@ -62,7 +62,7 @@ struct Table {
 )]
 unsafe impl Send for Table {}
 
-/// How often a plan has been read, and what is in memory of it.
+/// How often a plan has been read, or the outcome of trying to cache its rows.
 enum Repeats {
     Counted(u32),
     Kept(Arc<Kept>),
@@ -145,7 +145,7 @@ impl Table {
         let column = lookup.map(|(column, _)| column);
         let by_index = plan.by_index.as_ref();
         let terms = by_index.and_then(|it| Some((it.name.clone(), it.spans(values)?)));
-        // Rows in memory would all be looked at, each time.
+        // Prefer the index: without a lookup column, each call would scan all cached rows.
         let kept = match (&terms, lookup) {
             (Some(_), None) => None,
             _ => self.kept(number, &plan, column, span == plan.span && terms.is_none())?,
@@ -170,7 +170,7 @@ impl Table {
         Ok(Source::Memory(kept, places))
     }
 
-    /// The plan's rows in memory, once they have been asked for often enough, and if they fit.
+    /// Returns the plan's cached rows, once they have been requested often enough and if they fit.
     fn kept(
         &self,
         number: c_int,
@@ -222,9 +222,9 @@ impl Table {
 /// Where a cursor's rows come from.
 enum Source {
     Nothing,
-    /// The pages to come, and the one in use.
+    /// The remaining pages and the current page.
     Cluster(Box<Pages>, Vec<Entry>),
-    /// Rows, and the places of those that are wanted.
+    /// Cached rows and the positions of the selected ones.
     Memory(Arc<Kept>, Vec<usize>),
 }
 
@@ -234,7 +234,7 @@ struct Cursor<'a> {
     table: &'a Table,
     source: Source,
     at: usize,
-    /// The fields of the row, once one of them was asked for.
+    /// The current row's field locations, computed on first use.
     found: RefCell<Found>,
 }
 

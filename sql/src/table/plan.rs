@@ -1,5 +1,5 @@
-//! What of a query is pushed down to a keyspace: conditions on `key` and on what an index has, the
-//! order of keys, and whether values are needed. SQLite offers conditions, takes the cheapest plan, and checks each row again.
+//! Query pushdown to a keyspace: conditions on `key` and on indexed columns, key order, and whether values
+//! are needed. SQLite offers constraints, picks the cheapest plan, and rechecks each row.
 
 use std::fmt::{self, Display};
 
@@ -10,27 +10,27 @@ use super::schema::{KEY, REVISION, Schema};
 use super::span::{Comparison, Span};
 use crate::value::Cell;
 
-/// Rows that a keyspace is taken to have. Costs count rows that are read in bulk.
+/// The assumed number of rows in a keyspace. The unit of cost is one row read in bulk.
 const ROWS_ASSUMED: f64 = 1e6;
 const REQUEST_COST: f64 = 100.0;
-/// All ranges are asked.
+/// An index lookup queries every range.
 const INDEX_COST: f64 = 300.0;
-/// Above a request: rows may not fit into memory, and a key is always found at once.
+/// Higher than a request: the rows may not fit in memory, whereas a key lookup is always direct.
 const LOOKUP_COST: f64 = 1000.0;
-/// By how much one condition is taken to narrow a span.
+/// The factor by which one condition is assumed to reduce the number of rows.
 const NARROWING: f64 = 10.0;
 
 /// One way to read one table.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) keyspace: String,
-    /// What the conditions with constants leave.
+    /// The keys that remain after applying the conditions with constant values.
     pub(crate) span: Span,
-    /// Conditions on `key` whose values come when the query runs, from another table for instance.
+    /// Conditions on `key` whose values are supplied at run time, for example by another table.
     pub(super) comparisons: Vec<Comparison>,
-    /// A column that must equal such a value, which comes after those of `comparisons`.
+    /// A column that must equal a run-time value. That argument follows those of `comparisons`.
     pub(super) lookup: Option<usize>,
-    /// It is read by an index, where the conditions say which terms.
+    /// The index to scan, if the conditions determine its terms.
     pub(super) by_index: Option<ByIndex>,
     pub(super) reverse: bool,
     pub(super) keys_only: bool,
@@ -38,7 +38,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Takes what it can use of what SQLite offers, and tells it the cost. Without a schema no index is used.
+    /// Builds a plan from the usable constraints in `info` and reports its cost to SQLite. Without a schema,
+    /// no index is used.
     pub(super) fn choose(
         keyspace: &str,
         schema: Option<&Schema>,
@@ -100,7 +101,7 @@ impl Plan {
         for (at, number) in arguments.into_iter().zip(1..) {
             info.constraint_usage(at).set_argv_index(number);
         }
-        // No two rows have the same key, so what else they are sorted by does not matter.
+        // Keys are unique, so further sort columns do not affect the order.
         info.set_order_by_consumed(plan.is_ordered);
         info.set_estimated_rows(rows.max(1.0) as i64);
         info.set_estimated_cost(plan.cost());
@@ -125,7 +126,7 @@ impl Plan {
         LOOKUP_COST + narrowed
     }
 
-    /// Whether it reads all keys of its span, once.
+    /// Whether the plan scans all keys of its span once.
     pub(crate) fn is_scan(&self) -> bool {
         self.is_fixed()
             && self.lookup.is_none()
@@ -133,14 +134,15 @@ impl Plan {
             && !self.span.is_one_key()
     }
 
-    /// Whether it reads the same keys each time.
+    /// Whether the plan reads the same keys on every run.
     pub(crate) fn is_fixed(&self) -> bool {
         self.comparisons.is_empty()
     }
 }
 
-/// The index that serves most of some conditions: place among those offered, column, comparison, and the
-/// constant. The places of those whose values come later are added to `arguments`.
+/// Chooses an index for the offered conditions, preferring one with an equality. Each condition is
+/// (constraint index, column, comparison, constant). The constraint indexes of conditions with run-time
+/// values are added to `arguments`.
 fn by_index(
     schema: &Schema,
     span: &Span,
@@ -194,7 +196,7 @@ fn comparison(operator: &Op) -> Option<Comparison> {
     })
 }
 
-/// As `EXPLAIN` shows it.
+/// The description shown by `EXPLAIN`.
 impl Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.comparisons.contains(&Comparison::Equal) {

@@ -1,4 +1,4 @@
-//! The columns of a keyspace's table, and what a row has in each.
+//! The columns of a keyspace's table, and the extraction of a row's cells.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use super::span::Span;
 use crate::text::{Named, quote_name};
 use crate::value::{Kind, is_exact_as_real};
 
-/// The columns that every table has. `SELECT *` leaves out those after `revision`.
+/// The columns that every table has. `SELECT *` omits those after `revision`.
 const OWN: [&str; 5] = ["key", "value", "revision", "expires_at", "siblings"];
 pub(super) const KEY: usize = 0;
 const VALUE: usize = 1;
 pub(super) const REVISION: usize = 2;
 const EXPIRES_AT: usize = 3;
 const SIBLINGS: usize = 4;
-/// Rows that are read at each end of a keyspace to find its fields.
+/// Number of rows sampled at each end of a keyspace to infer its fields.
 const SAMPLE_ROWS: u32 = 100;
 const SAMPLE_MAX_BYTES: u32 = 1 << 20;
 
-/// What a scan shows as the value of a key.
+/// The kind of value that a scan returns for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Values {
     Plain,
     /// A counter's sum, in decimal.
     Sums,
-    /// Nothing, of sets and maps.
+    /// No value, for sets and maps.
     Absent,
 }
 
@@ -41,7 +41,7 @@ enum Values {
 pub(crate) struct Schema {
     values: Values,
     fields: Fields,
-    /// Each is a column behind the fields, which `SELECT *` leaves out.
+    /// Each index is a column after the fields. `SELECT *` omits these columns.
     indexes: Vec<Indexed>,
 }
 
@@ -49,21 +49,21 @@ pub(crate) struct Schema {
 #[derive(Debug)]
 struct Indexed {
     name: String,
-    /// Its name, with `_` behind it where another column has that.
+    /// The column's name: the index's name, with `_` appended until it is unique.
     column: String,
     prefix: String,
     on: Expression,
 }
 
-/// The schemas that a session has found, by keyspace and by the revision that was asked for.
+/// A session's schema cache, keyed by keyspace and requested revision.
 #[derive(Debug, Default)]
 pub(crate) struct Schemas(Mutex<HashMap<KeyspaceAt, Arc<Schema>>>);
 
-/// With the ids of its indexes.
+/// The keyspace ID, the requested revision, and the IDs of the keyspace's ready indexes.
 type KeyspaceAt = (u32, Option<Revision>, Vec<u64>);
 
 impl Schemas {
-    /// The columns of a keyspace, as they were found before or are now.
+    /// Returns a keyspace's schema from the cache, or infers it.
     pub(crate) async fn of(
         &self,
         client: &Client,
@@ -96,7 +96,7 @@ impl Schemas {
 }
 
 impl Schema {
-    /// Also says whether it is worth keeping: that of an empty keyspace is not.
+    /// Infers a schema and returns whether to cache it. The schema of an empty keyspace is not cached.
     async fn find(
         client: &Client,
         keyspace: &v1::Keyspace,
@@ -116,12 +116,12 @@ impl Schema {
             fields.declare(&declared.schema, &OWN);
         }
         let mut read = read.clone();
-        // Without history no stronger level serves a part of the keys.
+        // Without history, stronger levels cannot serve a partial scan.
         if options.history_ms == Some(0) && options.mode != "eventual" {
             read.ladder = Some(quorate_types::Level::Stale.into());
         }
         let sample = match sample(&client.keyspace(&keyspace.name)?, read).await {
-            // Whoever may read only some prefixes has the declared fields.
+            // A user who may read only some prefixes gets only the declared fields.
             Err(error) if error.reason() == Some(Reason::PermissionDenied) => None,
             other => Some(other?),
         };
@@ -142,7 +142,7 @@ impl Schema {
     }
 
     fn add_index(&mut self, index: &v1::Index) {
-        // One of a later version is not used.
+        // Skip an index whose expression comes from a newer version.
         let Ok(on) = index.on.parse() else { return };
         let mut column = index.name.clone();
         while self
@@ -159,7 +159,7 @@ impl Schema {
         });
     }
 
-    /// An index that has all keys of a span with a term in a column: its name, and the column's type.
+    /// Finds an index on `column` that covers all keys of `span`. Returns its name and the column's type.
     pub(super) fn index_of(&self, column: usize, span: &Span) -> Option<(&str, Option<Kind>)> {
         let at = column.checked_sub(OWN.len())?;
         let Some(field) = self.fields.list.get(at) else {
@@ -171,16 +171,16 @@ impl Schema {
         Some((&self.indexes.iter().find(fits)?.name, field.kind()))
     }
 
-    /// How the replicas compute the column of that name, and its type; none: they cannot.
+    /// The expression with which replicas compute the named column, and its type. `None` if they cannot.
     pub(super) fn computed(&self, column: &str) -> Option<(Expression, Option<Kind>)> {
         let mut fields = self.fields.list.iter();
         let field = fields.find(|field| field.column.eq_ignore_ascii_case(column))?;
-        // There a text keeps its quotes.
+        // In a JSON column, a string keeps its quotes.
         let field = Some(field).filter(|field| field.kind() != Some(Kind::Json))?;
         Some((Expression::of_field(&field.name)?, field.kind()))
     }
 
-    /// What a name is here.
+    /// Classifies a name with respect to this table.
     pub(crate) fn named(&self, name: &str) -> Named {
         if self.computed(name).is_some() {
             Named::Field
@@ -221,7 +221,7 @@ impl Schema {
         shown.map(|(_, column)| column)
     }
 
-    /// The table as SQLite wants it declared.
+    /// The `CREATE TABLE` statement that declares the virtual table to SQLite.
     pub(super) fn declaration(&self) -> String {
         let columns = self.all().enumerate().map(|(column, (name, kind))| {
             let hidden = if self.is_hidden(column) {
@@ -236,7 +236,7 @@ impl Schema {
         format!("CREATE TABLE x({columns}PRIMARY KEY (key)) WITHOUT ROWID")
     }
 
-    /// Hands one cell of a row to `take`. `found` is empty, or from an earlier call for this row.
+    /// Passes one cell of a row to `take`. `found` must be empty or come from an earlier call for this row.
     pub(super) fn cell<T>(
         &self,
         entry: &Entry,
@@ -249,7 +249,7 @@ impl Schema {
             number.map_or(ValueRef::Null, ValueRef::Integer)
         };
         match column {
-            // Text even where it is not UTF-8: SQLite then sorts keys by their bytes, as we do.
+            // Text even if it is not UTF-8, so that SQLite sorts keys bytewise, as Quorate does.
             KEY => take(ValueRef::Text(&entry.key)),
             VALUE => take(match (self.values, str::from_utf8(&entry.value)) {
                 (Values::Plain, Ok(_)) => ValueRef::Text(&entry.value),
@@ -280,7 +280,7 @@ impl Schema {
     }
 }
 
-/// Hands a term to `take` as a column of that type shows it.
+/// Passes a term to `take`, converted to the value that a column of type `kind` would contain.
 pub(super) fn with_term<T>(
     term: Option<&Term>,
     kind: Option<Kind>,
@@ -304,7 +304,7 @@ fn ready(keyspace: &v1::Keyspace) -> impl Iterator<Item = &v1::Index> {
     indexes.filter(|index| index.state() == v1::index::State::Ready)
 }
 
-/// The first rows of a keyspace, and its last ones.
+/// Reads the first and last rows of a keyspace.
 async fn sample(client: &Client, read: ReadOptions) -> Result<Vec<Entry>, ClientError> {
     let end = |reverse| ScanOptions {
         reverse,

@@ -1,5 +1,5 @@
-//! The keys that a condition on `key` can hold for. A span may be wider than that, never narrower:
-//! SQLite checks each row again.
+//! The keys that can satisfy a condition on `key`. A span may be wider than that, but never narrower: SQLite
+//! rechecks each row.
 
 use std::fmt::{self, Display};
 
@@ -19,11 +19,11 @@ pub(crate) enum Comparison {
     Glob,
 }
 
-/// The keys from `start` on, and below `end`.
+/// The keys from `start` (inclusive) to `end` (exclusive).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) start: Bytes,
-    /// None: to the last key.
+    /// `None` means unbounded.
     pub(crate) end: Option<Bytes>,
 }
 
@@ -36,14 +36,14 @@ impl Span {
         self.end == Some(after(&self.start))
     }
 
-    /// Whether all its keys begin so.
+    /// Whether all keys in the span start with `prefix`.
     pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
         let behind = prefix_end(prefix);
         &self.start[..] >= prefix
             && (behind.is_empty() || self.end.as_ref().is_some_and(|end| *end <= behind))
     }
 
-    /// Leaves out keys for which the comparison cannot hold. A number leaves out none: `05` equals it too.
+    /// Excludes keys that cannot satisfy the comparison. A number excludes none, because `05` also equals 5.
     pub(crate) fn narrow(&mut self, comparison: Comparison, value: ValueRef<'_>) {
         let text = match value {
             ValueRef::Text(text) => text,
@@ -83,7 +83,7 @@ impl Span {
         self.end = self.end.take().into_iter().chain([end]).min();
     }
 
-    /// What is left once a read has come to `key`.
+    /// Shrinks the span to the keys that remain after a scan has reached `key`.
     pub(crate) fn pass(&mut self, key: &Bytes, reverse: bool) {
         if reverse {
             self.below(key.clone());
@@ -92,7 +92,7 @@ impl Span {
         }
     }
 
-    /// The smallest span with the keys of both.
+    /// The smallest span that contains both spans.
     pub(crate) fn hull(self, other: Span) -> Span {
         Span {
             start: self.start.min(other.start),
@@ -100,10 +100,11 @@ impl Span {
         }
     }
 
-    /// The same keys, with bounds of at most so many bytes, which no key exceeds: a cluster refuses
-    /// longer bounds.
+    /// An equivalent span whose bounds are at most `key_max_bytes` long, the maximum key length. The cluster
+    /// rejects longer bounds.
     pub(crate) fn shortened(&self, key_max_bytes: usize) -> Span {
-        // The first key at or above a longer bound is the first above all that begin as it does.
+        // The first key at or above an overlong bound is the first key after all keys with its truncated
+        // prefix.
         let short = |bound: &Bytes| match bound.get(..key_max_bytes) {
             Some(head) if head.len() < bound.len() => {
                 Some(prefix_end(head)).filter(|it| !it.is_empty())
@@ -123,7 +124,7 @@ impl Span {
     }
 }
 
-/// The first key above this one.
+/// The smallest key greater than `key`.
 fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }

@@ -1,21 +1,21 @@
-//! Rewrites what Postgres' clients write into what SQLite reads: casts with `::`, parameters,
-//! `ILIKE`, regular expressions, `= ANY (ARRAY[…])`, names with their schema. It also lets the
-//! keyspace `default` be named without quotes. All else passes as it is.
+//! Rewrites Postgres syntax for SQLite: `::` casts, parameters, `ILIKE`, regular expressions,
+//! `= ANY (ARRAY[…])` and schema-qualified names. It also allows the keyspace `default` to be named without
+//! quotes. Everything else passes through unchanged.
 
 use super::tokens::{Class, Token, join};
 use crate::error::SqlError;
 use crate::value::{Cell, Kind};
 
-/// Longest operand of `::`, in tokens. Each cast moves its operand once.
+/// Maximum length of the operand of `::`, in tokens. Each cast moves its operand once.
 const OPERAND_MAX_TOKENS: usize = 10_000;
 /// Maximum size of a statement's parameters as literals. A parameter counts once for each use.
 const PARAMETERS_MAX_BYTES: usize = 64 << 20;
-/// Words before a parenthesis, or before an operand, that are not part of it.
+/// Keywords that can precede a parenthesis or an operand without being part of the operand.
 const KEYWORDS: [&str; 21] = [
     "select", "distinct", "all", "where", "and", "or", "not", "on", "when", "then", "else", "case",
     "by", "having", "limit", "offset", "between", "like", "is", "from", "match",
 ];
-/// Functions of Postgres that SQLite has by another name.
+/// Postgres functions and their SQLite equivalents.
 const FUNCTIONS: [(&str, &str); 5] = [
     ("array_agg", "json_group_array"),
     ("json_agg", "json_group_array"),
@@ -24,11 +24,11 @@ const FUNCTIONS: [(&str, &str); 5] = [
     ("bool_or", "max"),
 ];
 
-/// The statement for SQLite, with the parameters in their places: there the planner sees them.
+/// Rewrites a statement for SQLite. Parameters are inlined as literals so that the planner sees them.
 ///
 /// # Errors
 ///
-/// A parameter is missing, or a cast is to a type that is not known.
+/// A parameter is missing, or a cast names an unknown type.
 pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, SqlError> {
     let mut rewriter = Rewriter {
         rest: tokens,
@@ -61,7 +61,7 @@ pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, S
     Ok(join(&rewriter.out))
 }
 
-/// The type of a column that holds a type of Postgres, by the first word of its name.
+/// The column type for a Postgres type, given the first word of its name.
 pub(crate) fn kind_of_type(name: &str) -> Option<Kind> {
     Some(match name {
         "bool" | "boolean" => Kind::Boolean,
@@ -79,7 +79,7 @@ pub(crate) fn kind_of_type(name: &str) -> Option<Kind> {
 struct Rewriter<'a> {
     rest: &'a [Token],
     out: Vec<Token>,
-    /// For each open `[`: whether it was that of an `ARRAY` after `ANY`, which is left out.
+    /// For each open `[`: whether it belongs to an `ARRAY` after `ANY` or `ALL`, whose brackets are dropped.
     arrays: Vec<bool>,
 }
 
@@ -88,7 +88,7 @@ impl<'a> Rewriter<'a> {
         self.out.push(Token::new(class, text));
     }
 
-    /// The next token that is no space.
+    /// Consumes the next token that is not whitespace or a comment.
     fn next(&mut self) -> Option<&'a Token> {
         let at = self.rest.iter().position(|token| !token.is_space())?;
         let token = &self.rest[at];
@@ -96,7 +96,7 @@ impl<'a> Rewriter<'a> {
         Some(token)
     }
 
-    /// Passes over these words or symbols, if all of them come next.
+    /// Consumes these words or symbols if they all come next, in order.
     fn take(&mut self, texts: &[&str]) -> bool {
         let before = self.rest;
         let all = texts
@@ -123,7 +123,7 @@ impl<'a> Rewriter<'a> {
                 self.put(Class::Symbol, "REGEXP");
             }
             ("default", _) => self.put(Class::Name, "\"default\""),
-            // SQLite calls the function `match` for it.
+            // SQLite evaluates `MATCH` by calling the function `match`.
             ("ilike", _) => self.put(Class::Word, "MATCH"),
             ("current_user" | "session_user" | "current_schema", _) if !self.peek_is("(") => {
                 self.put(Class::Literal, format!("{word}()"));
@@ -136,7 +136,7 @@ impl<'a> Rewriter<'a> {
     fn symbol(&mut self, token: &Token) -> Result<(), SqlError> {
         match token.text.as_str() {
             "::" => return self.cast(),
-            // Without an operand before it, it is SQLite's complement of bits.
+            // Without a left operand, `~` is SQLite's bitwise complement.
             "~" if self.operand_start().is_some() => self.put(Class::Symbol, " REGEXP "),
             "!~" => self.put(Class::Symbol, " NOT REGEXP "),
             "~*" => self.put(Class::Symbol, " REGEXP '(?i)' || "),
@@ -190,7 +190,7 @@ impl<'a> Rewriter<'a> {
         Ok(())
     }
 
-    /// Where the operand begins that was written last; none if an operand is still to come.
+    /// The start of the last operand written, or `None` if the output does not end with an operand.
     fn operand_start(&self) -> Option<usize> {
         let mut back = (self.out.iter().enumerate().rev())
             .take(OPERAND_MAX_TOKENS)
@@ -227,11 +227,11 @@ fn parameter(token: &Token, parameters: &[Cell]) -> Result<String, SqlError> {
     let number = token.text[1..].parse::<usize>().ok();
     let cell = number.and_then(|number| parameters.get(number.checked_sub(1)?));
     let missing = || SqlError::Invalid(format!("there is no parameter {}", token.text));
-    // Spaces keep it from becoming part of its neighbours.
+    // The spaces keep the literal from merging with adjacent tokens.
     Ok(format!(" {} ", cell.ok_or_else(missing)?.literal()))
 }
 
-/// What a string of the form `E'a\n'` says.
+/// Decodes an escape string such as `E'a\n'`.
 fn unescaped(token: &Token) -> Result<String, SqlError> {
     let mut chars = token.text[2..token.text.len() - 1].chars();
     let mut text = String::new();

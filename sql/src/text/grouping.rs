@@ -1,9 +1,10 @@
-//! Finds the queries whose aggregates the replicas can compute in part, and writes the query that finishes them.
+//! Aggregate pushdown: detects queries whose aggregates the replicas can partially compute, and generates the
+//! query that combines the partial results.
 //!
-//! The replicas group by every column that the query names outside of an aggregate, those of its `WHERE` too.
-//! SQLite then runs the same query over these groups in place of the rows: `count(*)` is the sum of their
-//! counts, and so on. So all conditions and expressions mean what they always do. What is not known here to be
-//! right on groups is left to be run on the rows.
+//! The replicas group by every column that the query uses outside an aggregate, including in `WHERE`. SQLite
+//! then runs the same query over these groups instead of the rows: `count(*)` becomes the sum of their
+//! counts, and so on. All conditions and expressions thus keep their usual meaning. A query that is not known
+//! to be correct over groups runs on the rows.
 
 use quorate_types::query::Expression;
 use rusqlite::types::ValueRef;
@@ -13,11 +14,11 @@ use super::{Statement, quote_name};
 use crate::table::{Comparison, Span};
 use crate::value::Cell;
 
-/// The table of groups.
+/// The name of the virtual table of groups.
 pub(crate) const GROUPS_TABLE: &str = "groups of keys";
-/// Its column with the number of keys.
+/// The column that holds each group's number of keys.
 pub(crate) const KEYS_COLUMN: &str = "#keys";
-/// Words after which it is not one plain query of one table.
+/// Keywords that rule out a simple single-table query.
 const REFUSED: [&str; 12] = [
     "with",
     "join",
@@ -32,14 +33,14 @@ const REFUSED: [&str; 12] = [
     "indexed",
     "rowid",
 ];
-/// What may stand before a bracket: keywords, and functions that give the same for a group as for each of its
-/// rows. `min` and `max` do not care how often they see a value.
+/// Words allowed before a parenthesis: keywords, and functions that return the same result for a group as for
+/// each of its rows. `min` and `max` are unaffected by duplicates.
 const BEFORE_BRACKETS: &str = "select where and or not in by having when then else between like is distinct \
      min max abs round cast coalesce ifnull nullif iif typeof length lower upper trim substr split_part \
      date time datetime strftime unixepoch printf format";
 const CLAUSES: [&str; 5] = ["where", "group", "having", "order", "limit"];
 
-/// What the replicas compute of each key.
+/// A value that the replicas compute for each key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operand {
     /// A field, by the name of its column.
@@ -48,30 +49,32 @@ pub(crate) enum Operand {
     OfKey(Expression),
 }
 
-/// A query that is computed in two steps.
+/// A query computed in two steps: partial aggregation on the replicas, then final aggregation in SQLite.
 #[derive(Debug)]
 pub(crate) struct Grouping {
-    /// The keys that its conditions on `key` hold for, exactly.
+    /// Exactly the keys that satisfy the query's conditions on `key`.
     pub(crate) span: Span,
-    /// A field keeps its column in the table of groups; the others are `#by0`, `#by1`, … by their place.
+    /// In the table of groups, a field keeps its column name. Other operands are `#by0`, `#by1`, … by index.
     pub(crate) group_by: Vec<Operand>,
-    /// Each has the columns `#count0`, `#sum0`, `#min0`, `#max0`, by its place; with whether its sum is used.
+    /// Aggregated operands, each with whether its sum is used. Operand 0 has the columns `#count0`, `#sum0`,
+    /// `#min0` and `#max0`, and so on.
     pub(crate) summarize: Vec<(Operand, bool)>,
     /// The query over the table of groups.
     pub(crate) finish: Statement,
 }
 
-/// What a name is in the query's table.
+/// The meaning of a name in the query's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Named {
     Nothing,
-    /// A field that the replicas can read as its column shows it.
+    /// A field that the replicas can compute exactly as it appears in its column.
     Field,
     /// Any other column.
     Other,
 }
 
-/// The grouping of a query, if it has one. `named` knows the columns of the one keyspace that it reads.
+/// Plans aggregate pushdown for a query, if possible. `named` classifies the columns of the single keyspace
+/// that it reads.
 pub(crate) fn grouping(
     statement: &Statement,
     (keyspace, named): (&str, &dyn Fn(&str) -> Named),
@@ -123,7 +126,7 @@ pub(crate) fn grouping(
 }
 
 impl Grouping {
-    /// The column that has an operand.
+    /// Adds an operand to `group_by` if needed, and returns its quoted column name.
     fn grouped_by(&mut self, operand: Operand) -> String {
         if !self.group_by.contains(&operand) {
             self.group_by.push(operand.clone());
@@ -139,7 +142,8 @@ impl Grouping {
         }
     }
 
-    /// What finishes the aggregate that some words begin with, and how many of them it takes.
+    /// If `words` starts with an aggregate call, returns the SQL that combines its partial results and the
+    /// number of tokens consumed.
     fn aggregate(
         &mut self,
         words: &[Token],
@@ -177,7 +181,7 @@ impl Grouping {
     }
 }
 
-/// The operand that some words begin with, and how many of them it takes.
+/// Parses the operand at the start of `words`. Also returns the number of tokens consumed.
 fn operand(words: &[Token], named: &dyn Fn(&str) -> Named) -> Option<(Operand, usize)> {
     match words {
         [function, open, key, _, one, _, other, close, ..]
@@ -198,7 +202,7 @@ fn operand(words: &[Token], named: &dyn Fn(&str) -> Named) -> Option<(Operand, u
     }
 }
 
-/// Whether the first of some words means the same over groups as over rows.
+/// Whether the first token of `words` means the same over groups as over rows.
 fn is_harmless(words: &[Token], before: Option<&Token>, named: &dyn Fn(&str) -> Named) -> bool {
     match words {
         [count, open, distinct, ..] if count.is("count") && open.is("(") => distinct.is("distinct"),
@@ -213,7 +217,7 @@ fn is_harmless(words: &[Token], before: Option<&Token>, named: &dyn Fn(&str) -> 
     }
 }
 
-/// The place of the first of some words outside of brackets, from a place on; the end if there is none.
+/// The index of the first `wanted` word outside brackets, starting at `from`, or the end if there is none.
 fn outer(words: &[Token], from: usize, wanted: &[&str]) -> usize {
     let mut depth = 0;
     let rest = words.iter().skip(from).take_while(|word| {
@@ -223,7 +227,7 @@ fn outer(words: &[Token], from: usize, wanted: &[&str]) -> usize {
     from + rest.count()
 }
 
-/// What a query calls its table, if what stands behind `FROM` is the keyspace and no more.
+/// The table's alias (or name), if the `FROM` clause names only this keyspace.
 fn alias_of(words: &[Token], keyspace: &str) -> Option<String> {
     let words = match words {
         [schema, dot, rest @ ..] if schema.name() == "public" && dot.is(".") => rest,
@@ -238,7 +242,7 @@ fn alias_of(words: &[Token], keyspace: &str) -> Option<String> {
     (words[0].name() == keyspace && alias.is_name()).then(|| alias.name())
 }
 
-/// Without the table's name before those of its columns.
+/// Strips the table qualifier from column names.
 fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
     let mut plain: Vec<Token> = Vec::with_capacity(words.len());
     for word in words {
@@ -255,7 +259,7 @@ fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
     plain
 }
 
-/// Takes those conditions on `key` out of `WHERE` that a span says exactly.
+/// Removes from `WHERE` the conditions on `key` that a span expresses exactly, and returns that span.
 fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
     let mut span = Span::default();
     let mut at = outer(words, 0, &["where"]) + 1;

@@ -1,4 +1,4 @@
-//! The text of statements: where one ends, what kind it is, and what SQLite gets of it. No I/O.
+//! Statement text: splitting, classification, and rewriting for SQLite. No I/O.
 
 mod dialect;
 mod grouping;
@@ -13,39 +13,39 @@ use tokens::{Class, Token, tokens};
 use crate::error::SqlError;
 use crate::value::{Cell, Kind};
 
-/// Longest statement, bytes.
+/// Maximum size of one statement.
 const STATEMENT_MAX_BYTES: usize = 1 << 20;
 const WRITES_HINT: &str = "SQL only reads; `quorate put`, `delete`, `txn` and `import` write";
 
-/// One statement, not yet checked.
+/// One tokenized statement, not yet validated.
 #[derive(Clone, Debug)]
 pub struct Statement {
     tokens: Vec<Token>,
 }
 
-/// What a statement asks for.
+/// The kind of a statement, with its arguments.
 #[derive(Debug)]
 pub(crate) enum Command {
     Query,
-    /// The plan of this query.
+    /// Shows the plan of this query.
     Explain(Statement),
-    /// A setting, and its value; none: its default.
+    /// Changes a setting. `None` restores its default.
     Set(String, Option<String>),
-    /// All settings as they were at first, and no views.
+    /// Resets all settings and drops all views.
     Discard,
     Show(String),
     Describe(String),
-    /// A view's name, and the statement from that name on.
+    /// The view's name, and the rest of the statement starting at that name.
     CreateView(String, Statement),
     DropView {
         name: String,
         may_be_missing: bool,
     },
-    /// Means nothing where nothing is written; the word that Postgres answers with.
+    /// A no-op in a read-only session. Contains the Postgres command tag.
     Nothing(&'static str),
 }
 
-/// Whether the text ends with the `;` of a statement, or has nothing but comments.
+/// Whether the text ends with a statement's `;`, or contains only whitespace and comments.
 pub fn is_complete(text: &str) -> bool {
     tokens(text).is_ok_and(|tokens| {
         let last = tokens.iter().rfind(|token| !token.is_space());
@@ -53,17 +53,17 @@ pub fn is_complete(text: &str) -> bool {
     })
 }
 
-/// A name in double quotes.
+/// Quotes an identifier with double quotes.
 pub fn quote_name(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 impl Statement {
-    /// The statements of a text, in which `;` stands between them.
+    /// Splits a text into statements at each `;`.
     ///
     /// # Errors
     ///
-    /// A string or comment does not end, or a statement has more than 1 MiB.
+    /// A string or comment is unterminated, or a statement exceeds 1 MiB.
     pub fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
         let tokens = tokens(text)?;
         let parts = tokens.split(|token| token.is(";"));
@@ -80,7 +80,7 @@ impl Statement {
         parts.map(statement).collect()
     }
 
-    /// One statement of our own making.
+    /// Tokenizes an internally generated statement.
     pub(crate) fn own(text: &str) -> Statement {
         let tokens = tokens(text).expect("our own statements close their quotes");
         Statement { tokens }
@@ -149,7 +149,7 @@ impl Statement {
         self.tokens.iter().filter(|token| !token.is_space())
     }
 
-    /// The same without its first words. Comments stay, since they may be hints.
+    /// The statement without its first `words` words. Comments are kept, since they may be hints.
     fn from(&self, words: usize) -> Statement {
         let mut tokens = self.tokens.clone();
         let mut seen = 0;
@@ -175,18 +175,18 @@ impl Statement {
             .collect()
     }
 
-    /// Whether some name in it is one for which `is_it` holds, in small letters.
+    /// Whether any lowercased name in the statement satisfies `is_it`.
     pub(crate) fn names(&self, is_it: impl Fn(&str) -> bool) -> bool {
         let mut names = self.tokens.iter().filter(|token| token.is_name());
         names.any(|token| is_it(&token.name()))
     }
 
-    /// Whether its first word is this name, in small letters.
+    /// Whether the statement's first word, lowercased, is `name`.
     pub(crate) fn begins_with(&self, name: &str) -> bool {
         self.words().next().is_some_and(|word| word.name() == name)
     }
 
-    /// The text for SQLite.
+    /// The statement rewritten for SQLite.
     pub(crate) fn sql(&self, parameters: &[Cell]) -> Result<String, SqlError> {
         dialect::rewrite(&self.tokens, parameters)
     }
@@ -205,7 +205,7 @@ pub(crate) fn writes(what: &str) -> SqlError {
     SqlError::unsupported(what, WRITES_HINT)
 }
 
-/// A transaction is refused rather than given less than it asks for.
+/// Rejects a transaction that asks for stronger isolation, rather than silently weakening it.
 fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
     if names.contains(&"serializable") || names.contains(&"repeatable") {
         return Err(one_snapshot());
@@ -213,7 +213,7 @@ fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
     Ok(Command::Nothing(word))
 }
 
-/// The error for whoever asks for an isolation level above `READ COMMITTED`.
+/// The error for an isolation level above `READ COMMITTED`.
 pub(crate) fn one_snapshot() -> SqlError {
     let hint =
         "each statement has a snapshot of its own; after SET at = REVISION all have the same";

@@ -1,13 +1,13 @@
-//! What the text of a query says of its columns and parameters. Postgres' clients ask for their types
-//! before a query runs, and SQLite knows only those of a table's own columns.
+//! Infers column and parameter types from a query's text. Postgres clients ask for them before the query
+//! runs, and SQLite knows only the types of table columns.
 
 use super::dialect::kind_of_type;
 use super::tokens::{Class, Token};
 use crate::value::Kind;
 
-/// Most parameters of a statement, as in Postgres' protocol.
+/// Maximum number of parameters per statement, as in the Postgres protocol.
 const PARAMETERS_MAX: usize = 65_535;
-/// What ends the list of a `SELECT`.
+/// Keywords that end a `SELECT` list.
 const CLAUSES: [&str; 8] = [
     "from",
     "where",
@@ -22,11 +22,11 @@ const CLAUSES: [&str; 8] = [
 /// One item of the first `SELECT`'s list.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
-    /// Its last word: the name that it was given, or that of its column.
+    /// The item's last word: its alias, or its column's name.
     pub(crate) name: String,
-    /// Of `age::text` without a name of its own: `age`, as Postgres calls it.
+    /// For a cast without an alias, the column's name: Postgres names `age::text` as `age`.
     pub(crate) cast_of: Option<String>,
-    /// Its type, where the expression has only one.
+    /// The item's type, if the expression determines it.
     pub(crate) kind: Option<Kind>,
 }
 
@@ -57,7 +57,7 @@ fn item(tokens: &[(isize, &Token)]) -> Item {
     let name = outer.last().filter(|token| token.is_name());
     let expression = outer.split(|token| token.is("as")).next().unwrap_or(&[]);
     let kind = match expression {
-        // In `a || b::int` the cast is not the last word.
+        // In `a || b::int`, the cast does not apply to the whole expression.
         [operand @ .., cast, name] if cast.is("::") => {
             let is_operator = |token: &&Token| {
                 token.class == Class::Symbol && !token.is_any(&["(", ")", ".", "::"])
@@ -92,7 +92,8 @@ fn item(tokens: &[(isize, &Token)]) -> Item {
     }
 }
 
-/// The type of `$1`, `$2` and so on: that of a cast behind it, a number after `LIMIT`, else text.
+/// The types of `$1`, `$2` and so on: the type of a following cast, integer after `LIMIT` or `OFFSET`,
+/// otherwise text.
 pub(crate) fn parameters(tokens: &[Token]) -> Vec<Kind> {
     let tokens: Vec<&Token> = tokens.iter().filter(|token| !token.is_space()).collect();
     let mut kinds = Vec::new();

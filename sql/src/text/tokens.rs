@@ -1,16 +1,16 @@
-//! Cuts SQL into tokens, so that what is in strings and comments is left alone. Not a parser:
-//! SQLite reads the statement again, and judges it.
+//! Splits SQL into tokens, so that rewriting leaves strings and comments untouched. This is not a parser:
+//! SQLite parses and validates the statement later.
 
 use crate::error::SqlError;
 
-/// Longer symbols before those that they begin with.
+/// Multi-character symbols. Each is listed before any symbol that is a prefix of it.
 const SYMBOLS: [&str; 13] = [
     "->>", "!~*", "::", "->", "!~", "~*", "<=", ">=", "<>", "!=", "||", "<<", ">>",
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// Blanks, or a comment.
+    /// Whitespace or a comment.
     Space,
     /// A keyword or a name.
     Word,
@@ -26,7 +26,7 @@ pub(crate) enum Class {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) class: Class,
-    /// As it was written, with its quotes.
+    /// The source text, including quotes.
     pub(crate) text: String,
 }
 
@@ -36,7 +36,7 @@ impl Token {
         Self { class, text }
     }
 
-    /// Whether it is this keyword, in any case, or this symbol.
+    /// Whether the token is this keyword (ignoring case) or this symbol.
     pub(crate) fn is(&self, text: &str) -> bool {
         matches!(self.class, Class::Word | Class::Symbol) && self.text.eq_ignore_ascii_case(text)
     }
@@ -49,12 +49,12 @@ impl Token {
         self.class == Class::Space
     }
 
-    /// Whether it can be the name of something.
+    /// Whether the token can be an identifier.
     pub(crate) fn is_name(&self) -> bool {
         matches!(self.class, Class::Word | Class::Name)
     }
 
-    /// What it says without its quotes.
+    /// The token's text without its quotes.
     pub(crate) fn unquoted(&self) -> String {
         match self.text.get(..1) {
             Some(quote @ ("'" | "\"" | "`")) => {
@@ -64,22 +64,22 @@ impl Token {
         }
     }
 
-    /// The same in small letters, as names are compared.
+    /// The unquoted text in lowercase, for comparing names.
     pub(crate) fn name(&self) -> String {
         self.unquoted().to_ascii_lowercase()
     }
 
-    /// By how much it changes the depth of brackets.
+    /// The change in bracket depth: 1, -1 or 0.
     pub(crate) fn nesting(&self) -> isize {
         isize::from(self.is_any(&["(", "["])) - isize::from(self.is_any(&[")", "]"]))
     }
 }
 
-/// The tokens of a text, which are that text again when joined.
+/// Tokenizes a text. Concatenating the tokens reproduces the text.
 ///
 /// # Errors
 ///
-/// A string, a name or a comment does not end.
+/// A string, quoted name or comment is unterminated.
 pub(crate) fn tokens(mut text: &str) -> Result<Vec<Token>, SqlError> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
@@ -135,7 +135,7 @@ fn number(text: &str) -> usize {
     (1..bytes.len()).find(ends).unwrap_or(bytes.len())
 }
 
-/// The length of what stands in the quotes that the text begins with, these included.
+/// The length of the quoted token at the start of `text`, including its quotes.
 fn quoted(text: &str, has_escapes: bool) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut at = 1;
