@@ -1,4 +1,5 @@
-//! JSON with its numbers as they stand. What is JSON the library says; here its parts become a tree.
+//! Reads and writes JSON, preserving numbers as written. `serde_json` validates the syntax, and this module
+//! builds the tree.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -6,19 +7,18 @@ use crate::text::{TextError, place_after, text_of};
 use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_DEEP};
 use crate::{number, parse as parse_document};
 
-/// Why a file is no JSON of a type.
+/// Why a file could not be deserialized from JSON.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// It is no text.
+    /// The file is not text in a supported encoding.
     #[error(transparent)]
     Text(#[from] TextError),
-    /// It is no JSON, or has a name twice.
+    /// The text is not valid JSON for the type, or has a duplicate key.
     #[error(transparent)]
     Document(#[from] DocumentError),
 }
 
-/// Reads a file that is JSON of a type: in any encoding of [`text_of`], and without two values for
-/// one name.
+/// Deserializes a JSON file in any encoding that [`text_of`] accepts, rejecting duplicate keys.
 ///
 /// # Errors
 ///
@@ -44,14 +44,14 @@ pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     Walk { text, at: 0 }.node(0)
 }
 
-/// Walks through a text that is known to be JSON.
+/// A cursor over text that has already been validated as JSON.
 struct Walk<'a> {
     text: &'a str,
     at: usize,
 }
 
 impl<'a> Walk<'a> {
-    /// The next byte that is no white space.
+    /// Skips whitespace and returns the next byte without consuming it.
     fn peek(&mut self) -> u8 {
         let rest = &self.text.as_bytes()[self.at..];
         let spaces = rest.iter().take_while(|byte| byte.is_ascii_whitespace());
@@ -130,7 +130,7 @@ impl<'a> Walk<'a> {
         }
         self.at += 1;
         let text = &self.text[start..self.at];
-        // Half of a character, as in "\ud800".
+        // Fails on an unpaired surrogate, such as "\ud800".
         serde_json::from_str(text).map_err(|_| self.wrong(start, "an escape is no character"))
     }
 
@@ -153,12 +153,12 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// A text between quotes.
+/// Encodes text as a JSON string.
 pub(crate) fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// A scalar as JSON has it: what JSON has no number for is a text.
+/// Encodes a scalar as JSON. Numbers that JSON cannot represent become strings.
 fn scalar(scalar: &Scalar) -> String {
     match scalar.kind {
         Kind::Null | Kind::Truth => scalar.text.clone(),
@@ -167,7 +167,7 @@ fn scalar(scalar: &Scalar) -> String {
     }
 }
 
-/// Whether two documents say the same, each with the scalars of its own form.
+/// Whether two documents are equal, ignoring differences in how their formats spell scalars.
 pub(crate) fn is_same(one: &Node, two: &Node) -> bool {
     match (one, two) {
         (Node::Scalar(one), Node::Scalar(two)) => {
@@ -196,13 +196,13 @@ pub(crate) fn is_same(one: &Node, two: &Node) -> bool {
 /// How maps and lists are laid out.
 #[derive(Clone, Copy)]
 enum Layout {
-    /// In one line, names in the order of their bytes: equal maps have equal texts.
+    /// A single line with keys in byte order, so that equal maps produce equal text.
     Line,
-    /// A line for each value, names as they come; so deep inside.
+    /// One line per value, with keys in document order. Contains the indentation depth.
     Lines(usize),
 }
 
-/// One line; equal values have equal ones. A tag is lost, unless it is that of a scalar.
+/// Encodes a node as single-line JSON; equal values produce equal text. Tags are dropped, except on scalars.
 pub fn line(node: &Node) -> String {
     let mut text = String::new();
     put(node, Layout::Line, &mut text);

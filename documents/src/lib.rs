@@ -1,8 +1,8 @@
-//! What people save, as Quorate reads it: texts in the encodings that editors write, and documents of
-//! YAML, TOML and JSON as one tree whose scalars keep what was written.
+//! Reads user-supplied files: decodes the text encodings that editors write, and parses YAML, TOML and JSON
+//! into a common tree whose scalars keep their source text.
 //!
-//! Pure functions of bytes, and one reader that wraps another. What a text means is its reader's
-//! business.
+//! The crate consists of pure functions on bytes and one `Read` adapter. Interpreting the content is up to
+//! the caller.
 
 mod json;
 mod lines;

@@ -1,24 +1,24 @@
-//! Which lines differ between two texts, with some lines around them. Pure.
+//! Line diff of two texts, with context lines. No I/O.
 
 use similar::{Algorithm, ChangeTag, capture_diff_slices};
 
-/// Unchanged lines that are shown on either side of a change.
+/// Number of context lines shown on each side of a change.
 const AROUND: usize = 2;
 
-/// One line of a comparison.
+/// One line of a diff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LineChange<'a> {
-    /// In both.
+    /// A line present in both texts.
     Same(&'a str),
-    /// Only in the first.
+    /// A line present only in the old text.
     Gone(&'a str),
-    /// Only in the second.
+    /// A line present only in the new text.
     New(&'a str),
-    /// So many lines of both are left out.
+    /// This many unchanged lines are omitted.
     Skipped(usize),
 }
 
-/// Compares two texts line by line, and leaves out what is far from any change.
+/// Compares two texts line by line, omitting unchanged lines that are far from any change.
 pub fn line_changes<'a>(before: &'a str, after: &'a str) -> Vec<LineChange<'a>> {
     let (old, new): (Vec<_>, Vec<_>) = (before.lines().collect(), after.lines().collect());
     let differences = capture_diff_slices(Algorithm::Myers, &old, &new);

@@ -1,11 +1,11 @@
-//! Numbers as texts: what each form takes for one, and the same number as JSON writes it. Nothing is
-//! rounded, however many digits there are.
+//! Numbers as text: recognizes each format's number syntax and converts it to JSON's. Nothing is rounded,
+//! however many digits there are.
 
 /// Maximum number of hexadecimal, octal or binary digits that are converted to decimal. The
 /// conversion takes quadratic time; a longer number has no JSON form.
 const RADIX_DIGITS_MAX: usize = 1024;
 
-/// Whether JSON takes a text for a number.
+/// Whether the text is a valid JSON number.
 pub fn is_json(text: &str) -> bool {
     let rest = text.strip_prefix('-').unwrap_or(text);
     let whole = digits(rest);
@@ -17,7 +17,8 @@ fn digits(text: &str) -> usize {
     text.bytes().take_while(u8::is_ascii_digit).count()
 }
 
-/// What may follow the whole digits: a fraction of so many digits at least, and an exponent.
+/// Whether `rest` may follow the integer digits: an optional fraction of at least `fraction_min` digits, then
+/// an optional exponent.
 fn is_rest_of_float(rest: &str, fraction_min: usize) -> bool {
     let rest = match rest.strip_prefix('.') {
         Some(fraction) if digits(fraction) < fraction_min => return false,
@@ -31,7 +32,7 @@ fn is_rest_of_float(rest: &str, fraction_min: usize) -> bool {
     !exponent.is_empty() && digits(exponent) == exponent.len()
 }
 
-/// Whether YAML 1.2 takes a plain scalar for a number, and YAML 1.1 for no other one.
+/// Whether YAML 1.2 reads a plain scalar as a number, and YAML 1.1 does not read it as a different number.
 pub(crate) fn is_yaml(text: &str) -> bool {
     if is_infinite(text) || hexadecimal(text).is_some() {
         return true;
@@ -53,8 +54,8 @@ fn hexadecimal(text: &str) -> Option<&str> {
     all.then_some(hex)
 }
 
-/// The same number as JSON writes it; none: it has none (`.inf`), or the text is no number of YAML
-/// or TOML.
+/// Converts a YAML or TOML number to JSON syntax. Returns `None` if JSON cannot represent it (`.inf`) or the
+/// text is not a number.
 pub fn to_json(text: &str) -> Option<String> {
     if is_json(text) {
         return Some(text.to_owned());

@@ -1,5 +1,5 @@
-//! A document as `serde_json` has it, for schemas: with the other readings of what readers of YAML do
-//! not agree on.
+//! Converts a document to `serde_json` values for schema validation, including the alternative interpretation
+//! of scalars on which YAML parsers disagree.
 
 use serde_json::{Number, Value};
 
@@ -7,17 +7,17 @@ use crate::number;
 use crate::tree::{Kind, Node, Scalar};
 use crate::yaml::other_reading;
 
-/// A document, and what else some of its scalars may be.
+/// A document and the alternative interpretation of its ambiguous scalars.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Readings {
-    /// The document; numbers that have no 64 bits for it are rounded.
+    /// The document. Numbers that do not fit in 64 bits are rounded.
     pub value: Value,
     /// The same document with the other reading of every ambiguous scalar, if it has any.
     pub other: Option<Value>,
 }
 
 impl Readings {
-    /// Of a document. Tags of its own are passed over.
+    /// Converts a document, ignoring custom tags.
     pub fn of(document: &Node) -> Readings {
         let other_or_usual = |scalar: &Scalar| other(scalar).unwrap_or_else(|| usual(scalar));
         Readings {
@@ -58,11 +58,11 @@ fn usual(scalar: &Scalar) -> Value {
     }
 }
 
-/// Of a plain scalar of YAML that is read in two ways.
+/// The alternative interpretation of an ambiguous plain YAML scalar.
 fn other(scalar: &Scalar) -> Option<Value> {
     match scalar.kind {
         Kind::Open => other_reading(&scalar.text).map(|other| usual(&other)),
-        // `12e7` is a text in YAML 1.1.
+        // `12e7` is a string in YAML 1.1.
         Kind::Number if scalar.is_plain() && !scalar.text.starts_with("0x") => {
             let has_exponent = scalar.text.contains(['e', 'E']);
             has_exponent.then(|| Value::from(scalar.text.as_str()))

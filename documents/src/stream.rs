@@ -1,33 +1,32 @@
-//! A file's text as a stream, for files that are too large for memory.
+//! Streaming text decoder, for files that do not fit in memory.
 
 use std::io::{self, Read};
 
 use crate::text::{Encoding, TextError};
 
-/// What is read at once of a UTF-16 file.
+/// Size of each read from a UTF-16 file.
 const CHUNK_BYTES: usize = 8 << 10;
 
-/// Reads a file as UTF-8 without a byte-order mark, whichever of UTF-8 and UTF-16 it is in.
+/// Reads a UTF-8 or UTF-16 file as UTF-8 without a byte-order mark.
 ///
-/// The bytes of a UTF-8 file pass as they are: whoever reads lines holds each against
-/// [`text_of`](crate::text_of), and so knows its number. What is broken in UTF-16 is an error of
-/// kind `InvalidData` with a [`TextError`] in it.
+/// UTF-8 input passes through unvalidated: the caller checks each line with [`text_of`](crate::text_of), and
+/// can thus report its line number. Invalid UTF-16 yields an `InvalidData` error that wraps a [`TextError`].
 #[derive(Debug)]
 pub struct TextReader<R> {
     source: R,
-    /// None: nothing was read yet.
+    /// `None` until the first read.
     encoding: Option<Encoding>,
-    /// What was read of the source and not handed out, as UTF-8; from `taken` on.
+    /// Buffered UTF-8 output. The bytes from `taken` on have not been returned yet.
     ready: Vec<u8>,
     taken: usize,
-    /// Bytes of UTF-16 that wait for the rest of their character.
+    /// UTF-16 bytes not decoded yet, such as an incomplete character.
     rest: Vec<u8>,
     line: u64,
     column: u64,
 }
 
 impl<R: Read> TextReader<R> {
-    /// Wraps a reader that stands at the file's start.
+    /// Wraps a reader that is positioned at the start of the file.
     pub const fn new(source: R) -> Self {
         Self {
             source,
@@ -53,7 +52,7 @@ impl<R: Read> TextReader<R> {
         Ok(encoding)
     }
 
-    /// Makes more of a UTF-16 file ready; nothing is ready afterwards only at its end.
+    /// Decodes more UTF-16 into `ready`, which stays empty only at the end of the file.
     fn decode(&mut self, encoding: Encoding) -> io::Result<()> {
         self.ready.clear();
         self.taken = 0;
@@ -77,7 +76,7 @@ impl<R: Read> TextReader<R> {
         let (pairs, odd) = self.rest.as_chunks::<2>();
         let mut units: Vec<u16> = pairs.iter().map(|pair| encoding.unit(*pair)).collect();
         let mut kept = odd.len();
-        // The first half of a character waits for the second.
+        // Keep a trailing high surrogate until its low surrogate arrives.
         if !is_end
             && units
                 .last()
@@ -147,7 +146,7 @@ mod tests {
     use super::*;
     use crate::text_of;
 
-    /// A reader that gives one byte at a time, as a slow pipe does.
+    /// A reader that returns one byte at a time, like a slow pipe.
     struct Drops<'a>(&'a [u8]);
 
     impl Read for Drops<'_> {

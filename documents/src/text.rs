@@ -1,53 +1,52 @@
-//! The text in a file's bytes: UTF-8 with a byte-order mark or without, or UTF-16.
+//! Decodes a file's bytes as UTF-8, with or without a byte-order mark, or as UTF-16.
 //!
-//! Nothing is guessed: legacy code pages have no mark, so a text in one is refused, by line and
-//! column.
+//! Legacy code pages have no mark and are never guessed: such text is rejected with a line and column.
 
 use std::borrow::Cow;
 
 use thiserror::Error;
 
-/// The mark at the start of a UTF-8 file of some editors.
+/// The byte-order mark that some editors write at the start of a UTF-8 file.
 const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Why bytes are no text. Lines and columns count from 1, columns in characters.
+/// Why bytes could not be decoded as text. Lines and columns start at 1; columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum TextError {
-    /// A byte that UTF-8 does not have there.
+    /// A byte that is invalid at this position in UTF-8.
     #[error(
         "line {line}, column {column}: the byte 0x{byte:02X} is not UTF-8: the file is in another \
          encoding, such as Windows-1252, or is no text; save it as UTF-8"
     )]
     NotUtf8 { line: u64, column: u64, byte: u8 },
-    /// Half of a character, or half of a unit at the end.
+    /// An unpaired surrogate, or an odd number of bytes.
     #[error("line {line}, column {column}: broken UTF-16; save the file as UTF-8")]
     NotUtf16 { line: u64, column: u64 },
-    /// An encoding that no editor writes unasked.
+    /// UTF-32, which no editor writes by default.
     #[error("the file is UTF-32; save it as UTF-8")]
     Utf32,
 }
 
-/// How bytes stand for characters.
+/// A supported text encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
-    /// ASCII is the same.
+    /// UTF-8, which includes ASCII.
     Utf8,
-    /// Two bytes a unit, the smaller first, as Windows has it.
+    /// Little-endian UTF-16, as used on Windows.
     Utf16Little,
-    /// The larger first.
+    /// Big-endian UTF-16.
     Utf16Big,
 }
 
 impl Encoding {
-    /// The encoding of a file, and how many bytes its mark takes. `start`: its first four bytes, or
-    /// all where there are fewer.
+    /// Detects a file's encoding and the length of its byte-order mark. `start` is the file's first four
+    /// bytes, or the whole file if it is shorter.
     pub(crate) fn of(start: &[u8]) -> Result<(Self, usize), TextError> {
         match start {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
             [0xff, 0xfe, ..] => Ok((Self::Utf16Little, 2)),
             [0xfe, 0xff, ..] => Ok((Self::Utf16Big, 2)),
-            // Without a mark: the zero that each ASCII character has, and no UTF-8 text begins with.
+            // No mark: detect UTF-16 by the zero byte of an ASCII character. UTF-8 text does not start so.
             [1..=0x7f, 0, _, 0] | [1..=0x7f, 0] => Ok((Self::Utf16Little, 0)),
             [0, 1..=0x7f, 0, _] | [0, 1..=0x7f] => Ok((Self::Utf16Big, 0)),
             start if start.starts_with(UTF_8_MARK) => Ok((Self::Utf8, UTF_8_MARK.len())),
@@ -55,7 +54,7 @@ impl Encoding {
         }
     }
 
-    /// The unit of two bytes.
+    /// Combines two bytes into a UTF-16 code unit.
     pub(crate) const fn unit(self, pair: [u8; 2]) -> u16 {
         match self {
             Self::Utf16Big => u16::from_be_bytes(pair),
@@ -64,11 +63,11 @@ impl Encoding {
     }
 }
 
-/// The text of a file's bytes, without a byte-order mark.
+/// Decodes a file's bytes, dropping any byte-order mark.
 ///
 /// # Errors
 ///
-/// [`TextError`], with the place.
+/// [`TextError`], with the position.
 pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let (encoding, mark) = Encoding::of(&bytes[..bytes.len().min(4)])?;
     let bytes = &bytes[mark..];
@@ -81,11 +80,11 @@ pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-/// As [`text_of`], without a copy where the bytes are the text.
+/// Like [`text_of`], but reuses the buffer if it is UTF-8 without a mark.
 ///
 /// # Errors
 ///
-/// [`TextError`], with the place.
+/// [`TextError`], with the position.
 pub fn into_text(bytes: Vec<u8>) -> Result<String, TextError> {
     let (encoding, mark) = Encoding::of(&bytes[..bytes.len().min(4)])?;
     if encoding != Encoding::Utf8 || mark > 0 {
@@ -124,7 +123,7 @@ fn not_utf16(before: &str) -> TextError {
     TextError::NotUtf16 { line, column }
 }
 
-/// Line and column of what follows a text, both from 1.
+/// The one-based line and column of the position just after `text`.
 pub(crate) fn place_after(text: &str) -> (u64, u64) {
     let line_start = text.rfind('\n').map_or(0, |newline| newline + 1);
     let line = text.matches('\n').count() as u64 + 1;
@@ -187,7 +186,7 @@ mod tests {
         check(b"\xff\xfea\0\n\0b", Err("line 2, column 1: broken UTF-16"));
         check(b"\xff\xfea\0\x00\xd8b\0", Err("line 1, column 2: broken"));
         check(b"\xff\xfe\0\0a\0\0\0", Err("UTF-32"));
-        // A zero within a text is a character, not an encoding.
+        // A zero byte inside this text is a character, not a sign of UTF-16.
         check(b"a\0b", Ok("a\0b"));
     }
 }

@@ -1,4 +1,4 @@
-//! TOML as a tree and back, with numbers and times as they were written.
+//! Reads and writes TOML, preserving numbers and datetimes as written.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -85,7 +85,7 @@ fn node(value: Spanned<DeValue<'_>>, source: &str) -> Node {
         }
         DeValue::Table(table) => return Node::Map(map(table, source)),
         DeValue::String(text) => (Kind::Text, text.into_owned()),
-        // Underscores are there for the eye alone.
+        // Underscores are only digit separators.
         DeValue::Integer(number) => (Kind::Number, number.to_string()),
         DeValue::Float(number) => (Kind::Number, number.to_string()),
         DeValue::Boolean(truth) => (Kind::Truth, truth.to_string()),
@@ -112,7 +112,7 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
     }
 }
 
-/// What stands under a heading: first what fits into a line, then tables of their own.
+/// Writes a table's body: inline values first, then subtables.
 fn table(map: &Map, path: &str, text: &mut String) -> Result<(), String> {
     if text.len() > WRITTEN_MAX_BYTES {
         return Err(format!("it exceeds {WRITTEN_MAX_BYTES} bytes"));
@@ -188,7 +188,7 @@ fn number_of(text: &str) -> String {
     }
 }
 
-/// The escapes of JSON are TOML's, but for one character more that needs one.
+/// Encodes a TOML string. TOML uses JSON's escapes, but also requires DEL to be escaped.
 fn quoted(text: &str) -> String {
     json::quoted(text).replace('\u{7f}', "\\u007f")
 }

@@ -1,7 +1,7 @@
-//! A document of any form as one tree, whose scalars keep what was written.
+//! The common tree for all document formats. Its scalars keep their source text.
 //!
-//! Numbers are texts here: nothing is ever rounded. What a plain YAML scalar is when YAML 1.1 and 1.2
-//! do not agree (`NO`, `0640`, `1:20`) stays open: it is the text that was written.
+//! Numbers are stored as text, so nothing is ever rounded. A plain YAML scalar on which YAML 1.1 and 1.2
+//! disagree (`NO`, `0640`, `1:20`) is left unresolved and kept as written.
 
 use indexmap::IndexMap;
 use thiserror::Error;
@@ -12,19 +12,19 @@ pub(crate) const DEPTH_MAX: usize = 127;
 /// The error message for a document that exceeds [`DEPTH_MAX`].
 pub(crate) const TOO_DEEP: &str = "it is nested too deep";
 
-/// How a document is written.
+/// A document format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// `.yaml`, `.yml`
+    /// Files ending in `.yaml` or `.yml`.
     Yaml,
-    /// `.toml`
+    /// Files ending in `.toml`.
     Toml,
-    /// `.json`
+    /// Files ending in `.json`.
     Json,
 }
 
 impl Form {
-    /// Its name, as people say it.
+    /// The format's display name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Yaml => "YAML",
@@ -33,7 +33,7 @@ impl Form {
         }
     }
 
-    /// As the end of a file's name or of a key says, in letters of any case; none: it says nothing.
+    /// Detects the format from the extension of a file name or key, ignoring case. `None` if it is unknown.
     pub fn of_name(name: &[u8]) -> Option<Form> {
         let ends = |end: &[u8]| {
             let start = name.len().checked_sub(end.len());
@@ -50,36 +50,36 @@ impl Form {
     }
 }
 
-/// What a scalar is.
+/// The type of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing; its text is `null`.
+    /// A null value. Its text is `null`.
     Null,
-    /// Its text is `true` or `false`.
+    /// A boolean. Its text is `true` or `false`.
     Truth,
-    /// Its text is the number as it was written, in whatever way its form has: `1.20`, `0x1F`.
+    /// A number. Its text keeps the source format's notation: `1.20`, `0x1F`.
     Number,
-    /// A text that is nothing else.
+    /// An unambiguous string.
     Text,
-    /// A plain YAML scalar that some readers take for a text, and others for something else.
+    /// An ambiguous plain YAML scalar, which some parsers read as a string and others as another type.
     Open,
     /// A TOML date, time, or both.
     Time,
 }
 
-/// A value without parts.
+/// A leaf value.
 #[derive(Clone, Debug)]
 pub struct Scalar {
-    /// What it is.
+    /// The scalar's type.
     pub kind: Kind,
-    /// Without quotes and escapes.
+    /// The content, with quotes removed and escapes decoded.
     pub text: String,
-    /// As it stood in a YAML document, in one line; none: as its writer does.
+    /// The source text, if it came from a single line of YAML. If `None`, the writer chooses the spelling.
     pub(crate) written: Option<Box<str>>,
 }
 
 impl Scalar {
-    /// One that was not read.
+    /// Creates a scalar that has no source text.
     pub fn new(kind: Kind, text: impl Into<String>) -> Self {
         Self {
             kind,
@@ -88,61 +88,61 @@ impl Scalar {
         }
     }
 
-    /// Whether it stood in a YAML document without quotes.
+    /// Whether the scalar was unquoted in a YAML document.
     pub(crate) fn is_plain(&self) -> bool {
         let written = self.written.as_deref();
         written.is_some_and(|written| !written.starts_with(['"', '\'']))
     }
 }
 
-/// Quotes make no difference.
+/// Equality ignores quoting.
 impl PartialEq for Scalar {
     fn eq(&self, other: &Self) -> bool {
         self.kind == other.kind && self.text == other.text
     }
 }
 
-/// A YAML tag of the document's own, as in `!secret`, and what it stands before.
+/// A node with a custom YAML tag, such as `!secret`.
 #[derive(Clone, Debug)]
 pub struct Tagged {
-    /// As it was written.
+    /// The tag as written.
     pub tag: String,
-    /// Where, from 1.
+    /// The tag's line number, starting at 1.
     pub line: u64,
-    /// What it is a tag of.
+    /// The tagged value.
     pub node: Node,
 }
 
-/// Where it stood makes no difference.
+/// Equality ignores the line number.
 impl PartialEq for Tagged {
     fn eq(&self, other: &Self) -> bool {
         self.tag == other.tag && self.node == other.node
     }
 }
 
-/// Values by name, in the document's order.
+/// Values by key, in document order.
 pub type Map = IndexMap<String, Node>;
 
 /// A document, or a part of one.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Node {
-    /// A value without parts.
+    /// A leaf value.
     Scalar(Scalar),
-    /// Values in order.
+    /// A sequence of values.
     List(Vec<Node>),
-    /// Values by name.
+    /// A mapping from keys to values.
     Map(Map),
     /// A value with a tag.
     Tagged(Box<Tagged>),
 }
 
 impl Node {
-    /// A text.
+    /// Creates a string scalar.
     pub fn text(text: impl Into<String>) -> Self {
         Self::Scalar(Scalar::new(Kind::Text, text))
     }
 
-    /// What it is, in words.
+    /// Describes the node's type for messages, such as "a list".
     pub fn kind(&self) -> &'static str {
         match self {
             Self::List(_) => "a list",
@@ -158,8 +158,8 @@ impl Node {
         }
     }
 
-    /// Has each number as it stands at the same place of another document, if it is the same one there
-    /// but for digits that were rounded away: for what went through types that round.
+    /// Restores each number from the same position in `source`, if the two are equal apart from rounding. Use
+    /// it on documents that have passed through types that round.
     pub fn restore_numbers(&mut self, source: &Node) {
         match (self, source) {
             (Self::Map(map), Self::Map(source)) => {
@@ -183,7 +183,7 @@ impl Node {
         }
     }
 
-    /// Its parts by name, if it is a map.
+    /// The node's entries, if it is a map.
     pub fn as_map(&self) -> Option<&Map> {
         match self {
             Self::Map(map) => Some(map),
@@ -197,35 +197,35 @@ fn is_rounded(rounded: &str, number: &str) -> bool {
     value(rounded).is_some_and(|rounded| value(number) == Some(rounded))
 }
 
-/// Why a text is no document, or a document cannot be written.
+/// Why a document could not be parsed or written.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DocumentError {
-    /// It cannot be parsed.
+    /// The text is malformed.
     #[error("line {line}, column {column}: {problem}")]
     Syntax {
-        /// From 1.
+        /// Line number, starting at 1.
         line: u64,
-        /// From 1.
+        /// Column number, starting at 1.
         column: u64,
-        /// What is wrong.
+        /// A description of the error.
         problem: String,
     },
-    /// It could be parsed, and says two things at once.
+    /// A map has a duplicate key.
     #[error("line {line}, column {column}: two values for {name:?}")]
     Twice {
-        /// From 1, of the second one.
+        /// Line number of the second occurrence, starting at 1.
         line: u64,
-        /// From 1.
+        /// Column number of the second occurrence, starting at 1.
         column: u64,
-        /// The name that stands twice in one map.
+        /// The duplicate key.
         name: String,
     },
-    /// A form that cannot say it.
+    /// The target format cannot represent the document.
     #[error("it cannot be written as {form}: {problem}")]
     Unwritable {
-        /// Which form.
+        /// The target format's name.
         form: &'static str,
-        /// What it cannot say.
+        /// Why the format cannot represent the document.
         problem: String,
     },
 }
@@ -243,7 +243,7 @@ pub fn parse(text: &str, form: Form) -> Result<Node, DocumentError> {
     }
 }
 
-/// A document's text. What is read back is the same.
+/// Serializes a document. Parsing the output yields an equal document.
 ///
 /// # Errors
 ///
@@ -256,8 +256,8 @@ pub fn write(document: &Node, form: Form) -> Result<String, DocumentError> {
     }
 }
 
-/// As [`write`]; what stands in one of these texts as well is taken from there, the first one that has it.
-/// That is so for the lines of YAML, with their remarks.
+/// Like [`write`], but for YAML copies each unchanged top-level entry, with its comments, from the first of
+/// `texts` that contains it.
 ///
 /// # Errors
 ///

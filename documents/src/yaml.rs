@@ -1,5 +1,5 @@
-//! YAML as a tree: anchors and merge keys are followed, tags kept, plain scalars judged by the core
-//! schema of YAML 1.2. Where YAML 1.1 has another reading, the text stays what was written.
+//! Parses YAML into a tree. Aliases and merge keys are expanded, tags are kept, and plain scalars are
+//! resolved by the YAML 1.2 core schema. A scalar that YAML 1.1 reads differently is kept as written.
 
 use std::collections::HashMap;
 
@@ -10,20 +10,20 @@ use granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, StructureStyle,
 use crate::number;
 use crate::tree::{DEPTH_MAX, DocumentError, Kind, Map, Node, Scalar, TOO_DEEP, Tagged};
 
-/// Most that aliases may add to a document, bytes: a few lines of them can stand for all memory.
+/// Maximum size that aliases may add to a document. A few lines of aliases could otherwise exhaust memory.
 const ALIASES_MAX_BYTES: usize = 64 << 20;
 /// Below that maximum, the aliases of a text may add this much, plus an amount per byte of the text.
 const ALIASES_BASE_BYTES: usize = 8 << 20;
 const ALIASES_BYTES_PER_TEXT_BYTE: usize = 256;
 /// Maximum length of the prefix that a `%TAG` directive defines. The parser copies it for each use.
 const TAG_PREFIX_MAX_BYTES: usize = 256;
-/// What a node takes beside its texts, bytes.
+/// Estimated memory overhead of a node, excluding its strings.
 const NODE_BYTES: usize = 64;
 
-/// The namespace of `!!str` and its like.
+/// The namespace of standard tags such as `!!str`.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
-/// Parses the only document of a text; none at all is an empty one.
+/// Parses a text with at most one document. A text without a document yields null.
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     let mut reader = Reader::new(text);
     let document = reader.document()?;
@@ -65,8 +65,8 @@ fn scan_error(error: &ScanError) -> DocumentError {
     }
 }
 
-/// The lines of each entry of a document that is a block of names at the margin, up to the next one;
-/// none: it is something else.
+/// Splits an unindented top-level block mapping into entries: each key with its source lines, up to the next
+/// key. Returns `None` for any other document.
 pub(crate) fn lines_of_entries(text: &str) -> Option<Vec<(String, &str)>> {
     let options = granit_parser::options! { emit_comments: false };
     let mut starts: Vec<(String, usize)> = Vec::new();
@@ -91,7 +91,7 @@ pub(crate) fn lines_of_entries(text: &str) -> Option<Vec<(String, &str)>> {
             Event::Scalar(..) | Event::Alias(_) => {}
             _ => continue,
         }
-        // Of all that ends in the block itself, every second one is a name.
+        // The direct children of the top-level mapping alternate between keys and values.
         is_name = match (was, depth) {
             (0, _) => true,
             (1, 1) | (2, 1) => !is_name,
@@ -120,7 +120,7 @@ struct Reader<'a> {
     text: &'a str,
     events: Parser<'a, granit_parser::StrInput<'a>>,
     anchors: HashMap<usize, Anchored>,
-    /// What was copied for anchors and aliases, bytes.
+    /// Total bytes copied for anchors and aliases.
     copied: usize,
     /// Where the last document began.
     begin: Span,
@@ -152,7 +152,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next document; none: there is no more.
+    /// Parses the next document, or returns `None` at the end of the text.
     fn document(&mut self) -> Result<Option<Node>, DocumentError> {
         loop {
             match self.next()? {
@@ -278,7 +278,7 @@ impl<'a> Reader<'a> {
             }
             map.insert(name, value);
         }
-        // What a map says itself counts more than what it takes over, and the first one more than others.
+        // A map's own entries override merged ones, and earlier merged maps override later ones.
         for (name, value) in merged.into_iter().flatten() {
             map.entry(name).or_insert(value);
         }
@@ -300,7 +300,7 @@ fn maps_of(value: Node) -> Option<Vec<Map>> {
     }
 }
 
-/// About how much memory a node takes, bytes.
+/// Estimates a node's size in memory, in bytes.
 fn size(node: &Node) -> usize {
     NODE_BYTES
         + match node {
@@ -327,7 +327,7 @@ fn height(node: &Node) -> usize {
     highest_child.map_or(0, |height| height + 1)
 }
 
-/// Whether a tag is the document's own, and no word of YAML itself.
+/// Whether a tag is custom rather than defined by YAML.
 fn own(tag: &Tag) -> bool {
     tag.suffix_in_namespace(STANDARD_TAGS).is_none() && tag.original() != "!"
 }
@@ -358,7 +358,7 @@ fn scalar(
     })
 }
 
-/// What a plain scalar is.
+/// Resolves the type of a plain (unquoted) scalar.
 pub(crate) fn plain(text: &str) -> Scalar {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Scalar::new(Kind::Null, "null"),
@@ -370,13 +370,12 @@ pub(crate) fn plain(text: &str) -> Scalar {
     }
 }
 
-/// What some readers of YAML take for something else than a text: as what. A truth, or a number of
-/// JSON.
+/// The boolean or number (in JSON syntax) that some YAML parsers read this plain scalar as, if any.
 pub fn other_reading(text: &str) -> Option<Scalar> {
     const TRUE: [&str; 3] = ["yes", "on", "y"];
     const FALSE: [&str; 3] = ["no", "off", "n"];
     let lower = text.to_ascii_lowercase();
-    // `yEs` is a word like any other.
+    // Mixed case such as `yEs` is an ordinary string.
     let capital = text.starts_with(|first: char| first.is_ascii_uppercase());
     let is_word =
         text == lower || text == text.to_ascii_uppercase() || (capital && text[1..] == lower[1..]);
@@ -406,7 +405,7 @@ pub fn other_reading(text: &str) -> Option<Scalar> {
     Some(Scalar::new(Kind::Number, format!("{sign}{number}")))
 }
 
-/// `1:20` was a number of minutes once.
+/// Parses a YAML 1.1 base-60 integer, such as `1:20`.
 fn sexagesimal(text: &str) -> Option<u64> {
     let mut parts = text.split(':');
     let first = parts.next()?;
@@ -420,7 +419,7 @@ fn sexagesimal(text: &str) -> Option<u64> {
     has_more.then_some(value)
 }
 
-/// Whether a text begins as `2024-02-29` does.
+/// Whether the text starts with a date such as `2024-02-29`.
 fn is_time(text: &str) -> bool {
     let mut parts = text.splitn(3, '-');
     let mut next = |lengths: &[usize]| {

@@ -1,4 +1,4 @@
-//! A tree as YAML: maps as blocks, lists in one line; scalars as they were written.
+//! Writes a tree as YAML: maps in block style, lists in flow style, and scalars as originally written.
 
 use crate::json;
 use crate::tree::{DocumentError, Form, Kind, Map, Node, Scalar};
@@ -10,7 +10,7 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
     if is_same(&text, document) {
         return Ok(text);
     }
-    // What was written may mean something else in another place.
+    // A scalar's original spelling may mean something else in its new position.
     let text = whole(document, false);
     if is_same(&text, document) {
         Ok(text)
@@ -22,8 +22,8 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
     }
 }
 
-/// A document whose entries stand as in the first of these texts that has them so; none: it cannot be
-/// put together of their lines.
+/// Writes a document, copying each top-level entry from the first of `texts` in which it has the same value.
+/// Returns `None` if the document cannot be assembled from their lines.
 pub(crate) fn write_like(document: &Node, texts: &[&str]) -> Option<String> {
     let map = document.as_map()?;
     let sources = texts.iter().map(|text| {
@@ -121,7 +121,7 @@ fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
     }
 }
 
-/// Between brackets, where a comma ends a plain scalar.
+/// Writes a node in flow style, where a comma ends a plain scalar.
 fn inline(node: &Node, as_written: bool, text: &mut String) {
     match node {
         Node::Scalar(one) => text.push_str(&scalar(one, as_written)),
@@ -173,7 +173,7 @@ fn scalar(scalar: &Scalar, as_written: bool) -> String {
     }
 }
 
-/// A text without quotes where YAML takes it for one, in all its versions.
+/// Writes a string, unquoted only if every YAML version reads it as a string.
 fn text_of(text: &str) -> String {
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text
