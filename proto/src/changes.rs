@@ -1,6 +1,6 @@
-//! Changes of typed keys between the wire and the causal store's updates.
+//! Converts changes to typed keys between wire messages and the causal store's updates.
 //!
-//! Not here: what fits a keyspace (the store's rule), and what live writes come to together.
+//! The store, not this module, checks that a change suits its keyspace and merges concurrent writes.
 
 use bytes::Bytes;
 use quorate_types::FieldError;
@@ -8,7 +8,8 @@ use quorate_types::causal::{MAP_DEPTH_MAX, Update};
 
 use crate::v1::{self, change::Change, change::Elements, change::Field, change::Fields};
 
-/// An update as it travels. A link's does not travel: it becomes a change that says nothing, and is refused.
+/// Converts an update to its wire form. A link's update has none: it becomes an empty change, which is
+/// rejected.
 pub fn to_wire(update: Update) -> v1::Change {
     let change = match update {
         Update::Put(value) => Change::Put(value),
@@ -33,11 +34,11 @@ pub fn to_wire(update: Update) -> v1::Change {
     }
 }
 
-/// A change as the causal store has it.
+/// Converts a wire change to an update for the causal store.
 ///
 /// # Errors
 ///
-/// [`FieldError`] for one that says nothing, or maps in maps too deep.
+/// [`FieldError`] if the change is empty or its maps are nested too deeply.
 pub fn from_wire(change: Option<&v1::Change>) -> Result<Update, FieldError> {
     update_at(change, 0)
 }
@@ -68,7 +69,7 @@ fn update_at(change: Option<&v1::Change>, depth: usize) -> Result<Update, FieldE
     })
 }
 
-/// Bytes that a change carries: values, elements, names of fields.
+/// The payload size of a change in bytes: values, elements and field names.
 pub fn bytes_of(change: Option<&v1::Change>) -> usize {
     match change.and_then(|change| change.change.as_ref()) {
         Some(Change::Put(value) | Change::PutLatest(value)) => value.len(),
@@ -84,8 +85,7 @@ pub fn bytes_of(change: Option<&v1::Change>) -> usize {
     }
 }
 
-/// Whether a counter is incremented anywhere in a change: doing it twice is then not the same as
-/// doing it once.
+/// Whether any part of a change increments a counter, which makes the change non-idempotent.
 pub fn increments(change: Option<&v1::Change>) -> bool {
     match change.and_then(|change| change.change.as_ref()) {
         Some(Change::Increment(_)) => true,

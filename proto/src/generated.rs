@@ -1,4 +1,4 @@
-//! What the build script made of `proto/`, nested as the packages are.
+//! Code generated from `proto/` by the build script, in modules that mirror the protobuf packages.
 #![allow(missing_docs, clippy::all, unused_qualifications)] // generated code
 
 pub mod mvccpb {

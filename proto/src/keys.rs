@@ -1,4 +1,4 @@
-//! Intervals of encoded keys, as they travel and as the code has them.
+//! Converts intervals of encoded keys between their wire and in-memory types.
 
 use quorate_types::KeyInterval;
 

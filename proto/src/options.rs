@@ -1,4 +1,4 @@
-//! Keyspace options between the wire and the types.
+//! Converts keyspace options to and from their wire form.
 
 use std::time::Duration;
 
@@ -6,16 +6,16 @@ use quorate_types::{FieldError, KeyspaceOptions, ParseError, PrefixQuota};
 
 use crate::v1;
 
-/// Why options from the wire are not usable.
+/// Why options received on the wire are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// A text that is not one of the allowed ones.
+    /// A string is not one of the allowed values.
     #[error(transparent)]
     Parse(#[from] ParseError),
-    /// A number out of its limits.
+    /// A field failed validation, such as a number out of range.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// A number that does not fit at all.
+    /// A number overflows its type.
     #[error("{0} is too large")]
     TooLarge(&'static str),
 }
@@ -24,7 +24,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Options as they travel, all fields set.
+/// Converts options to their wire form, with all fields set.
 pub fn to_wire(options: &KeyspaceOptions) -> v1::KeyspaceOptions {
     v1::KeyspaceOptions {
         mode: options.mode.to_string(),
@@ -49,7 +49,7 @@ fn schema_to_wire((prefix, schema): (&String, &String)) -> v1::PrefixSchema {
     }
 }
 
-/// A prefix's quota as it travels.
+/// Converts a prefix quota to its wire form.
 pub fn quota_to_wire((prefix, quota): (&String, &PrefixQuota)) -> v1::PrefixQuota {
     v1::PrefixQuota {
         prefix: prefix.clone(),
@@ -58,7 +58,7 @@ pub fn quota_to_wire((prefix, quota): (&String, &PrefixQuota)) -> v1::PrefixQuot
     }
 }
 
-/// What is set in `wire`, over `base`.
+/// Applies the fields that are set in `wire` on top of `base`, and validates the result.
 pub fn from_wire(
     wire: &v1::KeyspaceOptions,
     base: KeyspaceOptions,

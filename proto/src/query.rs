@@ -1,11 +1,11 @@
-//! Terms and summaries between the wire and the types.
+//! Converts index terms and aggregate summaries to and from their wire form.
 
 use quorate_types::FieldError;
 use quorate_types::query::{Summary, Term, TermSpan};
 
 use crate::v1::{self, term};
 
-/// A term, or none, as it travels.
+/// Converts an optional term to its wire form.
 pub fn term_to_wire(term: Option<Term>) -> v1::Term {
     let term = term.map(|term| match term {
         Term::Text(text) => term::Term::Text(text),
@@ -14,10 +14,10 @@ pub fn term_to_wire(term: Option<Term>) -> v1::Term {
     v1::Term { term }
 }
 
-/// The term that has travelled, or none.
+/// Converts an optional term from its wire form.
 ///
 /// # Errors
-/// A number that is none.
+/// A number is malformed.
 pub fn term_from_wire(wire: Option<v1::Term>) -> Result<Option<Term>, FieldError> {
     match wire.and_then(|wire| wire.term) {
         None => Ok(None),
@@ -31,7 +31,7 @@ pub fn term_from_wire(wire: Option<v1::Term>) -> Result<Option<Term>, FieldError
     }
 }
 
-/// A span as it travels.
+/// Converts a span of terms to its wire form.
 pub fn span_to_wire(span: TermSpan) -> v1::TermSpan {
     v1::TermSpan {
         from: Some(term_to_wire(span.from)),
@@ -39,7 +39,7 @@ pub fn span_to_wire(span: TermSpan) -> v1::TermSpan {
     }
 }
 
-/// The span that has travelled.
+/// Converts a span of terms from its wire form.
 ///
 /// # Errors
 /// As [`term_from_wire`].
@@ -50,7 +50,7 @@ pub fn span_from_wire(wire: v1::TermSpan) -> Result<TermSpan, FieldError> {
     })
 }
 
-/// A summary as it travels.
+/// Converts a summary to its wire form.
 pub fn summary_to_wire(summary: Summary) -> v1::Summary {
     v1::Summary {
         count: summary.count,
@@ -61,7 +61,7 @@ pub fn summary_to_wire(summary: Summary) -> v1::Summary {
     }
 }
 
-/// The summary that has travelled.
+/// Converts a summary from its wire form.
 ///
 /// # Errors
 /// As [`term_from_wire`].

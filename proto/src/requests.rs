@@ -1,10 +1,10 @@
-//! What clients and gateways must agree on about a request.
+//! Request properties on which clients and gateways must agree.
 
 use crate::v1::pipeline_request::Request;
 use crate::v1::{self, operation::Operation};
 
 impl Request {
-    /// Whether it may change keys or leases.
+    /// Whether the request may modify keys or leases.
     pub fn is_write(&self) -> bool {
         match self {
             Request::Get(_)

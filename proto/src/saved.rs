@@ -1,12 +1,12 @@
-//! A key's live values as backups have them: without the names of their writes, which mean nothing in
-//! another cluster.
+//! A key's live values in backup form. Their dots are omitted, because they are meaningless in another
+//! cluster.
 
 use quorate_types::causal::Value;
 use quorate_types::{Actor, Author, Dot, Timestamp};
 
 use crate::v1::SavedValue;
 
-/// Live values in their order, which decides between those of one timestamp.
+/// Converts live values, preserving their order, which breaks ties between equal timestamps.
 pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<SavedValue> {
     let saved = live.into_iter().map(|(dot, value)| SavedValue {
         payload: value.payload.clone(),
