@@ -1,4 +1,4 @@
-//! A lost node's folder, opened as a copy: to open a log or an engine writes to it.
+//! Opens a lost node's data directory. It works on a copy, because opening a log or an engine writes to it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,19 +21,19 @@ use crate::BackupError;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// What one node had.
+/// The on-disk state of one node.
 pub(super) struct Folder {
     pub(super) node: NodeId,
     pub(super) log: NodeLog,
     pub(super) engine: Engine,
-    /// The newest that it knows of.
+    /// The newest catalog that the node knew.
     pub(super) catalog: Catalog,
-    /// Each is opened once, also where it has the keys of several later ranges.
+    /// Eventual stores by range. Each is opened once, even if it holds the keys of several successor ranges.
     eventual: RefCell<BTreeMap<RangeId, Option<Rc<EventualRemains>>>>,
 }
 
 impl Folder {
-    /// Copies a folder to `copy`, and opens that.
+    /// Copies the directory `dir` to `copy` and opens the copy.
     pub(super) async fn open(dir: &Path, copy: &Path) -> Result<Folder, BackupError> {
         let shown = dir.display();
         if !dir.join("log").is_dir() {
@@ -42,7 +42,7 @@ impl Folder {
                 "name the folders that `quorate server --dir` had",
             ));
         }
-        // Held while it is copied.
+        // The lock is held during the copy.
         let lock = File::open(dir.join("LOCK"));
         if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(BackupError::refused(
@@ -91,7 +91,7 @@ impl Folder {
         })
     }
 
-    /// What its eventual store has of a range.
+    /// Opens the node's eventual store for a range, if it has one.
     pub(super) fn eventual(
         &self,
         range: RangeId,
@@ -105,11 +105,11 @@ impl Folder {
         Ok(opened)
     }
 
-    /// Its replicas that have keys, each at the end of its log.
+    /// The node's replicas that hold user keys, each replayed to the end of its log.
     pub(super) async fn replicas(&self) -> Result<Vec<Remains>, Failure> {
         let own = CatalogView::new(self.catalog.clone())?;
         let mut intervals = BTreeMap::new();
-        // One that was never flushed stands in the log alone.
+        // A replica that was never flushed exists only in the log.
         for id in self
             .log
             .groups()

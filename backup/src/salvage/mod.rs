@@ -1,7 +1,7 @@
-//! What is left of a cluster that has lost its majority for good, brought into a new one.
+//! Recovers the surviving data of a cluster that has permanently lost its majority into a new cluster.
 //!
-//! Of each key the replica counts that would have won an election: the one whose log ends latest. The
-//! eventual values of all folders are joined with it, hints included.
+//! For each key, salvage uses the replica that would have won an election: the one with the most up-to-date
+//! log. It then merges in the eventual values from all data directories, including hints.
 
 mod folder;
 
@@ -26,38 +26,38 @@ use crate::cluster::patiently;
 use crate::filling::{Filling, add_users, fit};
 use crate::{BackupError, Observer};
 
-/// What may be missing of one range.
+/// The possible data loss in one range.
 #[derive(Clone, Debug)]
 pub struct Loss {
-    /// Whose range it is.
+    /// The name of the range's keyspace.
     pub keyspace: String,
-    /// The range, as the lost cluster has numbered it.
+    /// The range's ID in the lost cluster.
     pub range: RangeId,
-    /// Its first user key and the one behind its last; empty: open.
+    /// The range's user keys: inclusive start and exclusive end. An empty bound is unbounded.
     pub keys: (Bytes, Bytes),
-    /// Replicas that are left.
+    /// Number of surviving replicas.
     pub left: usize,
-    /// Replicas that it had.
+    /// Number of replicas that the range had.
     pub replicas: usize,
-    /// Linearizable writes after this revision may be lost; none: no acknowledged one is.
+    /// Linearizable writes after this revision may be lost. `None` if no acknowledged one is lost.
     pub writes_after: Option<Revision>,
-    /// Eventual writes may be lost that only these nodes had.
+    /// The lost nodes. Eventual writes that reached only these nodes may be lost.
     pub eventual_of: Vec<NodeId>,
 }
 
-/// The folders that are left.
+/// The surviving data directories of a lost cluster.
 pub struct Salvage {
     folders: Vec<Folder>,
     catalog: CatalogView,
-    /// Of those that have a key, the first counts.
+    /// Sorted newest first: the first replica that covers a key is authoritative for it.
     replicas: Vec<(KeyInterval, NodeId, Remains)>,
 }
 
 impl Salvage {
-    /// Copies the folders into `work`, and applies their logs there.
+    /// Copies the data directories into `work` and replays their logs there.
     ///
     /// # Errors
-    /// One is in use, damaged, of another cluster, or of a newer program.
+    /// A directory is in use, corrupt, from another cluster, or from a newer version.
     pub async fn open(
         dirs: &[PathBuf],
         work: &Path,
@@ -98,7 +98,7 @@ impl Salvage {
             catalog = std::cmp::max_by_key(catalog, own, CatalogView::epoch);
             folders.push(folder);
         }
-        // A range has a higher number than those that had its keys before.
+        // A range has a higher ID than the ranges that held its keys before a split or merge.
         replicas.sort_by_key(|(_, _, one)| {
             std::cmp::Reverse((one.table().id(), one.applied().term, one.applied().index))
         });
@@ -116,7 +116,7 @@ impl Salvage {
         &self.catalog
     }
 
-    /// Whether the cluster may have had a newer one.
+    /// Whether the cluster may have had a newer catalog, because most meta range replicas are lost.
     pub fn may_lack_keyspaces(&self) -> bool {
         let voters = self.catalog.replicas(RangeId::META);
         voters.iter().filter(|node| !self.has(**node)).count() > voters.len() / 2
@@ -148,7 +148,8 @@ impl Salvage {
         Ok(())
     }
 
-    /// Keys in pieces, each with the replica that counts: folders may have seen different splits.
+    /// Divides an interval into pieces, each with its authoritative replica. The directories may have seen
+    /// different splits.
     fn pieces(&self, whole: &KeyInterval) -> Vec<(KeyInterval, Option<&Remains>)> {
         let borders = self
             .replicas
@@ -169,7 +170,7 @@ impl Salvage {
             .collect()
     }
 
-    /// For each range, what may be missing.
+    /// The possible data loss in each range.
     pub fn losses(&self) -> Vec<Loss> {
         let keyspaces = self.catalog.keyspaces().iter();
         keyspaces
@@ -195,7 +196,7 @@ impl Salvage {
             range.replicas.iter().filter(is_left).count(),
             range.replicas.len(),
         );
-        // Where replicas move, or may have, nobody knows who made up a majority.
+        // If replicas are moving or may have moved, it is unknown which nodes formed a majority.
         let is_unsure = replicas - left > replicas / 2
             || range.moves.current.is_some()
             || self.may_lack_keyspaces();
@@ -224,10 +225,11 @@ impl Salvage {
         }
     }
 
-    /// Brings all into a new cluster, and last its users: rights are checked there if they were here.
+    /// Loads all data into a new cluster, and the users last. Access control is enabled there if the lost
+    /// cluster had it enabled.
     ///
     /// # Errors
-    /// A copy cannot be read, or the cluster fails.
+    /// A copy cannot be read, or a request to the cluster fails.
     pub async fn fill(&self, admin: &Admin, observer: &dyn Observer) -> Result<(), BackupError> {
         let cluster =
             patiently("reach the new cluster", || admin.survey(Default::default())).await?;
@@ -261,7 +263,7 @@ impl Salvage {
             .map(drop)
     }
 
-    /// Returns the last revision that was found.
+    /// Loads a keyspace's committed data. Returns the highest revision found.
     async fn fill_committed(
         &self,
         keyspace: &KeyspaceView,
@@ -307,7 +309,8 @@ impl Salvage {
         Ok(as_of)
     }
 
-    /// Adds a version at `revision` to each key of which the eventual stores know more than the log.
+    /// Adds a version at `revision` to each key for which the eventual stores have changes that the log
+    /// lacks.
     async fn fill_eventual(
         &self,
         keyspace: &KeyspaceView,
@@ -379,11 +382,11 @@ impl Salvage {
         Ok(())
     }
 
-    /// Stops what writes to the copies, which may go then.
+    /// Closes the logs and engines, after which the copies can be deleted.
     pub async fn close(self) {
         for folder in self.folders {
             folder.log.close().await;
-            // Nothing of a copy is kept.
+            // Errors do not matter: the copy is discarded.
             let _ = folder.engine.close().await;
         }
     }
