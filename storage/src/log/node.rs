@@ -1,4 +1,4 @@
-//! The node's log as its owner sees it: opening, groups, counts, closing.
+//! The public handle of a node's write-ahead log (WAL): opening, group access, statistics and closing.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,8 +19,8 @@ use super::segment_allocator::Room;
 use super::{Done, LogError, LogIdentity, LogOptions};
 use crate::disk::{Disk, Doorbell, FolderLock, OpenMode, WorkerHandle};
 
-/// A node's log, open. Cloning gives another handle of the same; when the
-/// last one is gone, group handles included, the log closes by itself.
+/// A handle to a node's open WAL. Clones share the same log, which closes when the last handle, including
+/// group handles, is dropped.
 #[derive(Clone, Debug)]
 pub struct NodeLog {
     inner: Arc<Inner>,
@@ -46,7 +46,7 @@ impl Drop for Inner {
     }
 }
 
-/// What the log's handles and its commit worker share.
+/// State shared between the log's handles and its commit worker.
 pub(super) struct Shared {
     pub(super) options: LogOptions,
     pub(super) queue: Queue,
@@ -56,7 +56,7 @@ pub(super) struct Shared {
     pub(super) counts: Counts,
 }
 
-/// What was done since the log was opened.
+/// The counters behind [`LogStats`].
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) bytes_written: AtomicU64,
@@ -74,38 +74,36 @@ impl Counts {
     }
 }
 
-/// A log's numbers since it was opened.
+/// Log statistics. Counters start at zero when the log is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Bytes of batches and seals, padding included; zeros of future segments
-    /// are not.
+    /// Bytes of batches and seals, including padding. Excludes the zeros that preallocate future segments.
     pub bytes_written: u64,
-    /// Syncs of batches.
+    /// Number of syncs of batches.
     pub syncs: u64,
-    /// Batches written.
+    /// Number of batches written.
     pub batches: u64,
-    /// Records in them.
+    /// Number of records in those batches.
     pub records: u64,
-    /// Those of them that moved what was alive in old segments.
+    /// How many of those records relocated live data from old segments.
     pub moved_records: u64,
-    /// Segments there are now.
+    /// Current number of segments.
     pub segments: u64,
-    /// Bytes that wait for their sync.
+    /// Number of bytes that are not synced yet.
     pub queued_bytes: u64,
-    /// The last batch that was there when the log was opened. Batches are numbered over the log's
-    /// whole life; 0: there was none.
+    /// Sequence number of the last batch found when the log was opened, or 0 if there was none. Batches are
+    /// numbered over the log's whole lifetime.
     pub found: u64,
-    /// The last batch that is synced: no later opening finds less, unless the folder is an older
-    /// copy, or the disk has lied.
+    /// Sequence number of the last synced batch. Reopening the log finds at least this batch, unless the
+    /// directory is an older copy or the disk lost synced data.
     pub reached: u64,
 }
 
 impl NodeLog {
-    /// Opens the log in `dir`, or begins a new one where there is none.
+    /// Opens the log in `dir`, creating it if there is none.
     ///
-    /// What was acknowledged before is there again. Fails without having
-    /// changed anything if the log is in use, another's, of an unknown
-    /// version, or damaged below its last acknowledged batch.
+    /// All previously acknowledged writes are recovered. Fails without changing anything if the log is in
+    /// use, has another identity or an unknown version, or is corrupt before its last acknowledged batch.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -160,7 +158,7 @@ impl NodeLog {
         })
     }
 
-    /// The log of a group; empty if nothing was ever written to it.
+    /// The log of one group, which is empty if nothing was ever written to it.
     pub fn group(&self, group: u64) -> GroupLog {
         let known = self.inner.shared.groups.read().get(&group).cloned();
         let group = known.unwrap_or_else(|| {
@@ -171,7 +169,7 @@ impl NodeLog {
         GroupLog::new(self.clone(), group)
     }
 
-    /// The groups that have anything, ascending.
+    /// The IDs of all non-empty groups, in ascending order.
     pub fn groups(&self) -> Vec<u64> {
         let groups = self.inner.shared.groups.read();
         groups
@@ -181,16 +179,15 @@ impl NodeLog {
             .collect()
     }
 
-    /// Removes everything of a group; its handles show an empty one.
+    /// Removes all data of a group. Existing handles then see an empty log.
     pub fn remove_group(&self, group: u64, done: Done) {
         self.group(group).remove(done);
     }
 
     /// Waits until the queue is within [`LogOptions::queue_bytes_max`].
     ///
-    /// Nothing that appends is refused for the queue's length, since a
-    /// consensus core takes a refusal for a broken disk: who feeds the log
-    /// waits here first.
+    /// Appends are never rejected because the queue is full, since the Raft core would treat that as a disk
+    /// failure. Writers apply backpressure by waiting here first.
     pub async fn ready(&self) {
         self.inner.shared.queue.ready().await;
     }
@@ -205,7 +202,7 @@ impl NodeLog {
         self.inner.shared.queue.progress()
     }
 
-    /// The log's numbers.
+    /// The log's current statistics.
     pub fn stats(&self) -> LogStats {
         let shared = &self.inner.shared;
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -222,18 +219,17 @@ impl NodeLog {
         }
     }
 
-    /// Why the log takes nothing more, if so. Reads still work.
+    /// The failure that stopped the log from accepting writes, if any. Reads still work.
     pub fn failed(&self) -> Option<Arc<LogError>> {
         self.inner.shared.failure.borrow().clone()
     }
 
-    /// Tells when the log fails.
+    /// Subscribes to be notified when the log fails.
     pub fn on_failure(&self) -> watch::Receiver<Option<Arc<LogError>>> {
         self.inner.shared.failure.subscribe()
     }
 
-    /// Takes nothing more, writes what is queued, and waits until the folder
-    /// is free.
+    /// Stops accepting writes, writes those already queued, and waits until the directory is unlocked.
     pub async fn close(&self) {
         self.inner.shared.queue.close();
         self.inner.worker.ended().await;
@@ -258,7 +254,7 @@ impl NodeLog {
     }
 }
 
-/// Reads bytes of a segment that is open.
+/// Reads a byte range from an open segment.
 pub(super) fn read_segment(
     segments: &Segments,
     number: u64,
@@ -290,7 +286,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn FolderLock>, LogError> {
     })
 }
 
-/// What a folder holds.
+/// The state recovered from a log directory.
 struct Recovered {
     segments: BTreeMap<u64, Segment>,
     active: Segment,
@@ -357,7 +353,7 @@ fn open_segments(
     Ok(segments)
 }
 
-/// Keeps as many spares as the options want.
+/// Deletes spare segments beyond `spare_segments_max` and returns the remaining ones.
 fn keep_spares(
     folder: &Folder,
     mut spares: Vec<u64>,

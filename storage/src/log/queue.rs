@@ -1,4 +1,4 @@
-//! What waits for the commit worker.
+//! The queue of requests for the WAL's commit worker.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,17 +12,16 @@ use super::live_records::Released;
 use super::{Done, LogEntry, LogError, LogId, Vote};
 use crate::disk::Doorbell;
 
-/// What a request asks of the log. What it changes for readers is done
-/// already.
+/// The write that a request needs. Its effect is already visible to readers.
 pub(super) enum Action {
-    /// Write these entries; their tickets count up from `first_ticket`.
+    /// Write these entries. Their tickets are consecutive, starting at `first_ticket`.
     Append {
         entries: Vec<LogEntry>,
         first_ticket: u64,
     },
     /// Write this vote.
     Vote(Vote),
-    /// Write this committed position, some time.
+    /// Write this committed position. The write may be deferred.
     Committed(Option<LogId>),
     /// Write a truncation.
     Truncate {
@@ -33,11 +32,11 @@ pub(super) enum Action {
     Purge { id: LogId, released: Released },
     /// Write a group's removal.
     Remove { released: Released },
-    /// Write nothing; what came before is synced when this is done.
+    /// Write nothing. Completes once all earlier requests are synced.
     Barrier,
 }
 
-/// A request.
+/// A queued request.
 pub(super) struct Item {
     pub(super) group: Arc<Group>,
     pub(super) action: Action,
@@ -45,7 +44,7 @@ pub(super) struct Item {
 }
 
 impl Item {
-    /// What it takes in a batch.
+    /// The request's size in a batch, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let header = RECORD_HEADER_BYTES as u64;
         match &self.action {
@@ -59,7 +58,7 @@ impl Item {
         }
     }
 
-    /// What an entry takes in a batch.
+    /// An entry's size in a batch, in bytes.
     pub(super) fn entry_bytes(entry: &LogEntry) -> u64 {
         (RECORD_HEADER_BYTES + entry.payload.len()) as u64
     }
@@ -75,7 +74,7 @@ pub struct LogProgress {
     pub is_waiting: bool,
 }
 
-/// The queue before the commit worker.
+/// The commit worker's input queue.
 pub(super) struct Queue {
     inner: Mutex<Inner>,
     bell: Doorbell,
@@ -86,26 +85,25 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Inner {
     items: VecDeque<Item>,
-    /// Groups whose committed position is to be written some time: at most
-    /// one each.
+    /// Committed positions whose write is deferred, at most one per group.
     lazy: BTreeMap<u64, (Arc<Group>, Option<LogId>)>,
-    /// Whether `lazy` was empty when the worker looked last.
+    /// Whether `lazy` has become non-empty since the worker last checked.
     lazy_is_new: bool,
-    /// Of all items that are not synced, taken ones included.
+    /// Total size of all unsynced items, including those that the worker has taken.
     bytes: u64,
-    /// Batches that were acknowledged.
+    /// Number of acknowledged batches.
     completed: u64,
     closing: bool,
     failure: Option<Arc<LogError>>,
 }
 
-/// What [`Queue::take`] found besides items.
+/// The queue's state at the time of a [`Queue::take`].
 pub(super) struct Taken {
-    /// Whether there is anything that can wait.
+    /// Whether any deferred writes are pending.
     pub(super) has_lazy: bool,
-    /// Whether that began to wait only now.
+    /// Whether those writes became pending since the previous call.
     pub(super) lazy_is_new: bool,
-    /// Whether the log is to be closed once all is written.
+    /// Whether the log must close once everything is written.
     pub(super) closing: bool,
 }
 
@@ -119,7 +117,7 @@ impl Queue {
         }
     }
 
-    /// Adds a request, or gives it back if it can no longer be served.
+    /// Enqueues a request, or returns it with an error if the log is closing or has failed.
     pub(super) fn push(&self, item: Item) -> Result<(), (Item, Arc<LogError>)> {
         let mut inner = self.inner.lock();
         if let Some(failure) = &inner.failure {
@@ -129,7 +127,7 @@ impl Queue {
             return Err((item, Arc::new(LogError::Closed)));
         }
         if let Action::Remove { .. } = item.action {
-            // It would be written behind the removal.
+            // A deferred committed position would otherwise be written after the removal.
             inner.lazy.remove(&item.group.id);
         }
         inner.bytes += item.bytes();
@@ -139,11 +137,11 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes note of a group's committed position, to be written some time.
+    /// Records a group's committed position for a deferred write.
     pub(super) fn put_committed(&self, group: &Arc<Group>, committed: Option<LogId>) {
         let mut inner = self.inner.lock();
         if inner.closing || inner.failure.is_some() {
-            // Nobody was promised anything.
+            // Safe to drop: no caller waits for this write.
             return;
         }
         let is_first = inner.lazy.is_empty();
@@ -151,12 +149,12 @@ impl Queue {
         inner.lazy.insert(group.id, (Arc::clone(group), committed));
         drop(inner);
         if is_first {
-            // So that the worker begins to count the delay.
+            // Wake the worker so that it starts timing the delay.
             self.bell.ring();
         }
     }
 
-    /// Moves all requests that somebody waits for to the end of `into`.
+    /// Moves all requests except the deferred writes to the end of `into`.
     pub(super) fn take(&self, into: &mut VecDeque<Item>) -> Taken {
         let mut inner = self.inner.lock();
         into.append(&mut inner.items);
@@ -167,7 +165,7 @@ impl Queue {
         }
     }
 
-    /// Moves what can wait to the end of `into`.
+    /// Moves the deferred writes to the end of `into`.
     pub(super) fn take_lazy(&self, into: &mut VecDeque<Item>) {
         let mut inner = self.inner.lock();
         for (group, committed) in std::mem::take(&mut inner.lazy).into_values() {
@@ -181,7 +179,7 @@ impl Queue {
         }
     }
 
-    /// Bytes that wait for their sync.
+    /// Number of bytes that are not synced yet.
     pub(super) fn bytes(&self) -> u64 {
         self.inner.lock().bytes
     }
@@ -195,7 +193,7 @@ impl Queue {
         }
     }
 
-    /// Takes note that so many bytes were synced.
+    /// Records that a batch of `bytes` bytes was synced, and wakes waiters if there is capacity.
     pub(super) fn release(&self, bytes: u64) {
         let mut inner = self.inner.lock();
         inner.bytes = inner.bytes.saturating_sub(bytes);
@@ -207,12 +205,12 @@ impl Queue {
         }
     }
 
-    /// Waits until the queue is within its limit, or will never be served.
+    /// Waits until the queue is within its size limit or the log has failed.
     pub(super) async fn ready(&self) {
         loop {
             let room = self.room.notified();
             tokio::pin!(room);
-            // From here on a notification is seen, even before the await.
+            // Register before checking, so that a notification before the await is not missed.
             room.as_mut().enable();
             if self.has_room() {
                 return;
@@ -227,14 +225,13 @@ impl Queue {
         inner.bytes <= self.bytes_max || inner.failure.is_some()
     }
 
-    /// Refuses requests from now on; the worker ends when it has served those
-    /// that are there.
+    /// Rejects further requests. The worker exits after serving those already queued.
     pub(super) fn close(&self) {
         self.inner.lock().closing = true;
         self.bell.ring();
     }
 
-    /// Refuses requests from now on, and gives back those that are there.
+    /// Rejects further requests and returns those still queued.
     pub(super) fn fail(&self, failure: Arc<LogError>) -> VecDeque<Item> {
         let mut inner = self.inner.lock();
         inner.failure = Some(failure);
