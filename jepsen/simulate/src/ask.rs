@@ -1,5 +1,5 @@
-//! Short ways to ask a gateway, and what its answers show. A process that ends takes its requests
-//! with it.
+//! Helpers that send requests to a gateway and interpret the responses. Requests in flight die with their
+//! process.
 
 use std::time::Duration;
 
@@ -11,47 +11,47 @@ use crate::node::id_of;
 use crate::trace::What;
 use crate::world::World;
 
-/// At which level something is asked.
+/// The consistency level of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
     Linearizable,
-    /// Linearizable, once the log has taken in what a majority of primaries holds.
+    /// Linearizable, after the log has absorbed the eventual writes held by a majority of primaries.
     Fenced,
     Eventual {
         copies: v1::Copies,
         strict: bool,
     },
-    /// Linearizable if that is had in time, else at one copy.
+    /// Linearizable if that succeeds in time, otherwise eventual with one copy.
     Ladder,
-    /// What the session has seen, wherever that is had.
+    /// Session consistency, served by any replica that has everything the session has seen.
     Session,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Asked<T> {
     Done(T),
-    /// Without effect.
+    /// The request failed without effect.
     Refused,
     Unknown,
 }
 
-/// A key's values, as a read showed them.
+/// The values that a read returned for a key.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) values: Vec<i64>,
     pub(crate) context: Bytes,
 }
 
-/// A write's place and level, and what its client had seen.
+/// A write's key, value and level, and its client's causal context.
 pub(crate) struct Write<'a> {
     pub(crate) keyspace: &'static str,
     pub(crate) key: i64,
-    /// None: a delete.
+    /// `None` for a delete.
     pub(crate) value: Option<i64>,
     pub(crate) level: Level,
     pub(crate) context: Option<&'a Bytes>,
-    /// The client's name for it: it is made once, or nobody knows.
+    /// The client's request ID. The write then applies at most once, though its outcome may be unknown.
     pub(crate) name: Option<v1::RequestId>,
 }
 
@@ -103,11 +103,11 @@ pub(crate) fn text(value: i64) -> Bytes {
 
 pub(crate) fn number(value: &[u8]) -> i64 {
     let text = std::str::from_utf8(value).unwrap_or_default();
-    // What nobody wrote is shown as what nobody writes.
+    // Map an unparsable value to one that no client writes.
     text.parse().unwrap_or(i64::MIN)
 }
 
-/// Whom a request asks, and at which level.
+/// Describes a request's target node and consistency level.
 fn asked(at: usize, request: &Request) -> String {
     let consistency = match request {
         Request::Get(get) => &get.consistency,
@@ -122,7 +122,7 @@ fn asked(at: usize, request: &Request) -> String {
     format!("at n{}, {}{fence}", id_of(at), rungs.join(" > "))
 }
 
-/// A level in the words of the command line.
+/// Formats a level in command-line syntax.
 pub(crate) fn level_told(rung: &v1::Rung) -> String {
     let level = match rung.level() {
         v1::Level::Eventual => {
@@ -150,7 +150,7 @@ pub(crate) fn level_told(rung: &v1::Rung) -> String {
 }
 
 impl World {
-    /// Has a node serve a request.
+    /// Sends a request to the node at index `at`.
     pub(crate) async fn ask(
         &self,
         at: usize,
@@ -159,7 +159,7 @@ impl World {
     ) -> Asked<Response> {
         self.trace.keep(|| What::Asked(asked(at, &request)));
         let Some(mut process) = self.process(at) else {
-            // Nobody listens there.
+            // The node is down.
             self.trace
                 .keep(|| What::Answered("(its process does not run)".to_owned()));
             return Asked::Refused;
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    /// Whether the value was what was expected, and the new one is there now.
+    /// Runs a compare-and-set. `Done(true)` means that the old value matched and the new one was written.
     pub(crate) async fn compare_and_set(
         &self,
         at: usize,

@@ -1,4 +1,4 @@
-//! What befalls nodes: each fault begins at its time, lasts, and is undone.
+//! Fault injection. Each fault starts at its planned time, lasts for a while, and is then undone.
 
 use std::time::Duration;
 
@@ -9,122 +9,122 @@ use crate::node::id_of;
 use crate::plan::Family;
 use crate::world::Shared;
 
-/// Nodes are drawn as any number, and taken modulo how many there are: a plan with fewer nodes has
-/// the same faults.
+/// An arbitrary number, taken modulo the node count, so that a plan keeps its faults with fewer nodes.
 type Node = u64;
 
-/// Furthest that a clock goes wrong, either way.
+/// Maximum temporary clock skew, in either direction.
 const OFFSET_MAX_MILLIS: u64 = 400;
-/// Furthest that a clock jumps and stays, either way.
+/// Maximum permanent clock jump, in either direction.
 const JUMP_MAX_MILLIS: u64 = 4_000;
-/// How much later a late copy of a message comes at the most.
+/// Maximum delay of a late duplicate of a message.
 const LATE_MAX: Duration = Duration::from_secs(6);
-/// Bits that are flipped at once.
+/// Maximum number of bits that one fault flips.
 const FLIPS_MAX: u64 = 12;
-/// A snapshot that is to be cut off is waited for so long.
+/// Maximum time to wait for a snapshot transfer to interrupt.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(4);
-/// Changing operations of a disk within which its power fails.
+/// A scheduled power failure occurs within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
 
-/// One thing that befalls nodes.
+/// A fault or topology change that the simulator injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A node is cut off from all others.
+    /// A node is partitioned from all others.
     Isolate(Node),
-    /// Nodes whose bit is set neither hear the others nor are heard.
+    /// The nodes whose bit is set are partitioned from the others, in both directions.
     Part(u64),
-    /// They are not heard, and hear.
+    /// One-way partition: the nodes whose bit is set receive from the others, but cannot send to them.
     Mute(u64),
-    /// Two nodes do not hear each other, while others hear both.
+    /// Partial partition: two nodes cannot reach each other, but the others reach both.
     Split(Node, Node),
-    /// Links lose, hold up and double messages, per mille.
+    /// Links drop, delay and duplicate messages.
     BadLinks {
-        /// Messages that are lost.
+        /// Dropped messages, per thousand.
         lost: u64,
-        /// That come late.
+        /// Delayed messages, per thousand.
         slow: u64,
-        /// That come twice.
+        /// Duplicated messages, per thousand.
         doubled: u64,
     },
-    /// A node is not heard of for a while, and goes on.
+    /// A node's messages, in both directions, are held for a while and then delivered.
     Pause(Node),
-    /// Connections of a node to another break.
+    /// The connections from one node to another break.
     Break(Node, Node),
-    /// A process is killed; what it wrote stays.
+    /// A process is killed. Its writes survive, synced or not.
     Kill(Node),
-    /// A node loses its power: what was not synced is lost, torn or reordered.
+    /// A node loses power: unsynced writes are lost, torn or reordered.
     PowerCut(Node),
-    /// So do all.
+    /// All nodes lose power at once.
     PowerCutAll,
-    /// A node's power fails in the midst of a write, so many operations later.
+    /// A node loses power in the middle of a write, after this many more disk operations.
     PowerFails(Node, u64),
-    /// A disk's syncs fail from now on, until its node has been started again.
+    /// A disk's syncs fail until its node restarts.
     SyncFails(Node),
-    /// A disk is full, until its node has been started again.
+    /// A disk is full until its node restarts.
     DiskFull(Node),
-    /// A disk's syncs take so many microseconds.
+    /// A disk's syncs take this many microseconds.
     SlowDisk(Node, u64),
-    /// A clock is wrong by so many milliseconds.
+    /// A clock is temporarily skewed by this many milliseconds.
     Clock(Node, i64),
-    /// A range's leader hands over to another node.
+    /// Range leaders transfer leadership to this node, where it has a replica.
     HandOver(Node),
-    /// Of a thousand messages so many come once more, seconds later, whatever process is there.
+    /// This many messages per thousand are delivered again seconds later, even to a restarted process.
     Late(u64),
-    /// All that a node sends and gets takes up to so many microseconds more; so do its syncs.
+    /// A node's messages and syncs take up to this many microseconds longer.
     SlowNode(Node, u64),
-    /// The next snapshot that is sent is cut off after so many of its chunks; what is done.
+    /// The next snapshot transfer is interrupted after this many chunks, in the given way.
     CutSnapshot(u64, Cutting),
-    /// A process is killed; much of what it was sent in its beginning comes again to the next one.
+    /// A process is killed, and many messages that it received at startup are replayed to its successor.
     Echo(Node),
-    /// A clock jumps by so many milliseconds, and stays so.
+    /// A clock jumps by this many milliseconds and stays there.
     Jump(Node, i64),
-    /// Reads of a part of a node's files fail, until it has been started again.
+    /// Reads of a node's log or engine files fail until it restarts.
     ReadFails(Node, Part),
-    /// A node's process is killed, and so many bits of a part of its files are wrong from then on.
+    /// A node's process is killed, and this many bits of its log or engine files are flipped permanently.
     FlipBits(Node, Part, u64),
-    /// A replica moves to another node. All are drawn as any number, and taken modulo how many there
-    /// are.
+    /// A replica moves to another node. Each field is an arbitrary number, taken modulo the number of
+    /// choices.
     Move {
-        /// Of which range.
+        /// Selects the range.
         range: u64,
-        /// Which of its replicas.
+        /// Selects the replica to move.
         from: u64,
-        /// To which of the nodes without one.
+        /// Selects the destination among the nodes without a replica.
         to: u64,
     },
-    /// The region of a node is cut off from the others.
+    /// A node's region is partitioned from the other regions.
     CutRegion(Node),
-    /// The leader of a range, which is drawn as any number, is cut off, and all other clocks go ahead.
+    /// The leader of a range (selected by an arbitrary number) is partitioned, and all other clocks run ahead
+    /// of its clock.
     Overtake(u64),
     /// A node is drained for a while.
     Drain(Node),
-    /// The last node is no founder: it joins now.
+    /// The last node, which is then not an initial member, joins the cluster.
     Join,
-    /// A range of a strong keyspace is cut in two. Both are drawn as any number.
+    /// A range of a `strong` or `mixed` keyspace splits. Both fields are arbitrary numbers.
     SplitRange {
-        /// Of which keyspace.
+        /// Selects the keyspace.
         keyspace: u64,
-        /// At which of the keys that are, or soon will be, in use.
+        /// Selects the split key among the keys that are, or soon will be, in use.
         key: u64,
     },
-    /// Two neighbouring ranges of a strong keyspace become one, wherever there are two.
+    /// Two adjacent ranges of a `strong` or `mixed` keyspace merge, if one has several ranges.
     MergeRange {
-        /// Which keyspace.
+        /// Selects the keyspace.
         keyspace: u64,
-        /// Which of its borders.
+        /// Selects the range boundary to remove.
         border: u64,
     },
-    /// A write of a node's engine goes to another place: after so many more, so many sectors; its
-    /// power fails before that is synced.
+    /// A misdirected engine write: (node, writes before it, sectors by which it is displaced). The node loses
+    /// power before that write is synced.
     Misdirect(Node, u64, u64),
 }
 
-/// A part of a node's files.
+/// The files of a node that a disk fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Of all groups together.
+    /// The WAL, which all groups share.
     Log,
-    /// Of all ranges together.
+    /// The engine's files, which all ranges share.
     Engine,
 }
 
@@ -137,25 +137,25 @@ impl Part {
     }
 }
 
-/// What cuts a snapshot off.
+/// How a snapshot transfer is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cutting {
-    /// Sender and receiver do not hear each other.
+    /// The sender and receiver are partitioned from each other.
     Link,
     /// The receiver is killed.
     Receiver,
-    /// The sender is.
+    /// The sender is killed.
     Sender,
 }
 
 impl Fault {
-    /// Whether it takes a copy of what is stored away for good.
+    /// Whether the fault permanently corrupts one copy of stored data.
     pub(crate) const fn damages(self) -> bool {
         matches!(self, Fault::FlipBits(..) | Fault::Misdirect(..))
     }
 }
 
-/// A kind of faults: which family it is of, and how one is drawn.
+/// A kind of fault: its family, and a function that generates a random instance.
 #[derive(Clone, Copy)]
 pub(crate) struct Kind {
     pub(crate) family: Family,
@@ -166,7 +166,7 @@ const fn kind(family: Family, draw: fn(&mut Dice) -> Fault) -> Kind {
     Kind { family, draw }
 }
 
-/// All kinds.
+/// The kinds of network, crash, disk and clock faults.
 pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Network, |dice| Fault::Isolate(dice.any())),
     kind(Family::Network, |dice| Fault::Part(dice.any())),
@@ -232,23 +232,23 @@ fn part(dice: &mut Dice) -> Part {
     }
 }
 
-/// A fault with its time.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// Its place in the seed's plan.
+    /// The fault's index in the seed's plan.
     pub number: usize,
-    /// When it begins.
+    /// Start time, measured from the start of the workload.
     pub at: Duration,
-    /// How long it lasts.
+    /// Time until the fault is undone.
     pub lasts: Duration,
-    /// What it is.
+    /// The fault to inject.
     pub fault: Fault,
 }
 
-/// Longest that a message is held up on a bad link.
+/// Maximum delay of a message on a bad link.
 const SLOW_MAX_MICROS: u64 = 150_000;
 
-/// Lets one fault inject the cluster at its time, and undoes it.
+/// Injects one fault at its planned time, and later undoes it.
 pub(crate) async fn inject(world: Shared, planned: Planned) {
     tokio::time::sleep(planned.at).await;
     let Planned { number, fault, .. } = planned;
@@ -388,7 +388,7 @@ pub(crate) async fn inject(world: Shared, planned: Planned) {
     }
 }
 
-/// Waits for a snapshot, and cuts it off in its midst.
+/// Waits for a snapshot transfer and interrupts it midway.
 async fn cut_snapshot(world: &Shared, chunks: u64, cutting: Cutting, lasts: Duration) {
     let Some((from, to)) = world.snapshot_seen(chunks, SNAPSHOT_WAIT).await else {
         return;
@@ -403,7 +403,7 @@ async fn cut_snapshot(world: &Shared, chunks: u64, cutting: Cutting, lasts: Dura
     }
 }
 
-/// A failure of everything of a kind on a disk, from now on.
+/// A disk fault that fails every operation of one kind from now on.
 pub(crate) fn for_ever(operation: Operation, error: FaultError) -> DiskFault {
     DiskFault {
         operation,
@@ -415,7 +415,7 @@ pub(crate) fn for_ever(operation: Operation, error: FaultError) -> DiskFault {
 }
 
 impl Fault {
-    /// In words, with the nodes of a cluster, counted from 1.
+    /// Describes the fault, with concrete node numbers starting at 1.
     fn told(self, world: &Shared) -> String {
         let name = |node: Node| node % world.len() as u64 + 1;
         let names = |bits: u64| {

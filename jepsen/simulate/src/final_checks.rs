@@ -1,5 +1,5 @@
-//! The end of a run, when all is whole again: every node serves, replicas become the same, nothing
-//! is kept beside the log and no hint waits; all of it within a bound of simulated time.
+//! Liveness checks at the end of a run, after all faults are healed. Within a bound of simulated time, every
+//! node must serve requests, replicas must converge, and no overlay rows or hints may remain.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::node::id_of;
 use crate::work::Work;
 use crate::world::{Shared, World};
 
-/// Every node serves strong calls within this after all is whole, and replicas are the same.
+/// Maximum time after healing for every node to serve requests and for replicas to converge.
 pub(crate) const WHOLE_MAX: Duration = Duration::from_secs(30);
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// A key that no client uses.
 const UNUSED_KEY: i64 = -1;
 
-/// Waits for all of it; accuses the cluster of what does not come to be.
+/// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_whole(world: &Shared) {
     let deadline = Instant::now() + WHOLE_MAX;
     for work in world.plan.work.clone() {
@@ -79,7 +79,7 @@ async fn serves(world: &World, at: usize, work: Work, deadline: Instant) -> Resu
 }
 
 impl World {
-    /// Whether all replicas hold the same and have nothing left to do.
+    /// Checks that all replicas have converged and have no pending work.
     pub(crate) fn rest(&self) -> Result<(), String> {
         self.moves_are_over()?;
         let damaged = self.is_damaged();
@@ -87,7 +87,7 @@ impl World {
             let process = self.process(at);
             let process = process.ok_or_else(|| format!("node {} does not run", at + 1))?;
             let hints = process.eventual.hints().0;
-            // Those for a node that stays away are kept.
+            // Hints for a node that stays down are kept.
             if hints > 0 && !damaged {
                 return Err(format!("node {} keeps {hints} hints", at + 1));
             }
@@ -106,8 +106,8 @@ impl World {
     fn same(&self, range: RangeId, primaries: &[usize]) -> Result<(), String> {
         let mut states = Vec::new();
         let mut planes = Vec::new();
-        // A node whose eventual store is not open; strong keyspaces have none anywhere. Beside a
-        // log, which brings all replicas the same, one that nobody has asked for may stay closed.
+        // A node whose eventual store is not open. Strong keyspaces have none on any node. In a mixed range
+        // the log brings all replicas to the same state, so an unused store may stay closed.
         let mut closed = None;
         for at in primaries.iter().filter(|at| !self.is_condemned(**at)) {
             let name = at + 1;

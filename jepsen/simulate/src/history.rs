@@ -1,4 +1,4 @@
-//! The recording of a run, in memory, and the models that it is held against.
+//! Records a run's operation history in memory and checks it against consistency models.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -12,36 +12,36 @@ use serde_json::{Value as Json, json};
 use crate::trace::{CallLine, Trace};
 use crate::work::Work;
 
-/// Memory of one check, bytes.
+/// Memory limit of one check.
 const MEMORY_MAX_BYTES: usize = 1 << 30;
-/// Steps of one check are not counted: histories are short. It is given up after so many looks at
-/// the deadline, each some thousand steps.
+/// Histories are short, so a check's steps are not counted. A check gives up after polling its deadline this
+/// many times, which it does every few thousand steps.
 const LOOKS_MAX: u64 = 20_000;
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It took effect.
+    /// The call took effect.
     Ok,
-    /// It did not, and will not.
+    /// The call did not take effect and never will.
     Fail,
-    /// Nobody knows.
+    /// The call may or may not have taken effect.
     Unknown,
 }
 
-/// Something that is wrong.
+/// A violation found in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// What.
+    /// A description of the violation.
     pub text: String,
-    /// Of which key, with its keyspace before it: `mixed/key-3`.
+    /// The affected key, if any, prefixed with its keyspace: `mixed/key-3`.
     pub key: Option<String>,
-    /// The calls that show it.
+    /// The calls that demonstrate the violation.
     pub steps: Vec<String>,
 }
 
 impl Found {
-    /// Something that is of no key.
+    /// A violation that concerns no particular key.
     pub(crate) fn other(text: String) -> Found {
         Found {
             text,
@@ -50,18 +50,18 @@ impl Found {
     }
 }
 
-/// What a client is about to do.
+/// An operation that a client invokes.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) client: u64,
     pub(crate) f: &'static str,
-    /// Of a call of one key.
+    /// The key, for a single-key call.
     pub(crate) key: Option<i64>,
     pub(crate) value: Json,
 }
 
 impl Call {
-    /// One that is of no single key.
+    /// A call that does not target a single key.
     pub(crate) fn keyless(client: u64, f: &'static str, value: Json) -> Call {
         Call {
             client,
@@ -72,7 +72,7 @@ impl Call {
     }
 }
 
-/// The recording of one kind of work. Clones are handles of the same one.
+/// The history of one workload. Clones share the same history.
 #[derive(Clone)]
 pub(crate) struct Tape {
     work: Work,
@@ -100,7 +100,7 @@ impl Tape {
         self.work
     }
 
-    /// Calls that took effect.
+    /// Number of calls that took effect.
     pub(crate) fn ok(&self) -> u64 {
         self.events.lock().ok
     }
@@ -150,11 +150,11 @@ impl Tape {
         events.lines.push('\n');
     }
 
-    /// What is wrong with the recording.
+    /// Checks the history against the workload's model and returns the violations.
     pub(crate) fn judge(&self) -> Vec<Found> {
         let lines = self.events.lock().lines.clone();
         if lines.is_empty() {
-            // With fewer clients than kinds of work some of it has none.
+            // With fewer clients than workloads, some workloads have no client.
             return Vec::new();
         }
         let looks = std::cell::Cell::new(0_u64);
@@ -186,7 +186,7 @@ impl Tape {
     }
 }
 
-/// A call's beginning or end as a reader is told it.
+/// Describes a call's invocation or completion for the trace.
 fn told(call: &Call, kind: &str, value: &Json) -> String {
     let Call { f, key, .. } = call;
     let key = key.map_or(String::new(), |key| format!(" key-{key}"));

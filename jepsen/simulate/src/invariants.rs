@@ -1,7 +1,7 @@
-//! What must be so at every moment, looked at while a run goes on: the rules of each state by
-//! itself, and what replicas must agree on.
+//! Safety invariants, checked while a run is in progress: the internal consistency of each replica, and
+//! agreement between replicas.
 //!
-//! Not here: what only comes to be once all is whole (`final_checks`).
+//! Conditions that hold only after healing are in `final_checks`.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,26 @@ use quorate_types::RangeId;
 
 use crate::world::{Shared, World};
 
-/// Entries of a log that are looked at behind its last one.
+/// Number of entries checked before the last entry of a log.
 const TAIL_ENTRIES: u64 = 64;
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// A place, or a term, in a range's history.
+/// A range and a log index or term.
 type Place = (RangeId, u64);
 
-/// What has been seen so far, of any replica at any time.
+/// The observations of all replicas so far.
 #[derive(Default)]
 pub(crate) struct Inspector {
-    /// Of each entry that was applied last somewhere: the hash of the state.
+    /// The state hash observed at each applied index.
     states: BTreeMap<Place, [u8; 16]>,
-    /// Of each term: who leads in it.
+    /// The leader of each term.
     leaders: BTreeMap<Place, usize>,
-    /// Of each entry by its place and term: what it says, and the term of the one before.
+    /// For each entry, by index and term: its payload's checksum and the previous entry's term.
     entries: BTreeMap<(Place, u64), (u32, Option<u64>)>,
 }
 
 impl Inspector {
-    /// Looks at every replica once. What is wrong, if anything is.
+    /// Checks every replica once and returns the first violation, if any.
     pub(crate) fn look(&mut self, world: &Shared) -> Result<(), String> {
         for (range, primaries) in world.ranges() {
             for at in primaries {
@@ -47,9 +47,9 @@ impl Inspector {
         Ok(())
     }
 
-    /// Whoever has applied the same entry has the same state.
+    /// State machine safety: replicas at the same applied index have the same state.
     fn state(&mut self, range: RangeId, group: &Group) -> Result<(), String> {
-        // A table whose disk fails says nothing.
+        // Skip a table that cannot be read because its disk is failing.
         let Ok((position, hash)) = group.table().hash() else {
             return Ok(());
         };
@@ -62,7 +62,7 @@ impl Inspector {
         }
     }
 
-    /// One leader a term.
+    /// Election safety: at most one leader per term.
     fn leader(&mut self, range: RangeId, at: usize, group: &Group) -> Result<(), String> {
         let Some(term) = group.leads_in() else {
             return Ok(());
@@ -73,7 +73,7 @@ impl Inspector {
         }
     }
 
-    /// Entries of one place and term are the same, and so is all before them.
+    /// Log matching: entries with the same index and term are identical, and so are all preceding entries.
     fn log(&mut self, world: &World, at: usize, range: RangeId) -> Result<(), String> {
         let Some(process) = world.process(at) else {
             return Ok(());
@@ -83,7 +83,7 @@ impl Inspector {
             return Ok(());
         };
         let from = first.max(last.index.saturating_sub(TAIL_ENTRIES));
-        // What cannot be read is the disk's.
+        // A read error is a disk fault, not a violation.
         let Ok(entries) = log.read(from..last.index + 1, TAIL_BYTES) else {
             return Ok(());
         };
@@ -106,8 +106,8 @@ impl Inspector {
     }
 }
 
-/// The rules of a replica of the eventual store. Beside a log rows may say nothing, and others
-/// follow from both.
+/// Checks the invariants of an eventual store replica. Mixed ranges are skipped: their overlay rows may be
+/// empty, and other rows derive from both the overlay and the log.
 fn eventual(world: &World, at: usize, range: RangeId) -> Result<(), String> {
     let Some(process) = world.process(at) else {
         return Ok(());

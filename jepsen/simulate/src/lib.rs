@@ -1,13 +1,13 @@
-//! Whole clusters in one thread: the real storage, consensus, eventual path and gateways, on
-//! simulated clock, randomness, network and disks. One seed decides the cluster, what clients do,
-//! what is done to nodes, and when; so a number replays a run.
+//! Deterministic simulation of whole clusters in one thread. It runs the real storage, consensus, eventual
+//! store and gateways on a simulated clock, RNG, network and disks. One seed determines the cluster, the
+//! client operations, the faults and their timing, so a seed replays a run.
 //!
-//! Start at [`Plan::of`] (what a seed decides) and [`run`] (plays it). `world` has the nodes (`node` starts one),
-//! `faults` what befalls them, `work` the clients, `final_checks` what must be so once all is whole,
-//! `history` the recording and its judge, `trace` what happened, in words and as one hash;
-//! `shrink` makes a plan that fails smaller.
+//! Start at [`Plan::of`], which derives a plan from a seed, and [`run`], which executes it. `world` holds the
+//! nodes (`node` starts one), `faults` injects faults, `work` has the clients, and `final_checks` checks the
+//! healed cluster. `history` records and checks operations, `trace` records events as text and as one hash,
+//! and `shrink` minimizes a failing plan.
 //!
-//! Not here: sockets and processes (`quorate-lab` has those), and arguments (the command line).
+//! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
 mod ask;
 mod faults;

@@ -1,7 +1,6 @@
-//! What nodes say to each other, in words: which entries of the log with which writes, which copies,
-//! which answers.
+//! Renders messages between nodes as text: log entries with their writes, replicated values, and responses.
 //!
-//! Not here: which of it is told to whom (`trace`, `summary`).
+//! `trace` and `summary` choose which messages to show.
 
 use std::collections::BTreeMap;
 
@@ -16,31 +15,31 @@ use quorate_proto::internal::eventual_response::Response as Answers;
 use quorate_proto::v1::{pipeline_request, pipeline_response};
 use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState};
 
-/// First byte of a payload of the log: what the rest is, as in `quorate-raft`.
+/// The first byte of a log payload identifies its type, as in `quorate-raft`.
 const PAYLOAD_BLANK: u8 = 0;
 const PAYLOAD_COMMAND: u8 = 1;
-/// Bytes of an encoded key before what its user calls the key.
+/// Length of the keyspace ID that precedes the user key in an encoded key.
 const KEYSPACE_BYTES: usize = 4;
-/// Keys that are named of what has many.
+/// Maximum number of keys listed for a message with many keys.
 const KEYS_NAMED_MAX: usize = 3;
 
-/// Names of what messages carry as numbers.
+/// Readable names for the numeric IDs in messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
-    /// Nodes, by the identities of their disks.
+    /// Node IDs, by disk ID.
     pub(crate) disks: BTreeMap<u64, u64>,
-    /// Keyspaces, by their ids.
+    /// Keyspace names, by keyspace ID.
     pub(crate) keyspaces: BTreeMap<u32, String>,
 }
 
-/// Something that is said, and of which keys, as [`Names::key`] has them.
+/// The description of a message and the keys that it concerns, formatted by [`Names::key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Said {
     pub(crate) text: String,
     pub(crate) keys: Vec<String>,
 }
 
-/// An entry of a log.
+/// The description of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntrySaid {
     pub(crate) index: u64,
@@ -57,7 +56,7 @@ impl Said {
     }
 }
 
-/// A key as its user calls it, of `keyspace/key`.
+/// The user key in `keyspace/key`.
 fn short(key: &str) -> &str {
     key.split_once('/').map_or(key, |(_, key)| key)
 }
@@ -67,7 +66,7 @@ pub(crate) fn text_of(value: &[u8]) -> String {
 }
 
 impl Names {
-    /// `keyspace/key` of an encoded key.
+    /// Formats an encoded key as `keyspace/key`.
     pub(crate) fn key(&self, encoded: &[u8]) -> String {
         let Some((keyspace, key)) = encoded.split_first_chunk::<KEYSPACE_BYTES>() else {
             return text_of(encoded);
@@ -78,7 +77,7 @@ impl Names {
         format!("{name}/{}", text_of(key))
     }
 
-    /// The name of a write of the eventual store: whose, of which start, the how-manieth.
+    /// Formats a dot as its node, incarnation and counter.
     fn dot(&self, dot: Dot) -> String {
         let actor = dot.actor;
         if actor == Actor::LOG {
@@ -128,7 +127,7 @@ impl Names {
         }
     }
 
-    /// What a replica shows of a key.
+    /// Describes a key's live values in a replica's encoded state.
     pub(crate) fn state(&self, bytes: &Bytes) -> String {
         let Ok(state) = KeyState::decode(bytes) else {
             return "what cannot be read".to_owned();
@@ -181,7 +180,7 @@ impl Names {
         }
     }
 
-    /// An entry of the log.
+    /// Describes a log entry.
     pub(crate) fn entry(&self, entry: &wire::Entry) -> EntrySaid {
         EntrySaid {
             index: entry.index,
@@ -234,7 +233,7 @@ impl Names {
         }
     }
 
-    /// A message's body.
+    /// Describes a message's body.
     pub(crate) fn body(&self, body: &Body) -> Said {
         match body {
             Body::Append(append) => self.append(append),

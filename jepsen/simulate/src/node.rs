@@ -1,7 +1,7 @@
-//! One node of a simulated cluster: a whole process, with storage, consensus, eventual path and
-//! gateway, on a simulated disk, clock and network.
+//! One node of a simulated cluster: a complete process with storage, consensus, eventual store and gateway,
+//! on a simulated disk, clock and network.
 //!
-//! Not here: what befalls it, and who asks it.
+//! Faults and clients are in other modules.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,60 +23,60 @@ use tokio::time::Instant;
 
 use crate::regions::region_of;
 
-/// When every run begins.
+/// The simulated wall-clock time at which every run starts.
 pub const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 
-/// What all nodes of a cluster are made with.
+/// The configuration shared by all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {
-    /// How many nodes found the cluster. Others join it.
+    /// Number of initial members, which bootstrap the cluster. Other nodes join it.
     pub nodes: usize,
-    /// They stand in three regions.
+    /// Whether the nodes are spread over three regions.
     pub has_regions: bool,
-    /// Decides what each start of each node draws.
+    /// Seeds the RNG of each incarnation of each node.
     pub seed: u64,
-    /// Of a file of the log.
+    /// Size of a WAL segment.
     pub segment_bytes: u64,
-    /// Of the engine, before it flushes.
+    /// Amount of data that the engine buffers in memory before it flushes.
     pub memory_bytes: usize,
-    /// Of the engine, at the latest.
+    /// Maximum time between engine flushes.
     pub flush_interval: Duration,
-    /// Entries after which the log of a range is purged.
+    /// Number of entries after which a range's log is purged.
     pub purge_entries: u64,
-    /// Entries that are kept behind it.
+    /// Number of entries that a purge retains, for lagging followers.
     pub kept_entries: u64,
-    /// Events of a range that are kept in memory for its watches; none: as in a server.
+    /// Number of events per range kept in memory for watches. `None` uses the server's default.
     pub followed_events_max: Option<usize>,
-    /// The eventual path's.
+    /// The eventual store's options.
     pub eventual: EventualOptions,
-    /// The gateway's.
+    /// The gateway's limits.
     pub limits: Limits,
 }
 
 /// A running process. Cheap to clone.
 #[derive(Clone)]
 pub struct Process {
-    /// Its Raft groups.
+    /// The node's Raft groups.
     pub raft: RaftNode,
-    /// Its eventual path.
+    /// The node's eventual store.
     pub eventual: EventualNode,
-    /// Its gateway.
+    /// The node's gateway.
     pub gateway: Gateway,
     /// Closes when the process ends.
     pub life: watch::Receiver<()>,
 }
 
-/// The id of a node; nodes are counted from 0, ids from 1.
+/// The ID of the node at index `at`. Indexes start at 0 and IDs at 1.
 pub fn id_of(at: usize) -> NodeId {
     NodeId(at as u64 + 1)
 }
 
 impl NodeSettings {
-    /// Starts a node on what its disk holds. `starts`: how often it was started, this time included.
+    /// Starts a node from the contents of its disk. `starts` counts its starts, including this one.
     ///
     /// # Errors
     ///
-    /// Why it does not start, in words.
+    /// A description of why the node failed to start.
     pub async fn start(
         &self,
         at: usize,
@@ -106,7 +106,7 @@ impl NodeSettings {
             chain(&error)
         })?;
         let options = GatewayOptions {
-            // The low bits are the gateway's: two starts must not give out the same names.
+            // The gateway uses the low bits. Two incarnations must not issue the same request IDs.
             client: ClientId(id.0 << 32 | starts << 8),
             limits: self.limits,
         };
@@ -161,7 +161,7 @@ impl NodeSettings {
             )
         };
         RaftNodeOptions {
-            // The usual one is nearly over when a new leader is elected, and little would be left to wait out.
+            // The default lease has nearly expired when a new leader is elected, leaving little to wait out.
             read_lease: usual.read_lease * 2,
             bootstrap,
             join,
@@ -176,7 +176,7 @@ impl NodeSettings {
 }
 
 impl Process {
-    /// Has the gateway serve a request. `None`: the process ended meanwhile, and the request with it.
+    /// Serves a request through the gateway. Returns `None` if the process ends first.
     pub async fn serve(
         &mut self,
         request: Request,
@@ -188,7 +188,7 @@ impl Process {
         self.outlive(served).await
     }
 
-    /// What some work of this process comes to; none: the process ended first.
+    /// Runs `work` and returns its result, or `None` if the process ends first.
     pub async fn outlive<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -197,7 +197,7 @@ impl Process {
         }
     }
 
-    /// Ends it without a word to its peers.
+    /// Stops the process without notifying its peers.
     pub fn end(self) {
         self.gateway.stop();
         self.eventual.stop();

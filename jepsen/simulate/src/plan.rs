@@ -1,7 +1,7 @@
-//! What a seed decides: the cluster, its options, the clients, and the faults with their times.
+//! Derives a plan from a seed: the cluster, its options, the clients, and the fault schedule.
 //!
-//! Each seed switches a random part of the faults and of the work on (swarm testing: Groce et al.,
-//! ISSTA 2012): what is always there hides what only its absence shows.
+//! Each seed enables a random subset of the faults and workloads (swarm testing: Groce et al., ISSTA 2012),
+//! because a feature that is always on can hide bugs that appear only in its absence.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::faults::{Fault, KINDS, Planned};
 use crate::settings::{Setting, Settings};
 use crate::work::Work;
 
-/// Bounds of what a seed may choose.
+/// Inclusive bounds of the counts that a seed chooses.
 const NODES: (u64, u64) = (3, 7);
 const CLIENTS: (u64, u64) = (2, 20);
 const FAULTS: (u64, u64) = (2, 24);
@@ -20,38 +20,37 @@ const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
 const MERGES: (u64, u64) = (2, 16);
 const REGIONS: (u64, u64) = (1, 4);
-/// How far leases trust clocks, where nothing else is said.
+/// Default clock error bound for read leases.
 const LEASE_BOUND_MS: u64 = 200;
-/// Kinds of work at one time: with more, each has too few clients to meet.
+/// Maximum number of workloads in a run. With more, each has too few clients to cause contention.
 const WORK_MAX: usize = 4;
-/// Simulated time that clients work.
+/// Default duration of the workload, in simulated time.
 const TIME_DEFAULT: Duration = Duration::from_secs(8);
 
-/// What happens to nodes: a part of all faults.
+/// A family of faults, to which a run can be restricted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// All kinds, of which each seed chooses some.
+    /// All kinds of faults, of which each seed chooses a subset.
     All,
-    /// None.
+    /// No faults.
     Calm,
-    /// Cuts, bad links, pauses.
+    /// Partitions, bad links and pauses.
     Network,
-    /// Processes that are killed, power that fails.
+    /// Killed processes and power failures.
     Crashes,
-    /// Disks that fail, are full, or slow.
+    /// Failing, full or slow disks.
     Disks,
-    /// Clocks that go wrong.
+    /// Clock skew and jumps.
     Clocks,
-    /// Replicas that move, nodes that are drained, ranges that split or are joined, beside cuts
-    /// and crashes.
+    /// Replica moves, node drains, and range splits and merges, combined with network faults and crashes.
     Topology,
-    /// Three regions with oceans between them, one of which is cut off at times, beside all that
-    /// `Topology` has. In every other seed leaders hold leases, and clocks are wrong within their bound.
+    /// Three regions with WAN latency, one of which is partitioned at times, plus the faults of `Topology`.
+    /// With even seeds, leaders hold read leases and clocks are skewed within the lease's bound.
     Regions,
 }
 
 impl Family {
-    /// All of them.
+    /// Every fault family.
     pub const ALL: [Family; 8] = [
         Family::All,
         Family::Calm,
@@ -63,18 +62,18 @@ impl Family {
         Family::Regions,
     ];
 
-    /// The family of a name.
+    /// Looks up a family by name.
     ///
     /// # Errors
     ///
-    /// What is known instead.
+    /// The name is unknown. The message lists the valid names.
     pub fn named(name: &str) -> Result<Family, String> {
         let names = Family::ALL.map(Family::name).join(", ");
         let found = Family::ALL.into_iter().find(|family| family.name() == name);
         found.ok_or_else(|| format!("known are {names}"))
     }
 
-    /// Its name on the command line.
+    /// The family's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Family::All => "all",
@@ -89,28 +88,28 @@ impl Family {
     }
 }
 
-/// What whoever asks for a run may choose; the seed chooses the rest.
+/// The caller's choices for a run. The seed determines the rest.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which faults there may be.
+    /// The family of faults to inject.
     pub family: Family,
-    /// How many nodes, 3 to 7.
+    /// Number of nodes, from 3 to 7.
     pub nodes: Option<usize>,
-    /// How many clients.
+    /// Number of clients.
     pub clients: Option<usize>,
-    /// How long clients work, of simulated time.
+    /// Duration of the workload, in simulated time.
     pub time: Option<Duration>,
-    /// Only this work; empty: the seed's.
+    /// The workloads to run. If empty, the seed chooses them.
     pub work: Vec<Work>,
-    /// Only these faults of the plan.
+    /// If set, inject only these faults of the plan.
     pub only: Option<Vec<Chosen>>,
-    /// Another course than the seed's.
+    /// Overrides the seed for randomness during execution. See [`Plan::course`].
     pub course: Option<u64>,
-    /// Settings that are not the seed's.
+    /// Overrides for the settings that the seed chooses.
     pub settings: Vec<(&'static Setting, u64)>,
-    /// Replicas are compared at every step of the log that they share, not only at the end.
+    /// Check invariants and compare replicas throughout the run, not only at the end.
     pub thorough: bool,
-    /// Bugs that the nodes make.
+    /// Bugs deliberately planted in the nodes.
     pub planted: Bugs,
 }
 
@@ -131,45 +130,44 @@ impl Default for Options {
     }
 }
 
-/// One of a seed's faults, and how it differs from what the seed says of it.
+/// Selects one of a seed's faults, optionally overriding its timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chosen {
-    /// Its number.
+    /// The fault's index in the seed's plan.
     pub number: usize,
-    /// When it begins.
+    /// Overrides the start time.
     pub at: Option<Duration>,
-    /// How long it lasts.
+    /// Overrides the duration.
     pub lasts: Option<Duration>,
 }
 
-/// All that a run is made of.
+/// A complete description of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// What the rest of the choices follow from.
+    /// The seed from which the plan was derived.
     pub seed: u64,
-    /// What everything follows from that happens by chance as it is played: the seed, unless
-    /// another one is asked for. A plan that was made smaller takes another course anyhow; it can
-    /// be tried with several.
+    /// The seed for all randomness during execution. Equals `seed` unless overridden. A shrunk plan executes
+    /// differently anyway, so it can be tried with several values.
     pub course: u64,
-    /// How many.
+    /// Number of nodes.
     pub nodes: usize,
-    /// How many, over all work.
+    /// Total number of clients across all workloads.
     pub clients: usize,
-    /// How long clients work.
+    /// Duration of the workload, in simulated time.
     pub time: Duration,
-    /// What they do.
+    /// The workloads that clients run.
     pub work: Vec<Work>,
-    /// What befalls nodes, by the time at which it begins.
+    /// The faults to inject, ordered by start time.
     pub faults: Vec<Planned>,
-    /// How nodes and clients are set up.
+    /// The configuration of nodes and clients.
     pub settings: Settings,
-    /// Replicas are compared as it runs.
+    /// Check invariants and compare replicas throughout the run.
     pub thorough: bool,
-    /// What is broken on purpose.
+    /// Bugs deliberately planted in the nodes.
     pub planted: Bugs,
 }
 
-/// A number from `least` to `most`.
+/// A random number from `least` to `most`, inclusive.
 fn between(dice: &mut Dice, (least, most): (u64, u64)) -> u64 {
     least + dice.below(most - least + 1)
 }
@@ -178,7 +176,7 @@ fn one_of<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
     choices[dice.below(choices.len() as u64) as usize]
 }
 
-/// A random part of all, at least one.
+/// A random non-empty subset of `all`.
 fn some_of<T: Copy>(dice: &mut Dice, all: &[T]) -> Vec<T> {
     let sure = dice.below(all.len() as u64) as usize;
     let chosen = all.iter().enumerate();
@@ -187,11 +185,11 @@ fn some_of<T: Copy>(dice: &mut Dice, all: &[T]) -> Vec<T> {
 }
 
 impl Plan {
-    /// What a seed decides within the options.
+    /// Derives a plan from a seed, subject to the options.
     pub fn of(seed: u64, options: &Options) -> Plan {
         let mut dice = Dice::new(seed ^ 0x71a1);
-        // All is drawn in the same order whatever the options say, so that a run that was made
-        // smaller keeps the rest.
+        // Draw everything in the same order regardless of the options, so that overriding one choice (as
+        // shrinking does) leaves the others unchanged.
         let nodes = between(&mut dice, NODES) as usize;
         let clients = between(&mut dice, CLIENTS) as usize;
         let pause_max = Duration::from_millis(one_of(&mut dice, &[20, 60, 150, 400]));
@@ -251,7 +249,7 @@ impl Plan {
 }
 
 impl Plan {
-    /// How many nodes are there from the beginning.
+    /// Number of initial members of the cluster.
     pub(crate) fn founders(&self) -> usize {
         let joins = self
             .faults
@@ -260,20 +258,20 @@ impl Plan {
         self.nodes - usize::from(joins)
     }
 
-    /// Whether ranges are cut in two, or joined.
+    /// Whether the plan splits or merges ranges.
     pub(crate) fn splits_ranges(&self) -> bool {
         let mut faults = self.faults.iter();
         let changes = |fault| matches!(fault, Fault::SplitRange { .. } | Fault::MergeRange { .. });
         faults.any(|planned| changes(planned.fault))
     }
 
-    /// Whether a copy of what is stored is taken away for good.
+    /// Whether the plan permanently corrupts a copy of stored data.
     pub(crate) fn damages(&self) -> bool {
         self.faults.iter().any(|planned| planned.fault.damages())
     }
 }
 
-/// Some kinds of work, by dice of their own: a new kind changes no seed's faults.
+/// Chooses the workloads. A separate RNG ensures that adding a workload changes no seed's faults.
 fn work(seed: u64) -> Vec<Work> {
     let mut dice = Dice::new(seed ^ 0x303b);
     let mut left = Work::ALL.to_vec();
@@ -283,19 +281,19 @@ fn work(seed: u64) -> Vec<Work> {
     left
 }
 
-/// How soon engines flush, by dice of its own likewise; a server's is the last of them.
+/// Chooses the engine's flush interval with a separate RNG. The last choice is the server's default.
 fn flush_interval(seed: u64) -> Duration {
     let mut dice = Dice::new(seed ^ 0xf1a5);
     Duration::from_millis(one_of(&mut dice, &[300, 1_000, 5_000]))
 }
 
-/// How many ranges transactions are over, by dice of its own likewise.
+/// Chooses, with a separate RNG, the number of ranges that transactions span.
 fn ranges(seed: u64) -> u64 {
     let mut dice = Dice::new(seed ^ 0x7a45);
     one_of(&mut dice, &[1, 3, 8])
 }
 
-/// Moves and drains, by dice of their own likewise: numbered from `first` on.
+/// Plans replica moves and drains with a separate RNG, numbered from `first`.
 fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     let mut dice = Dice::new(seed ^ 0x70b0);
     let moves = match family {
@@ -322,7 +320,7 @@ fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> 
     planned.filter(|_| moves).collect()
 }
 
-/// Regions that are cut off, and leaders that are overtaken, by dice of their own likewise.
+/// Plans region partitions and `Overtake` faults with a separate RNG.
 fn of_regions(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     let mut dice = Dice::new(seed ^ 0x0cea);
     let count = between(&mut dice, REGIONS) as usize;
@@ -339,7 +337,7 @@ fn of_regions(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     planned.filter(|_| family == Family::Regions).collect()
 }
 
-/// A node that joins early enough to get ranges, in every other seed.
+/// For even `Topology` seeds, plans a node join early enough for the node to receive ranges.
 fn join(seed: u64, family: Family, number: usize) -> Option<Planned> {
     let micros = Dice::new(seed ^ 0x1015).below(TIME_DEFAULT.as_micros() as u64 / 2);
     (family == Family::Topology && seed.is_multiple_of(2)).then_some(Planned {
@@ -350,7 +348,7 @@ fn join(seed: u64, family: Family, number: usize) -> Option<Planned> {
     })
 }
 
-/// Ranges that are cut in two, by dice of their own likewise: numbered from `first` on.
+/// Plans range splits with a separate RNG, numbered from `first`.
 fn splits(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     changes_of_ranges(seed ^ 0x5b17, family, SPLITS, first, |dice| {
         Fault::SplitRange {
@@ -360,7 +358,7 @@ fn splits(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     })
 }
 
-/// Ranges that are joined, likewise.
+/// Plans range merges with a separate RNG, numbered from `first`.
 fn merges(seed: u64, family: Family, first: usize) -> Vec<Planned> {
     changes_of_ranges(seed ^ 0x3e46, family, MERGES, first, |dice| {
         Fault::MergeRange {
@@ -393,7 +391,7 @@ fn changes_of_ranges(
     planned.filter(|_| is_wanted).collect()
 }
 
-/// Those of the faults that were chosen, by their times.
+/// The selected faults, ordered by start time.
 fn chosen(drawn: &[Planned], only: &[Chosen]) -> Vec<Planned> {
     let chosen = only.iter().filter_map(|chosen| {
         let fault = drawn.get(chosen.number)?;
@@ -413,7 +411,7 @@ fn faults(dice: &mut Dice, family: Family, time: Duration) -> Vec<Planned> {
         .iter()
         .filter(|kind| match family {
             Family::All => true,
-            // Nodes are cut off and killed while replicas move.
+            // Partition and kill nodes while replicas move.
             Family::Topology | Family::Regions => {
                 matches!(kind.family, Family::Network | Family::Crashes)
             }

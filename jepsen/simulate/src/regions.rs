@@ -1,4 +1,4 @@
-//! Clusters with oceans: three regions, and what befalls one of them as a whole.
+//! Multi-region clusters: three regions with WAN latency, and faults that affect a whole region.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use crate::node::id_of;
 use crate::work::Work;
 use crate::world::World;
 
-/// Nodes are in one after the other.
+/// Nodes are assigned to these regions round-robin.
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
-/// Round trips between them, milliseconds.
+/// Round-trip times between the regions, in milliseconds.
 const ROUND_TRIPS_MS: [[u64; 3]; 3] = [[0, 20, 150], [20, 0, 80], [150, 80, 0]];
 
-/// The region of a node, counted from 0.
+/// The region of the node at index `at`.
 pub(crate) fn region_of(at: usize) -> &'static str {
     REGIONS[at % REGIONS.len()]
 }
 
 impl World {
-    /// Puts the regions apart, if there are any.
+    /// Sets the latency between regions, if the plan has regions.
     pub(crate) fn lay_oceans(&self) {
         for from in self.all().filter(|_| self.plan.settings.has_regions) {
             for to in self.all() {
@@ -30,12 +30,13 @@ impl World {
         }
     }
 
-    /// What the keyspace of some work wants; none: nothing. In every other seed its leaders have a region.
+    /// The geography options for a workload's keyspace, if any. Half of all seeds pin its leaders to a
+    /// region.
     pub(crate) fn geography(&self, work: Work) -> Option<v1::Geography> {
         let (settings, seed) = (&self.plan.settings, self.plan.seed);
         let bound = settings.lease_bound_ms as u32;
         let geography = v1::Geography {
-            // Of four copies one region of three has half.
+            // With four replicas in three regions, one region holds half of them.
             survive: (settings.has_regions && settings.replication % 2 == 1)
                 .then(|| "region".to_owned()),
             leaders: (settings.has_regions && seed % 4 >= 2)
@@ -45,7 +46,7 @@ impl World {
         (geography != v1::Geography::default()).then_some(geography)
     }
 
-    /// Cuts the region of a node off for a while.
+    /// Partitions a node's region from the others for `lasts`.
     pub(crate) async fn cut_region(&self, at: usize, lasts: Duration) {
         let sides = self
             .all()
@@ -53,8 +54,8 @@ impl World {
         self.cut_for(sides, true, lasts).await;
     }
 
-    /// Cuts the leader of a range off for a while, and has the clocks of all others go ahead of its own: they
-    /// take its lease for over sooner than it does.
+    /// Partitions a range's leader for `lasts` and sets all other clocks ahead of its clock, so that the
+    /// other nodes consider its lease expired before it does.
     pub(crate) async fn overtake_leader(&self, range: u64, lasts: Duration) {
         let ranges = self.ranges();
         let Some((range, primaries)) = ranges.get(range as usize % ranges.len().max(1)) else {

@@ -1,4 +1,4 @@
-//! Playing a plan: one thread of its own, one paused clock, one course.
+//! Executes a plan deterministically, on a dedicated thread with a paused clock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -17,80 +17,79 @@ use crate::trace::Trace;
 use crate::work::Workers;
 use crate::world::{Shared, World};
 
-/// Beside what clients work: starting, healing, judging. Whoever takes longer hangs.
+/// Time allowed beyond the workload for healing and final checks. A longer run counts as hung.
 const BESIDE_MAX: Duration = Duration::from_secs(240);
-/// Tasks of processes that have ended are gone after this.
+/// Maximum time for the tasks of stopped processes to exit.
 const ENDED_MAX: Duration = Duration::from_secs(60);
 const THOROUGH_PAUSE: Duration = Duration::from_millis(25);
 
-/// What was spent on a run.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
-    /// Simulated time.
+    /// Elapsed simulated time.
     pub simulated: Duration,
-    /// Faults that befell nodes.
+    /// Number of faults injected.
     pub faults: u64,
-    /// Replicas that moved to another node.
+    /// Number of completed replica moves.
     pub moves: u64,
-    /// Ranges that were cut in two.
+    /// Number of range splits.
     pub splits: u64,
-    /// Pairs of ranges that were joined.
+    /// Number of range merges.
     pub merges: u64,
-    /// Messages that were sent.
+    /// Number of messages sent.
     pub messages: u64,
-    /// Calls that took effect.
+    /// Number of calls that took effect.
     pub calls: u64,
 }
 
-/// What a run showed.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What is wrong; empty: nothing.
+    /// Descriptions of the violations. Empty if the run passed.
     pub problems: Vec<String>,
-    /// The same, with what is known of each.
+    /// The same violations, with details.
     pub found: Vec<Found>,
-    /// Over all messages, faults, calls, answers, and what was written to disks: the same for the
-    /// same plan.
+    /// A hash of all messages, faults, calls, responses and disk writes. The same plan yields the same hash.
     pub hash: u64,
-    /// What it took.
+    /// The run's statistics.
     pub spent: Spent,
 }
 
-/// A run that can be looked at from another thread while it goes on: one that hangs never ends.
+/// A handle for inspecting a run from another thread while it executes, since a hung run never returns.
 #[derive(Clone, Debug)]
 pub struct Running {
-    /// What has happened so far.
+    /// The events so far.
     pub trace: Trace,
 }
 
 impl Running {
-    /// A run that has not begun; `told`: its trace has lines.
+    /// Creates a handle for a run that has not started. If `told` is set, the trace keeps readable lines.
     pub fn new(told: bool) -> Running {
         Running {
             trace: Trace::new(told),
         }
     }
 
-    /// The lines of its trace, oldest first.
+    /// The trace's lines, oldest first.
     pub fn lines(&self) -> Vec<String> {
         self.trace.lines()
     }
 
-    /// Those that concern what was found, see [`Trace::telling`].
+    /// The trace lines that are relevant to the violations. See [`Trace::telling`].
     pub fn telling(&self, found: &[Found]) -> Vec<String> {
         self.trace.telling(found)
     }
 }
 
-/// Plays a plan to its end, on a thread of its own.
+/// Runs a plan to completion on a dedicated thread.
 ///
 /// # Panics
 ///
-/// Where the system has no thread left, or refuses a runtime.
+/// If the system cannot create a thread or a runtime.
 pub fn run(plan: &Plan, running: &Running) -> Outcome {
     let (own, to_tell) = (plan.clone(), running.clone());
     let mut outcome = apart(move || run_here(&own, &to_tell)).unwrap_or_else(|| {
-        // A server ends with that, and its disk is known to be damaged; the run says no more.
+        // A real server would abort too. That is not a violation if the plan corrupts a disk.
         let found = if plan.damages() {
             Vec::new()
         } else {
@@ -172,7 +171,7 @@ async fn played(plan: Plan, trace: Trace) -> Outcome {
     }
 }
 
-/// Clients and faults, then the healing, then the last reads.
+/// Runs the clients and faults, then heals the cluster, then performs the final reads.
 async fn course(world: &Shared) -> Vec<Tape> {
     let plan = &world.plan;
     let reaper = tokio::spawn(world.clone().reap());
@@ -188,7 +187,7 @@ async fn course(world: &Shared) -> Vec<Tape> {
     }
     world.make_whole().await;
     await_whole(world).await;
-    // What failed just before shows a moment later.
+    // A failure from just before healing surfaces a moment later, so the reaper runs until now.
     reaper.abort();
     if let Some(inspector) = inspector {
         inspector.abort();
@@ -199,7 +198,7 @@ async fn course(world: &Shared) -> Vec<Tape> {
     workers.into_iter().map(|(_, tape)| tape).collect()
 }
 
-/// The first of the clients that make the last reads.
+/// The first ID of the clients that perform the final reads.
 pub(crate) const FINAL_CLIENTS: u64 = 1 << 32;
 
 fn start_work(world: &Shared) -> Vec<(Workers, Tape)> {
@@ -216,7 +215,7 @@ fn start_work(world: &Shared) -> Vec<(Workers, Tape)> {
     workers
 }
 
-/// Looks at all replicas until one breaks a rule.
+/// Checks all replicas periodically until one violates an invariant.
 async fn inspect(world: Shared) {
     let mut inspector = Inspector::default();
     loop {
@@ -227,7 +226,7 @@ async fn inspect(world: Shared) {
     }
 }
 
-/// Whether anything goes on after all processes have ended.
+/// Reports tasks that keep running after all processes have ended.
 async fn left_over(world: Shared) -> Option<String> {
     let alive = || {
         tokio::runtime::Handle::current()

@@ -1,5 +1,4 @@
-//! A thread on which one simulated run goes on: its runtime follows from a seed, and what panics in
-//! its tasks is heard.
+//! The thread of a simulated run: builds its seeded runtime and captures panics in its tasks.
 
 use std::cell::RefCell;
 use std::sync::Once;
@@ -8,26 +7,26 @@ use std::sync::mpsc::{self, Sender};
 use tokio::runtime::{Builder, Runtime};
 
 thread_local! {
-    /// Panics of tasks: nobody else would hear of them.
+    /// Panics in tasks, which would otherwise go unnoticed.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
-    /// Hears that the process is about to be aborted for what this thread does.
+    /// Called when a double panic on this thread is about to abort the process.
     static DOOM: RefCell<Option<Box<dyn FnOnce()>>> = const { RefCell::new(None) };
-    /// The thread that does what this one has done apart.
+    /// The worker thread that runs this thread's `apart` jobs.
     static APART: RefCell<Option<Sender<Job>>> = const { RefCell::new(None) };
 }
 
-/// What the language says of a panic while another one unwinds. It aborts the process after that.
+/// Rust's message for a panic during unwinding. The process aborts after it.
 const DOOMED: &str = "panic in a destructor during cleanup";
 
-/// A runtime of this thread alone, whose clock is paused and whose draws follow from the seed.
+/// Builds a single-threaded runtime with a paused clock and a seeded RNG.
 ///
 /// # Panics
 ///
-/// Where the system refuses one.
+/// If the runtime cannot be created.
 pub fn seeded_runtime(seed: u64) -> Runtime {
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true);
-    // Without it tokio wakes those who wait for one value in an order that no seed decides.
+    // Otherwise tokio wakes the waiters of one value in a nondeterministic order.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     #[cfg(not(tokio_unstable))]
@@ -36,7 +35,7 @@ pub fn seeded_runtime(seed: u64) -> Runtime {
     runtime.expect("a runtime without sockets needs nothing of the system")
 }
 
-/// Hears of panics from now on, on every thread; forgets those of this one.
+/// Starts recording panics on every thread, and clears those recorded for this thread.
 pub fn hear_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -46,14 +45,14 @@ pub fn hear_panics() {
                 && let Some(tell) = DOOM.take()
             {
                 tell();
-                // Whoever goes on from here aborts the process, with all other runs in it.
+                // Returning would abort the process, and all other runs with it.
                 loop {
                     std::thread::park();
                 }
             }
             let place = info.location().map_or(String::new(), ToString::to_string);
-            // A core of openraft panics when its disk has gone: its process is dead by then. redb
-            // does where a file is damaged, and the engine catches that and tells of damage.
+            // Ignore expected panics. openraft's core panics when its disk is gone, but its process is dead
+            // by then. redb panics on a corrupt file, which the engine catches and reports.
             if !["openraft", "redb-"].iter().any(|of| place.contains(of)) {
                 PANICS.with_borrow_mut(|panics| panics.push(format!("a panic at {place}")));
                 print(info);
@@ -63,42 +62,42 @@ pub fn hear_panics() {
     PANICS.take();
 }
 
-/// The panics of this thread since then.
+/// Takes the panics recorded on this thread since [`hear_panics`].
 pub fn heard_panics() -> Vec<String> {
     PANICS.take()
 }
 
-/// What goes on apart.
+/// A job for the worker thread.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Does something on another thread. None: the process would have been aborted for it; that thread
-/// stays where it is, and the next time there is a new one.
+/// Runs a closure on a worker thread. Returns `None` if a double panic would have aborted the process; that
+/// thread then stays parked, and the next call starts a new one.
 ///
-/// redb panics once more while it unwinds, where its pages are not what it wrote.
+/// This is needed because redb panics again during unwinding when its pages are corrupt.
 ///
 /// # Panics
 ///
-/// Where what is done panics, or the system has no thread left.
+/// If the closure panics, or the system cannot create a thread.
 pub fn apart<T: Send + 'static>(what: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, receiver) = mpsc::channel();
     let job = move || {
-        // Those of the job before are not this one's.
+        // Clear the previous job's panics.
         hear_panics();
         let doom = sender.clone();
         DOOM.set(Some(Box::new(move || {
-            // Whoever began this waits for it.
+            // The caller is waiting for this message.
             let _ = doom.send(None);
         })));
         let done = what();
         DOOM.take();
         let _ = sender.send(Some(done));
     };
-    // One after the other on one thread: a new one would have all its memory from the system again.
+    // Reuse the thread: a new one would have to allocate all its memory from the system again.
     let thread = APART.take().unwrap_or_else(start_thread);
     thread
         .send(Box::new(job))
         .expect("it ends after its sender");
-    // A thread that panics ends, and says nothing.
+    // A thread that panics exits without sending a result.
     let done = receiver.recv().expect("what is done apart has panicked");
     if done.is_some() {
         APART.set(Some(thread));
@@ -106,7 +105,7 @@ pub fn apart<T: Send + 'static>(what: impl FnOnce() -> T + Send + 'static) -> Op
     done
 }
 
-/// A thread that does one job after the other, until its sender is gone.
+/// Starts a thread that runs jobs in sequence until its sender is dropped.
 fn start_thread() -> Sender<Job> {
     let (sender, jobs) = mpsc::channel::<Job>();
     std::thread::spawn(move || jobs.into_iter().for_each(|job| job()));
@@ -124,7 +123,7 @@ mod tests {
         assert_eq!(apart(heard_panics), Some(Vec::new()));
     }
 
-    // Of two panics: tests/doomed.rs.
+    // Double panics are tested in tests/doomed.rs.
     #[test]
     fn one_panic_is_its_callers() {
         let panics = || apart::<i32>(|| panic!("once"));

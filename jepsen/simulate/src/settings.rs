@@ -1,60 +1,60 @@
-//! How a cluster and its clients are set up: numbers that a seed draws, each of which can be said
-//! by name.
+//! The configuration of a cluster and its clients: numeric settings that a seed chooses, each of which can be
+//! overridden by name.
 //!
-//! Not here: faults, and how many nodes and clients there are, which are `plan`'s.
+//! Faults and the numbers of nodes and clients are in `plan`.
 
 use std::time::Duration;
 
 use quorate_storage::disk::sim::Dice;
 
-/// How nodes and clients are set up.
+/// The configuration of nodes and clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Primaries of each range.
+    /// Number of primaries per range.
     pub replication: u32,
-    /// Of the engine, before it flushes.
+    /// Amount of data that the engine buffers in memory before it flushes.
     pub memory_bytes: usize,
-    /// After which it does so anyhow.
+    /// Maximum time between engine flushes.
     pub flush_interval: Duration,
-    /// Of each file of the log.
+    /// Size of a WAL segment.
     pub segment_bytes: u64,
-    /// What a sync takes.
+    /// Latency of a disk sync.
     pub sync_latency: Duration,
-    /// A log is purged after so many entries,
+    /// Number of entries after which a range's log is purged.
     pub purge_entries: u64,
-    /// but for these.
+    /// Number of entries that a purge retains.
     pub kept_entries: u64,
-    /// Keys that one entry of the log takes in from the eventual path.
+    /// Maximum number of keys that one log entry absorbs from the eventual store.
     pub absorb_keys_max: usize,
-    /// Starts that are over are closed as soon as they can be.
+    /// Whether finished incarnations are retired as soon as possible.
     pub closes_at_once: bool,
-    /// Longest pause of a client between two calls.
+    /// Maximum pause between two calls of a client.
     pub pause_max: Duration,
-    /// Keys in use at one time, of each kind of work.
+    /// Number of keys in use at a time, per workload.
     pub keys: i64,
-    /// Ranges of the keyspaces that have transactions.
+    /// Number of ranges in each keyspace that has transactions.
     pub ranges: u64,
-    /// Nodes stand in three regions, with oceans between them.
+    /// Whether nodes are spread over three regions with WAN latency between them.
     pub has_regions: bool,
-    /// Leaders serve reads by leases, and trust clocks to so many milliseconds; 0: they do not.
+    /// Clock error bound for read leases, in milliseconds. 0 disables lease reads.
     pub lease_bound_ms: u64,
-    /// By so many milliseconds other clocks go ahead of that of a leader that is cut off.
+    /// How far the other clocks run ahead of a partitioned leader's clock, in milliseconds.
     pub clock_error_ms: u64,
 }
 
-/// One of them, as a number with a name.
+/// A named numeric accessor for one field of [`Settings`].
 pub struct Setting {
-    /// As it is said on the command line.
+    /// The setting's name on the command line.
     pub name: &'static str,
-    /// The least and the most that make sense.
+    /// The inclusive range of valid values.
     bounds: (u64, u64),
-    /// What a reader need not think about.
+    /// The simplest value, which a reader of a trace can ignore.
     plain: u64,
     get: fn(&Settings) -> u64,
     set: fn(&mut Settings, u64),
 }
 
-/// All of them.
+/// All settings that can be overridden.
 pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "replication",
@@ -164,11 +164,11 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 impl Setting {
-    /// The setting of a name, and a value for it.
+    /// Parses `name=value`.
     ///
     /// # Errors
     ///
-    /// What is known, or may be, instead.
+    /// The name is unknown or the value is invalid. The message lists the valid names or the bounds.
     pub fn parse(text: &str) -> Result<(&'static Setting, u64), String> {
         let (name, value) = text.split_once('=').unwrap_or((text, ""));
         let setting = SETTINGS.iter().find(|setting| setting.name == name);
@@ -191,7 +191,7 @@ impl std::fmt::Debug for Setting {
 }
 
 impl Settings {
-    /// With one of them changed.
+    /// Returns a copy with one setting changed.
     #[must_use]
     pub fn with(&self, setting: &Setting, value: u64) -> Settings {
         let mut changed = self.clone();
@@ -199,13 +199,13 @@ impl Settings {
         changed
     }
 
-    /// With one of them as plain as it can be.
+    /// Returns a copy with one setting at its simplest value.
     #[must_use]
     pub fn with_plain(&self, setting: &Setting) -> Settings {
         self.with(setting, setting.plain)
     }
 
-    /// Those that others have differently, with their values here.
+    /// The settings that differ from `others`, with their values in `self`.
     pub fn beside<'a>(
         &'a self,
         others: &'a Settings,
@@ -215,7 +215,7 @@ impl Settings {
         differ.map(|setting| (setting, (setting.get)(self)))
     }
 
-    /// Draws them, but for the pause, the interval and the ranges, which are drawn before.
+    /// Chooses random settings. The caller has already chosen the pause, flush interval and range count.
     pub(crate) fn draw(
         dice: &mut Dice,
         pause_max: Duration,
@@ -244,7 +244,7 @@ impl Settings {
     }
 }
 
-/// Keys in use at one time, where nothing else is said.
+/// Default number of keys in use at a time.
 const KEYS: i64 = 3;
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
-//! Making a plan that fails smaller: fewer faults, nodes, clients and keys, less work and time, plain
-//! settings, as long as something of the same kind is wrong (delta debugging: Zeller and Hildebrandt,
-//! IEEE TSE 2002, for the faults; one by one for the rest).
+//! Shrinks a failing plan: fewer faults, nodes, clients, keys and workloads, less time, and simpler settings,
+//! as long as it fails in the same way. Faults are reduced by delta debugging (Zeller and Hildebrandt, IEEE
+//! TSE 2002), and the rest one at a time.
 //!
-//! A smaller plan takes another course, in which what went wrong need not come to pass. So each is
-//! tried with several courses, the smaller it is the more, and the one that fails is kept with it.
-//! A small plan is played ten times as fast as a large one, so very small ones are tried first: three
-//! nodes, one key, and of the faults one or two.
+//! A smaller plan executes differently and may miss the failure. Each candidate is therefore tried with
+//! several execution seeds (`Plan::course`), more for smaller plans, and keeps the one that fails. A small
+//! plan runs ten times as fast as a large one, so very small ones are tried first: three nodes, one key, and
+//! one or two faults.
 //!
-//! Not here: playing a plan, and how long that may take.
+//! The caller runs the plans and enforces any time limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,33 +17,33 @@ use crate::plan::Plan;
 use crate::settings::{SETTINGS, Settings};
 use crate::work::Work;
 
-/// Clients work at least so long.
+/// Minimum duration of the workload.
 const TIME_MIN: Duration = Duration::from_millis(100);
-/// A fault lasts at least so long.
+/// Minimum duration of a fault.
 const LASTS_MIN: Duration = Duration::from_millis(50);
-/// Pauses of clients that are tried, longest first: fewer calls are easier to follow.
+/// Client pauses to try, longest first, because fewer calls are easier to follow.
 const PAUSES_MILLIS: [u64; 4] = [1_000, 400, 150, 60];
-/// Courses of one plan that are tried.
+/// Minimum and maximum number of execution seeds tried per plan.
 const COURSES: (u64, u64) = (2, 32);
-/// Courses of each plan that is tried first.
+/// Number of execution seeds tried for each of the initial, very small plans.
 const COURSES_FIRST: u64 = 6;
-/// Clients of such a plan, their longest pause, and how long they work at the most.
+/// Upper limits for a very small plan: clients, their pause, and the workload's duration.
 const CLIENTS_FIRST: usize = 4;
 const PAUSE_FIRST: Duration = Duration::from_millis(60);
 const TIME_FIRST_MAX: Duration = Duration::from_secs(4);
-/// When a fault befalls it, and how long it lasts at the most.
+/// The interval at which a very small plan's faults start, and their maximum duration.
 const FAULT_FIRST_AT: Duration = Duration::from_millis(300);
 const FAULT_FIRST_MAX: Duration = Duration::from_millis(2_500);
-/// Seconds of clients (so many clients for so many seconds) that are played for one plan.
+/// Budget per plan across its execution seeds, in client-seconds (clients times simulated seconds).
 const CLIENT_SECONDS_MAX: u64 = 40;
 
-/// A kind of problems: what is said of one without its details.
+/// A class of failures: a failure's message without its details.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class(String);
 
 impl Class {
-    /// The kind of a problem. What a checker found is known by the checker and the anomaly, anything
-    /// else by its words without the numbers.
+    /// Classifies a failure. A checker's finding is identified by its workload and anomaly, and any other
+    /// failure by its message without digits.
     pub fn of(problem: &str) -> Class {
         let checked = Work::ALL.iter().find_map(|work| {
             let rest = problem.strip_prefix(work.name())?.strip_prefix(": ")?;
@@ -55,24 +55,24 @@ impl Class {
     }
 }
 
-/// How much is tried.
+/// Limits the shrinker's effort.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Runs.
+    /// Maximum number of runs.
     pub runs_max: u64,
 }
 
-/// What came of it.
+/// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The smallest plan found that fails.
+    /// The smallest failing plan found.
     pub plan: Plan,
-    /// Runs that it took.
+    /// Number of runs used.
     pub runs: u64,
 }
 
-/// Makes a plan smaller that failed with these problems. `play` says what was wrong with one, or
-/// nothing once no more is to be played; what is found to fail is told to `better`.
+/// Shrinks a plan that failed with `problems`. `play` runs a candidate and returns its failures, or `None` to
+/// stop the search. `better` is called with each smaller plan that fails.
 pub fn shrink(
     plan: &Plan,
     problems: &[String],
@@ -112,7 +112,7 @@ struct Search<P, B> {
     better: B,
 }
 
-/// How many courses of a plan are tried.
+/// The number of execution seeds to try for a plan.
 fn courses(plan: &Plan) -> u64 {
     let client_millis = (plan.time.as_millis() as u64 + 500) * plan.clients as u64;
     (CLIENT_SECONDS_MAX * 1_000 / client_millis.max(1)).clamp(COURSES.0, COURSES.1)
@@ -127,7 +127,7 @@ where
         self.is_over || self.runs >= self.runs_max
     }
 
-    /// Whether a plan fails as the first one did, in one of its courses; it is the best one then.
+    /// Whether the candidate fails like the original with some execution seed. If so, it becomes the best.
     fn attempt(&mut self, candidate: Plan) -> bool {
         let courses = courses(&candidate);
         candidate != self.best && self.attempt_courses(candidate, courses)
@@ -160,7 +160,7 @@ where
         false
     }
 
-    /// Tries a change of the best plan.
+    /// Tries a modification of the best plan.
     fn change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
         let mut candidate = self.best.clone();
         change(&mut candidate);
@@ -177,7 +177,7 @@ where
         self.shorter_faults();
     }
 
-    /// Tries very small plans: with no fault, with one, with two.
+    /// Tries very small plans with zero, one or two faults.
     fn very_small(&mut self) {
         let mut sets: Vec<Vec<Planned>> = vec![Vec::new()];
         let kinds = longest_of_each_kind(&self.best.faults);
@@ -196,7 +196,7 @@ where
             some
         };
         sets.retain(|faults| faults.len() < self.best.faults.len() || self.best.faults.is_empty());
-        // Only where there are more nodes than replicas do some stand in for others.
+        // Stand-ins exist only if there are more nodes than replicas.
         let nodes = [3, 4].into_iter().filter(|nodes| *nodes <= self.best.nodes);
         for nodes in nodes.collect::<Vec<_>>() {
             for (faults, work) in sets
@@ -222,7 +222,7 @@ where
         }
     }
 
-    /// Takes pieces of the faults away, large ones first.
+    /// Removes chunks of the fault list, largest first.
     fn fewer_faults(&mut self) {
         let mut piece = self.best.faults.len();
         while piece > 0 {
@@ -254,7 +254,7 @@ where
         while self.best.clients > 1 && self.change(|plan| plan.clients -= 1) {}
     }
 
-    /// The end is left away, or all comes sooner.
+    /// Shortens the run by truncating it or by compressing its schedule.
     fn less_time(&mut self) {
         while self.best.time / 2 >= TIME_MIN && self.change(|plan| cut_off(plan, plan.time / 2)) {}
         while self.best.time / 2 >= TIME_MIN && self.change(sooner) {}
@@ -333,7 +333,7 @@ fn very_small(plan: &Plan, work: Work, faults: &[Planned]) -> Plan {
     }
 }
 
-/// Times are said on the command line in whole milliseconds.
+/// Truncates to whole milliseconds, the resolution of times on the command line.
 fn whole_millis(time: Duration) -> Duration {
     Duration::from_millis(time.as_millis() as u64)
 }
@@ -344,7 +344,7 @@ fn cut_off(plan: &mut Plan, time: Duration) {
     plan.faults.retain(|fault| fault.at < time);
 }
 
-/// All in half the time.
+/// Halves the run's duration and the start time of each fault.
 fn sooner(plan: &mut Plan) {
     plan.time = whole_millis(plan.time / 2);
     for fault in &mut plan.faults {
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn a_smaller_plan_fails_in_whichever_course() {
         let plan = large();
-        // Whatever is smaller fails in one course of ten, and the seed's is none of them.
+        // Smaller plans fail with one execution seed in ten, and the original seed is not among those.
         let fails = |tried: &Plan| told(*tried == plan || tried.course % 10 == 2);
         let problems = fails(&plan).unwrap();
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;

@@ -1,5 +1,5 @@
-//! Stories: scripts of a cluster's life with what is seen of it, in the manner of toydb's tests. A
-//! story is text: comments, then blocks of commands, each with its output beneath.
+//! Stories: scripted cluster scenarios with their expected output, in the style of toydb's tests. A story is
+//! a text file of comments and blocks of commands, each block followed by its output.
 //!
 //! ```text
 //! # What is told, in three sentences.
@@ -9,7 +9,7 @@
 //! done: linearizable, by n1 as leader, revision r1
 //! ```
 //!
-//! Not here: what commands do (`story_commands`).
+//! The commands are implemented in `story_commands`.
 
 use crate::run_thread::{hear_panics, heard_panics, seeded_runtime};
 use crate::story_commands::Scene;
@@ -19,12 +19,12 @@ const MARK: &str = "---";
 /// The seed of all stories.
 const SEED: u64 = 1;
 
-/// A story that this crate has.
+/// A built-in story.
 #[derive(Clone, Copy, Debug)]
 pub struct Story {
-    /// As it is asked for.
+    /// The name that selects the story.
     pub name: &'static str,
-    /// Its text, with what is expected.
+    /// The script, including the expected output.
     pub text: &'static str,
 }
 
@@ -34,7 +34,7 @@ macro_rules! stories {
     };
 }
 
-/// All of them.
+/// All built-in stories.
 pub const STORIES: &[Story] = stories![
     "election",
     "deposed-leader",
@@ -49,7 +49,7 @@ pub const STORIES: &[Story] = stories![
 ];
 
 impl Story {
-    /// The story of a name.
+    /// Looks up a story by name.
     pub fn named(name: &str) -> Option<&'static Story> {
         STORIES.iter().find(|story| story.name == name)
     }
@@ -60,11 +60,11 @@ impl Story {
 enum Piece {
     /// A comment, or an empty line.
     Aside(String),
-    /// Commands.
+    /// A block of commands.
     Block(Vec<String>),
 }
 
-/// The pieces of a story, without the output that it expects.
+/// Parses a story, dropping its expected output.
 fn pieces(text: &str) -> Vec<Piece> {
     let mut pieces = Vec::new();
     let mut commands: Vec<String> = Vec::new();
@@ -90,16 +90,16 @@ fn pieces(text: &str) -> Vec<Piece> {
     pieces
 }
 
-/// Plays a story on this thread, and tells it with what came of it: the same text, if all was as
-/// it says.
+/// Runs a story on this thread and returns the script with the actual output. The result equals `text` if the
+/// output was as expected.
 ///
 /// # Errors
 ///
-/// A command that is none, or cannot be done.
+/// A command is unknown or fails.
 ///
 /// # Panics
 ///
-/// Where a runtime cannot be made, or runs on this thread already.
+/// If a runtime cannot be created, or one is already running on this thread.
 pub fn play(text: &str) -> Result<String, String> {
     hear_panics();
     let runtime = seeded_runtime(SEED);

@@ -1,7 +1,7 @@
-//! What a story's commands do: a calm cluster on a fixed seed, requests with their receipts, cuts and
-//! ends, and looks at what each node holds.
+//! Implements story commands on a cluster with a fixed seed and no random faults: requests with their
+//! receipts, partitions, crashes, and inspection of each node's state.
 //!
-//! Not here: how a story is written (`story`).
+//! The file format is in `story`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,25 +22,25 @@ use crate::trace::Trace;
 use crate::work::Work;
 use crate::world::{Shared, World};
 
-/// Time of a request that names none.
+/// Default request timeout.
 const WITHIN: Duration = Duration::from_secs(2);
-/// What is awaited comes within this, of simulated time.
+/// Maximum simulated time to wait for a condition.
 const AWAIT_MAX: Duration = Duration::from_secs(60);
-/// Bytes of a log that are shown.
+/// Maximum number of log bytes shown.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 const COMMANDS: &str = "cluster, put, get, delete, fill, cut, heal, lose, kill, power-cut, start, \
                         lead, elapse, await, nodes, holds, log, trace";
 
 type Lines = Result<Vec<String>, String>;
 
-/// A cluster on which a story is played.
+/// The cluster on which a story runs.
 pub(crate) struct Scene {
     seed: u64,
     trace: Trace,
     world: Option<Shared>,
-    /// Revisions are moments: they are shown as r1, r2, … in the order in which they come up.
+    /// Revisions are timestamps, so they are shown as r1, r2, … in order of appearance.
     revisions: BTreeMap<u64, usize>,
-    /// Lines of the trace that `trace` has shown.
+    /// Number of trace lines that the `trace` command has already covered.
     shown: usize,
 }
 
@@ -109,7 +109,7 @@ fn rung_of(level: v1::Level) -> v1::Rung {
     }
 }
 
-/// `put KEYSPACE KEY=VALUE at NODE [fenced] [within DURATION] LEVEL`, in its parts.
+/// The parsed form of `put KEYSPACE KEY=VALUE at NODE [fenced] [within DURATION] LEVEL`.
 struct Ask<'a> {
     keyspace: &'a str,
     what: &'a str,
@@ -165,7 +165,7 @@ impl Scene {
         }
     }
 
-    /// Does what a command says; the lines are what is seen of it.
+    /// Runs a command and returns its output lines.
     pub(crate) async fn perform(&mut self, command: &str) -> Lines {
         let (name, rest) = command.split_once(' ').unwrap_or((command, ""));
         match name {
@@ -300,7 +300,7 @@ impl Scene {
         Ok(vec![line])
     }
 
-    /// What was delivered.
+    /// Describes how a request was served.
     fn receipt(&mut self, receipt: Option<v1::Receipt>) -> String {
         let receipt = receipt.unwrap_or_default();
         let level = receipt.level.unwrap_or_default();
@@ -334,7 +334,7 @@ impl Scene {
         text
     }
 
-    /// `fill KEYSPACE N at NODE`: so many keys, written to the log.
+    /// `fill KEYSPACE N at NODE LEVEL`: writes N keys.
     async fn fill(&mut self, rest: &str) -> Lines {
         let wanted = "wanted: KEYSPACE N at NODE LEVEL";
         let (keyspace, rest) = rest.split_once(' ').ok_or(wanted)?;
@@ -393,7 +393,7 @@ impl Scene {
         quiet()
     }
 
-    /// `lead KEYSPACE NODE`: its leader hands over to a node.
+    /// `lead KEYSPACE NODE`: transfers leadership to the node.
     async fn lead(&mut self, rest: &str) -> Lines {
         let (keyspace, node) = rest.split_once(' ').ok_or("wanted: KEYSPACE NODE")?;
         let (range, primaries, _) = self.place(keyspace)?;
@@ -422,7 +422,7 @@ impl Scene {
         quiet()
     }
 
-    /// `await whole`, `await leader KEYSPACE [among NODES]`
+    /// `await whole`, `await leader KEYSPACE among NODES`
     async fn awaited(&mut self, rest: &str) -> Lines {
         let world = self.world()?;
         let words: Vec<&str> = rest.split(' ').collect();
@@ -455,7 +455,7 @@ impl Scene {
         }
     }
 
-    /// `nodes KEYSPACE`: who leads, how far each is, what it keeps for others or beside the log.
+    /// `nodes KEYSPACE`: shows each node's role, term, applied index, hints and overlay rows.
     async fn nodes(&mut self, keyspace: &str) -> Lines {
         let (range, primaries, _) = self.place(keyspace)?;
         let world = self.world()?;
@@ -493,7 +493,7 @@ impl Scene {
         Ok(lines)
     }
 
-    /// `holds KEYSPACE KEY`: what each node has of a key by itself.
+    /// `holds KEYSPACE KEY`: shows each node's local state of a key.
     async fn holds(&mut self, rest: &str) -> Lines {
         let (keyspace, key) = rest.split_once(' ').ok_or("wanted: KEYSPACE KEY")?;
         let (range, primaries, number) = self.place(keyspace)?;
@@ -553,7 +553,7 @@ impl Scene {
         }
     }
 
-    /// `log KEYSPACE`: what each node's log holds.
+    /// `log KEYSPACE`: shows each node's log entries.
     fn log(&mut self, keyspace: &str) -> Lines {
         let (range, primaries, _) = self.place(keyspace)?;
         let mut lines = Vec::new();
@@ -587,7 +587,7 @@ impl Scene {
         Ok(lines)
     }
 
-    /// `trace KEYSPACE [KEY]`: what nodes said to each other of it since the last `trace`.
+    /// `trace KEYSPACE [KEY]`: shows the relevant messages between nodes since the last `trace`.
     fn traced(&mut self, rest: &str) -> Lines {
         let (keyspace, key) = match rest.split_once(' ') {
             Some((keyspace, key)) => (keyspace, Some(format!("{keyspace}/{key}"))),

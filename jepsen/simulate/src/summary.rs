@@ -1,8 +1,8 @@
-//! A run as a reader can follow it: what concerns the key that a problem names, and no more. Calls
-//! on it with their answers, messages that carry it with what came of them, who leads, faults, starts
-//! and ends; then what is wrong.
+//! A readable summary of a run, limited to the key that a violation names: calls on the key and their
+//! responses, messages that carry it and their outcomes, leader changes, faults, and process starts and
+//! stops, followed by the violations.
 //!
-//! Not here: the whole trace (`trace`), and what one message says (`message`).
+//! The full trace is in `trace`, and the rendering of single messages is in `message`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,17 +15,17 @@ use crate::message::Names;
 use crate::run::FINAL_CLIENTS;
 use crate::trace::{CallLine, Line, Sent, What, moment};
 
-/// Lines that a reader follows.
+/// Maximum length of a summary, in lines.
 const LINES_MAX: usize = 60;
-/// Steps of a problem, and problems, that are told.
+/// Maximum number of steps shown for a violation, and of violations shown.
 const STEPS_MAX: usize = 8;
 const PROBLEMS_MAX: usize = 3;
-/// Copies of one message, and their answers, are told as one within this, microseconds.
+/// Copies of a message and their responses share one line if they occur within this time.
 const TOGETHER_MICROS: u64 = 20_000;
-/// A message that comes later than this after it was sent is told when it comes.
+/// A message delayed by more than this gets another line when it arrives.
 const LATE_MICROS: u64 = 30_000;
 
-/// How much a line matters; the least goes first where there are too many.
+/// A line's priority. The lowest is dropped first when there are too many lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Weight {
     Aside,
@@ -33,26 +33,26 @@ enum Weight {
     Needed,
 }
 
-/// One line to be.
+/// A summary line before rendering.
 #[derive(Clone, Debug)]
 struct Told {
     micros: u64,
     weight: Weight,
-    /// A call, a fault, a start, an end.
+    /// Whether this is a call, a fault, or a process start or stop.
     is_event: bool,
-    /// Of a call: its lines of the recording.
+    /// For a call, its line numbers in the history.
     calls: Vec<u64>,
-    /// Who says it to whom, if it is a message.
+    /// For a message, its sender and recipients.
     from: Option<u64>,
     to: Vec<(u64, Passage)>,
     text: String,
-    /// What was answered, by whom.
+    /// The responses, each with the node that sent it.
     answers: Vec<(u64, String)>,
-    /// The same was said again so many times.
+    /// Number of times that the message was resent.
     again: usize,
 }
 
-/// Chooses from the lines of a run what concerns the first of these problems.
+/// Summarizes the trace lines that are relevant to the first of these violations.
 pub(crate) fn telling(lines: &[Line], names: &Names, found: &[Found]) -> Vec<String> {
     let key = found.iter().find_map(|found| found.key.clone());
     let range = match &key {
@@ -68,7 +68,7 @@ pub(crate) fn telling(lines: &[Line], names: &Names, found: &[Found]) -> Vec<Str
     text
 }
 
-/// The lines of the recording that the first problem names.
+/// The history line numbers that the first violation cites.
 fn cited(found: &[Found]) -> BTreeSet<u64> {
     let Some(first) = found.first() else {
         return BTreeSet::new();
@@ -86,7 +86,8 @@ fn cited(found: &[Found]) -> BTreeSet<u64> {
     numbers.collect()
 }
 
-/// What concerns a key (none: all) of a range since so many lines, without calls and times.
+/// Renders the messages about a key of a range (all keys if `None`) from line `since` on, without calls or
+/// timestamps.
 pub(crate) fn told_since(
     lines: &[Line],
     since: usize,
@@ -103,7 +104,7 @@ pub(crate) fn told_since(
     messages.map(Told::rendered).collect()
 }
 
-/// The range in which a key is.
+/// The range that contains a key.
 fn range_of(lines: &[Line], names: &Names, key: &str) -> Option<u64> {
     lines.iter().find_map(|line| match &line.what {
         What::Message(sent) => match &sent.envelope.body {
@@ -119,7 +120,7 @@ fn range_of(lines: &[Line], names: &Names, key: &str) -> Option<u64> {
     })
 }
 
-/// The range that a problem names.
+/// The range that a violation's message names.
 fn range_in(problem: &str) -> Option<u64> {
     let rest = problem.split_once("range ")?.1;
     let digits = rest.find(|letter: char| !letter.is_ascii_digit());
@@ -142,26 +143,26 @@ fn wrong(found: &[Found]) -> Vec<String> {
     lines
 }
 
-/// When messages were sent, and the line that tells of each.
+/// For each message in flight, its send time and the summary line that shows it, if any.
 type UnderWay = Vec<(u64, Option<usize>)>;
 
 struct Teller<'a> {
     names: &'a Names,
-    /// None: all keys of the range.
+    /// The key to follow, or `None` for all keys of the range.
     key: Option<String>,
-    /// None: all of them.
+    /// The range to follow, or `None` for all ranges.
     range: Option<u64>,
     told: Vec<Told>,
-    /// Of requests that were told (who asks, who is asked, range, number): which line, and how many
-    /// answers, at the most, that is.
+    /// The requests shown, by (sender, recipient, range, request ID): each one's summary line, and the text
+    /// to show if it is an append that succeeds.
     asked: BTreeMap<(u64, u64, u64, u64), (usize, String)>,
-    /// When messages were sent that have not come: by who sends, to whom, and what.
+    /// Messages in flight, by (sender, recipient, digest).
     under_way: BTreeMap<(u64, u64, u32), UnderWay>,
-    /// The newest leader, by its term.
+    /// The latest leader, as (term, node).
     leader: (u64, u64),
-    /// Placements of the log that hold a write of the key, with their terms.
+    /// The log indexes that hold a write of the key, with their terms.
     watched: BTreeMap<u64, u64>,
-    /// Those that are known to be committed.
+    /// The watched indexes that are known to be committed.
     committed: BTreeSet<u64>,
 }
 
@@ -251,7 +252,7 @@ impl<'a> Teller<'a> {
             }
             return;
         }
-        // A call during which nothing is told is told in one line.
+        // Show a call on one line if nothing is shown between its invocation and its completion.
         let begin = format!("[{}] {client}: ", number - 1);
         match self.told.last_mut() {
             Some(told) if told.text.starts_with(&begin) => {
@@ -290,7 +291,7 @@ impl<'a> Teller<'a> {
         }
     }
 
-    /// A message has come: worth a line if it was told, and took long.
+    /// Handles a delivery. Adds a line if the message was shown and took long to arrive.
     fn comes(&mut self, micros: u64, passing: (u64, u64, u32), from: u64, to: u64) {
         let Some(waiting) = self.under_way.get_mut(&passing) else {
             return;
@@ -307,7 +308,7 @@ impl<'a> Teller<'a> {
         self.tell(micros, Weight::Usual, text);
     }
 
-    /// A message comes once more, much later.
+    /// Handles the late delivery of a duplicate.
     fn comes_again(&mut self, micros: u64, sent: &Sent) {
         let said = sent
             .envelope
@@ -321,7 +322,7 @@ impl<'a> Teller<'a> {
         }
     }
 
-    /// Tells who leads, from what leaders say.
+    /// Reports leader changes and commits, inferred from the leaders' append requests.
     fn leads(&mut self, micros: u64, sent: &Sent) {
         let Some(Body::Append(append)) = &sent.envelope.body else {
             return;
@@ -374,8 +375,8 @@ impl<'a> Teller<'a> {
         Some(line)
     }
 
-    /// The entries of an append that hold writes of the key, or take the place of one; and what
-    /// having them is called.
+    /// Describes the entries of an append that write the key or overwrite such an entry. Also returns the
+    /// text for a successful response.
     fn append(&mut self, append: &wire::AppendRequest) -> Option<(String, String)> {
         let mut texts = Vec::new();
         let mut indices = Vec::new();
@@ -398,7 +399,8 @@ impl<'a> Teller<'a> {
         (!texts.is_empty()).then_some((text, answer))
     }
 
-    /// Adds a message to what is told, to a line that says the same if there is one.
+    /// Adds a message to the summary, merging it into an identical line if possible. Returns the line's
+    /// index.
     fn say(&mut self, micros: u64, sent: &Sent, weight: Weight, text: String) -> usize {
         let (from, to) = (sent.from, (sent.to, sent.passage));
         let mut copies = self.told.iter().enumerate().rev();
@@ -416,7 +418,7 @@ impl<'a> Teller<'a> {
                 self.told[line].to.push(to);
                 return line;
             }
-            // What was answered is asked anew, not again.
+            // Count a resend only if it was unanswered. After a response, it is a new request.
             Some((line, false, false)) if self.told[line].answers.is_empty() => {
                 self.told[line].again += 1;
                 return line;
@@ -477,7 +479,7 @@ impl<'a> Teller<'a> {
         }
     }
 
-    /// Leaves out that all processes end at the end.
+    /// Drops the lines about the final shutdown of all processes.
     fn forget_the_end(&mut self) {
         let ends = |told: &Told| {
             let words: Vec<&str> = told.text.split(' ').collect();
@@ -488,8 +490,8 @@ impl<'a> Teller<'a> {
         }
     }
 
-    /// The lines, no more than so many. Where there are more, what matters least is left out, then
-    /// what is far from the calls that are cited.
+    /// Renders at most `lines_max` lines. If there are more, drops the lowest-priority lines first, then
+    /// those far from the cited calls.
     fn rendered(&self, lines_max: usize, cited: &BTreeSet<u64>) -> Vec<String> {
         let of = |least: Weight| self.told.iter().filter(move |told| told.weight >= least);
         let least = if of(Weight::Aside).count() > lines_max {
@@ -519,8 +521,8 @@ impl<'a> Teller<'a> {
     }
 }
 
-/// Which lines are kept: all, or those near cited calls, faults, and the end, so that with what is
-/// said of gaps there are no more than so many.
+/// Chooses the lines to keep: all if they fit, otherwise those nearest to cited calls, faults and the end.
+/// The result, including gap markers, fits in `lines_max`.
 fn nearest(told: &[&Told], lines_max: usize, cited: &BTreeSet<u64>) -> BTreeSet<usize> {
     if told.len() <= lines_max {
         return (0..told.len()).collect();
@@ -554,7 +556,7 @@ fn nearest(told: &[&Told], lines_max: usize, cited: &BTreeSet<u64>) -> BTreeSet<
     kept
 }
 
-/// How many pieces are left out.
+/// The number of gaps between and around the kept lines.
 fn gaps(kept: &BTreeSet<usize>, len: usize) -> usize {
     let ends = kept
         .iter()

@@ -1,5 +1,5 @@
-//! Changes of where ranges live: begun by an operator's call to any node that runs, as at a real
-//! cluster. What was begun must come to its end once all is whole.
+//! Topology changes. Each starts with an operator's request to any running node, as in a real cluster. Every
+//! started change must complete once the cluster is healed.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::node::{Process, id_of};
 use crate::work::Work;
 use crate::world::World;
 
-/// Ranges are cut at keys below this: those that most runs come to use.
+/// Split keys are chosen below this number, among the keys that most runs use.
 const SPLIT_KEYS: u64 = 30;
-/// Bytes of an encoded key that name its keyspace.
+/// Length of the keyspace ID at the start of an encoded key.
 const KEYSPACE_BYTES: usize = 4;
-/// An operator waits so long for an answer.
+/// Timeout of an operator's request.
 const ASK_MAX: Duration = Duration::from_secs(2);
 
 impl World {
@@ -25,8 +25,8 @@ impl World {
         self.all().find_map(|at| self.process(at))
     }
 
-    /// Begins to move a replica, if a node without one is there. A damaged node takes part in nothing
-    /// any more, and whoever waits for it must replace it: nothing moves beside that.
+    /// Starts a replica move, if some node has no replica of the range. Does nothing once a disk is corrupt:
+    /// that node no longer participates, and a move that waits for it would require replacing it.
     pub(crate) async fn begin_move(&self, range: u64, from: u64, to: u64) {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return;
@@ -56,9 +56,9 @@ impl World {
             .line(|| format!("range {range} from node {from} to node {to}: {told}"));
     }
 
-    /// A keyspace whose ranges can be cut, of those that are wanted.
+    /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `wanted`.
     fn divisible(&self, choice: u64, wanted: impl Fn(Work) -> bool) -> Option<&'static str> {
-        // A batch is one step of each range alone.
+        // A batch is atomic only within one range.
         let splits = |work: &&Work| work.mode() != "eventual" && **work != Work::Batches;
         let found = self.plan.work.iter().filter(splits);
         let found: Vec<Work> = found.copied().filter(|work| wanted(*work)).collect();
@@ -66,7 +66,7 @@ impl World {
         found.get(place as usize).map(|work| work.keyspace())
     }
 
-    /// Begins to join two ranges, wherever there are two.
+    /// Starts merging two adjacent ranges, if some keyspace has more than one.
     pub(crate) async fn begin_merge(&self, keyspace: u64, border: u64) {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return;
@@ -103,7 +103,7 @@ impl World {
             .line(|| format!("keyspace {keyspace} is to be one at {key:?}: {told}"));
     }
 
-    /// Begins to cut a range in two, at one of the keys that clients use.
+    /// Starts splitting a range at one of the keys that clients use.
     pub(crate) async fn begin_split(&self, keyspace: u64, key: u64) {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return;
@@ -125,7 +125,7 @@ impl World {
             .line(|| format!("keyspace {keyspace} at {key:?}: {told}"));
     }
 
-    /// Has a node drained, or no more.
+    /// Starts draining a node, or cancels the drain.
     pub(crate) async fn drain(&self, at: usize, begin: bool) {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return;
@@ -135,7 +135,7 @@ impl World {
             cancel: !begin,
         };
         let deadline = Instant::now() + ASK_MAX;
-        // One that nobody could replace is refused.
+        // The request is rejected if no other node can take over.
         let _ = process.gateway.drain_node(&request, deadline).await;
     }
 
@@ -143,7 +143,7 @@ impl World {
         self.sound().count() < self.len()
     }
 
-    /// Whether all that has begun to move has arrived.
+    /// Checks that all started moves, splits and merges have completed.
     pub(crate) fn moves_are_over(&self) -> Result<(), String> {
         let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
             return Ok(());
@@ -166,7 +166,7 @@ impl World {
         Ok(())
     }
 
-    /// Moves, splits and merges that have come to their end.
+    /// The numbers of completed moves, splits and merges.
     pub(crate) fn changes(&self) -> [u64; 3] {
         let Some(process) = self.any_process() else {
             return [0; 3];
@@ -177,7 +177,7 @@ impl World {
             let moves = catalog.moves(range);
             u64::from(moves.count) - u64::from(moves.current.is_some())
         });
-        // A split takes two new numbers and leaves one range more, a merge takes one and leaves one less.
+        // A split allocates two range IDs and adds one range. A merge allocates one and removes one.
         let keyspaces = catalog.keyspaces();
         let made = keyspaces.iter().map(|keyspace| {
             let partitioning = &keyspace.options.partitioning;

@@ -1,5 +1,4 @@
-//! What happened: one hash over all of it, counts, and, where asked for, lines that a reader can
-//! follow.
+//! The trace of a run: one hash over all events, counters, and optionally human-readable lines.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,14 +13,14 @@ use tokio::time::Instant;
 use crate::history::Found;
 use crate::message::Names;
 
-/// Lines that are kept; older ones go.
+/// Maximum number of lines kept. Older lines are dropped.
 const LINES_MAX: usize = 200_000;
 
 /// The multiplier of FNV-1a, 64 bits (<http://www.isthe.com/chongo/tech/comp/fnv/>).
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// The trace of one run. Clones are handles of the same one; it can be read while the run goes on,
-/// or after it was given up.
+/// The trace of one run. Clones share the same trace, which can be read while the run is in progress or after
+/// it was abandoned.
 #[derive(Clone, Debug)]
 pub struct Trace {
     state: Arc<Mutex<State>>,
@@ -39,51 +38,51 @@ struct State {
     names: Names,
 }
 
-/// Something that has happened.
+/// One event of the trace.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    /// Since simulated time began.
+    /// Microseconds since simulated time began.
     pub(crate) micros: u64,
     pub(crate) what: What,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum What {
-    /// A fault, a start, an end, something wrong.
+    /// A fault, a process start or stop, or a violation.
     Event(String),
     Call(CallLine),
-    /// What a node is asked, just after its call begins.
+    /// The request to a node, recorded just after its call's invocation.
     Asked(String),
-    /// What it answers, just before its call ends.
+    /// The node's response, recorded just before its call's completion.
     Answered(String),
     Message(Box<Sent>),
 }
 
-/// A call begins or ends.
+/// The invocation or completion of a call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallLine {
     pub(crate) begins: bool,
     pub(crate) client: u64,
-    /// With its keyspace, as [`Names::key`] has it.
+    /// The key with its keyspace, formatted as by [`Names::key`].
     pub(crate) key: String,
-    /// The line of the recording.
+    /// The line number in the history.
     pub(crate) number: u64,
     pub(crate) text: String,
 }
 
-/// A message on its way.
+/// A network event for one message.
 #[derive(Clone, Debug)]
 pub(crate) struct Sent {
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) passage: Passage,
-    /// Of what it says.
+    /// CRC-32 of the encoded message.
     pub(crate) digest: u32,
     pub(crate) envelope: Envelope,
 }
 
 impl Trace {
-    /// An empty one; `told`: with lines.
+    /// Creates an empty trace. If `told` is set, it keeps readable lines.
     pub fn new(told: bool) -> Trace {
         Trace {
             state: Arc::new(Mutex::new(State {
@@ -97,32 +96,32 @@ impl Trace {
         }
     }
 
-    /// Simulated time begins now.
+    /// Marks the start of simulated time.
     pub(crate) fn begin(&self) {
         self.state.lock().begun = Some(Instant::now());
     }
 
-    /// Takes numbers into the hash, with the time.
+    /// Mixes the current time and `numbers` into the hash.
     pub(crate) fn take(&self, numbers: &[u64]) {
         let mut state = self.state.lock();
         state.mix_time();
         numbers.iter().for_each(|number| state.mix(*number));
     }
 
-    /// Takes a text into the hash, with the time, and keeps it as a line.
+    /// Mixes the current time and a text into the hash, and keeps the text as a line.
     pub(crate) fn line(&self, text: impl FnOnce() -> String) {
         let text = text();
         self.state.lock().mix_text(&text);
         self.keep(|| What::Event(text));
     }
 
-    /// Takes a call into the hash, with the time, and keeps it as a line.
+    /// Mixes the current time and a call into the hash, and keeps the call as a line.
     pub(crate) fn call(&self, text: &str, line: impl FnOnce() -> CallLine) {
         self.state.lock().mix_text(text);
         self.keep(|| What::Call(line()));
     }
 
-    /// Keeps a line that says nothing that the hash would not have anyhow.
+    /// Keeps a line without hashing it, for information that the hash already covers.
     pub(crate) fn keep(&self, what: impl FnOnce() -> What) {
         let mut state = self.state.lock();
         if state.told {
@@ -130,12 +129,12 @@ impl Trace {
         }
     }
 
-    /// Learns the names of what messages carry as numbers.
+    /// Updates the readable names for the numeric IDs in messages.
     pub(crate) fn learn(&self, learn: impl FnOnce(&mut Names)) {
         learn(&mut self.state.lock().names);
     }
 
-    /// Takes a message in.
+    /// Records a network event.
     pub(crate) fn message(&self, from: NodeId, to: NodeId, envelope: &Envelope, passage: Passage) {
         let mut state = self.state.lock();
         let is_new = passage != Passage::Delivered;
@@ -160,17 +159,17 @@ impl Trace {
         }
     }
 
-    /// The hash of all so far.
+    /// The hash of all events so far.
     pub fn hash(&self) -> u64 {
         self.state.lock().hash
     }
 
-    /// Messages sent so far, lost ones too.
+    /// Number of messages sent so far, including lost ones.
     pub fn messages(&self) -> u64 {
         self.state.lock().messages
     }
 
-    /// All that is kept, oldest first, but for what is said all the time.
+    /// All kept lines, oldest first, except heartbeats and append responses.
     pub fn lines(&self) -> Vec<String> {
         let state = self.state.lock();
         let lines = state.lines.iter().filter(|line| match &line.what {
@@ -180,8 +179,7 @@ impl Trace {
         lines.map(|line| state.text(line)).collect()
     }
 
-    /// What concerns the first of these problems, in no more lines than a reader follows; then what
-    /// is wrong.
+    /// A short summary of the events relevant to the first of these violations, followed by the violations.
     pub fn telling(&self, found: &[Found]) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
@@ -193,23 +191,23 @@ impl Trace {
         crate::summary::telling(&lines, &names, found)
     }
 
-    /// What a replica shows of a key, in words.
+    /// Describes a key's live values in a replica's encoded state.
     pub(crate) fn state(&self, bytes: &bytes::Bytes) -> String {
         self.state.lock().names.state(bytes)
     }
 
-    /// An entry of a log, in words.
+    /// Describes a log entry.
     pub(crate) fn entry(&self, entry: &quorate_proto::internal::Entry) -> String {
         self.state.lock().names.entry(entry).said.text
     }
 
-    /// So many lines have been kept so far.
+    /// Number of lines currently kept.
     pub(crate) fn len(&self) -> usize {
         self.state.lock().lines.len()
     }
 
-    /// Of what concerns a key (none: all) of a range, what was kept since so many lines were; without
-    /// its times.
+    /// Renders the messages about a key of a range (all keys if `None`) after the first `len` lines, without
+    /// timestamps.
     pub(crate) fn told_since(&self, len: usize, range: u64, key: Option<String>) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
@@ -222,7 +220,7 @@ impl Trace {
     }
 }
 
-/// A moment at the head of a line: seconds since simulated time began.
+/// Formats a line's timestamp as seconds since simulated time began.
 pub(crate) fn moment(micros: u64) -> String {
     let (seconds, rest) = (micros / 1_000_000, micros % 1_000_000);
     format!("{seconds:>3}.{rest:06}  ")
@@ -284,7 +282,7 @@ impl State {
     }
 }
 
-/// What nodes say to each other about themselves.
+/// Whether a message is housekeeping between nodes, which the trace never keeps as a line.
 fn says_nothing(envelope: &Envelope) -> bool {
     matches!(
         &envelope.body,
@@ -292,7 +290,7 @@ fn says_nothing(envelope: &Envelope) -> bool {
     )
 }
 
-/// What is said all the time besides, and says little to a reader.
+/// Whether a message is a Raft heartbeat or an append response. These are frequent and uninformative.
 fn is_beat(envelope: &Envelope) -> bool {
     match &envelope.body {
         Some(Body::Append(append)) => append.entries.is_empty(),

@@ -1,5 +1,5 @@
-//! What clients do, and which model the recording is held against. Values are unique in a run; keys
-//! are used for a while and then left for new ones, so that each key's history stays short.
+//! The client workloads, and the model that each history is checked against. Values are unique within a run.
+//! Keys are used for a while and then replaced by new ones, so that each key's history stays short.
 
 mod batches;
 mod expiring;
@@ -31,47 +31,47 @@ use crate::ask::{Asked, Level, Seen, Write};
 use crate::history::{Call, End, Tape};
 use crate::world::Shared;
 
-/// Within what a last read is answered.
+/// Timeout of a final read.
 const FINAL_WITHIN: Duration = Duration::from_secs(5);
-/// Values written to a key until it is left.
+/// Average number of values written to a key before clients move on to new keys.
 const VALUES_PER_KEY: i64 = 25;
 
-/// Kinds of work, each in a keyspace of its own.
+/// The workloads. Each uses its own keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Registers of a strong keyspace: read, write, compare-and-set; each linearizable.
+    /// Linearizable reads, writes and compare-and-sets on registers in a strong keyspace.
     Registers,
-    /// Strong and eventual calls on the same keys: the strong ones are linearizable on one copy
-    /// into which eventual writes are taken.
+    /// Strong and eventual calls on the same keys. The strong calls must be linearizable on a single copy
+    /// that absorbs the eventual writes.
     Mixed,
-    /// Writes and deletes in the eventual store, each with what its client had seen.
+    /// Writes and deletes in the eventual store, each with its client's causal context.
     Siblings,
-    /// Transactions over lists of a strong keyspace: strictly serializable.
+    /// List-append transactions in a strong keyspace, which must be strictly serializable.
     Transactions,
-    /// Sessions with tokens over both stores: each sees its own writes, and never goes back.
+    /// Sessions with tokens across both stores, checked for read-your-writes and monotonic reads.
     Sessions,
-    /// Changes, and who is told of them: each once and in order.
+    /// Writes and watches. Each watcher must receive every change once and in order.
     Watches,
-    /// A lock that goes with its holder's lease, around a list: nothing that was added is lost.
+    /// A lease-based lock that guards a list. No added element may be lost.
     Locks,
-    /// Eventual writes at a quorum, each of a new key, and fenced reads: each linearizable.
+    /// Eventual quorum writes, each to a new key, and fenced reads. Each key must be linearizable.
     Fences,
-    /// Elements that are added, and scans that find them all.
+    /// Adds elements to a set. Scans must find all of them.
     Sets,
-    /// Batches of gets and puts, each in one step.
+    /// Atomic batches of gets and puts.
     Batches,
-    /// Values that expire, and what replaces them, which stays.
+    /// Expiring values and their permanent replacements, which must not expire.
     Expiring,
-    /// As `Mixed`, with an index that has to show what gets and scans do.
+    /// Like `Mixed`, with an index that must agree with gets and scans.
     Index,
-    /// As `Siblings`, with an index that names no value which was replaced.
+    /// Like `Siblings`, with an index that must not return replaced values.
     EventualIndex,
-    /// Registers whose values vie for the terms of a unique index.
+    /// Registers whose values compete for the terms of a unique index.
     Unique,
 }
 
 impl Work {
-    /// All of them.
+    /// Every workload.
     pub const ALL: [Work; 14] = [
         Work::Registers,
         Work::Mixed,
@@ -89,18 +89,18 @@ impl Work {
         Work::Unique,
     ];
 
-    /// The work of a name.
+    /// Looks up a workload by name.
     ///
     /// # Errors
     ///
-    /// What is known instead.
+    /// The name is unknown. The message lists the valid names.
     pub fn named(name: &str) -> Result<Work, String> {
         let names = Work::ALL.map(Work::name).join(", ");
         let found = Work::ALL.into_iter().find(|work| work.name() == name);
         found.ok_or_else(|| format!("known are {names}"))
     }
 
-    /// Its name on the command line.
+    /// The workload's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Work::Registers => "registers",
@@ -133,7 +133,8 @@ impl Work {
         }
     }
 
-    /// How its keys are spread over so many ranges. Most keep one, which may be cut in two.
+    /// The keyspace's partitioning for `ranges` ranges. Other workloads start with one ordered range, which
+    /// may split.
     pub(crate) fn partitioning(self, ranges: u64) -> String {
         match self {
             Work::Transactions
@@ -173,9 +174,9 @@ impl Work {
     }
 }
 
-/// What all clients of one kind of work share.
+/// The key and value generator that all clients of one workload share.
 struct Keys {
-    /// How many are in use at one time.
+    /// Number of keys in use at a time.
     in_use: i64,
     last_value: AtomicI64,
     watches: Watches,
@@ -186,28 +187,28 @@ impl Keys {
         self.last_value.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The value that was given out last.
+    /// The most recently issued value.
     fn newest(&self) -> i64 {
         self.last_value.load(Ordering::Relaxed)
     }
 
-    /// A key that is in use now.
+    /// A random key that is currently in use.
     fn key(&self, dice: &mut Dice) -> i64 {
         self.left() + dice.below(self.in_use as u64) as i64
     }
 
-    /// All keys that were in use.
+    /// All keys used so far.
     fn used(&self) -> impl Iterator<Item = i64> + use<> {
         0..self.left() + self.in_use
     }
 
-    /// How many have been left.
+    /// Number of keys that are no longer in use.
     fn left(&self) -> i64 {
         self.last_value.load(Ordering::Relaxed) / (VALUES_PER_KEY * self.in_use) * self.in_use
     }
 }
 
-/// The clients of one kind of work.
+/// The clients of one workload.
 pub(crate) struct Workers {
     world: Shared,
     tape: Tape,
@@ -222,18 +223,18 @@ struct Client {
     tape: Tape,
     keys: Arc<Keys>,
     dice: Dice,
-    /// Of the last write.
+    /// Sequence number of the last write.
     sequence: u64,
-    /// Of each key, what the last read showed.
+    /// The result of the last read of each key.
     seen: BTreeMap<i64, Seen>,
-    /// Of its session.
+    /// The client's session token.
     token: Bytes,
-    /// Of keys of its own whose values may expire.
+    /// The state of the client's own keys in the `Expiring` workload.
     lasts: BTreeMap<i64, Last>,
 }
 
 impl Workers {
-    /// Starts so many clients; `first` is the number of the first.
+    /// Starts `count` clients, numbered from `first`.
     pub(crate) fn start(world: &Shared, tape: Tape, first: u64, count: u64) -> Workers {
         let keys = Arc::new(Keys {
             in_use: world.plan.settings.keys,
@@ -269,7 +270,7 @@ impl Workers {
         }
     }
 
-    /// Waits until the last call has ended.
+    /// Stops the clients and waits for their calls in flight to finish.
     pub(crate) async fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -280,7 +281,7 @@ impl Workers {
         }
     }
 
-    /// The last reads, at every node, once all is whole.
+    /// Performs the final reads at every node, after the cluster is healed.
     pub(crate) async fn finish(&self, first: u64) {
         let (world, tape) = (&*self.world, &self.tape);
         match self.tape.work() {
@@ -404,7 +405,7 @@ impl Client {
 
     fn eventual(&mut self) -> Level {
         let copies = match self.dice.below(5) {
-            // One copy may be the one that is damaged.
+            // A single copy could be on the disk that gets corrupted.
             0 | 1 if self.world.plan.damages() => Copies::Quorum,
             0 | 1 => Copies::One,
             2 | 3 => Copies::Quorum,
@@ -423,7 +424,7 @@ impl Client {
         }
     }
 
-    /// One that nobody has written.
+    /// A value that no client has written yet.
     fn value(&self) -> i64 {
         match self.tape.work() {
             Work::Unique => indexes::among_rivals(self.keys.value()),
@@ -470,7 +471,7 @@ impl Client {
             && level == Level::Linearizable
             && self.dice.percent(40);
         if in_transaction {
-            // It replaces what the log has committed, and says of nothing else that it was seen.
+            // A transaction replaces only committed values and carries no causal context.
             seen = Seen::default();
         }
         let asked = match (registers, value) {
@@ -492,8 +493,8 @@ impl Client {
             value,
             level,
             context: (!registers).then_some(&seen.context),
-            // Another coordinator would give a write that is lost another dot, which nobody who has
-            // seen the first one replaces.
+            // Without a request ID, another coordinator would give a lost write a second dot, which a client
+            // that has seen only the first would not replace.
             name: Some(self.next_name(at)),
         };
         let written = self.world.write(at, write, within).await;
@@ -520,7 +521,7 @@ impl Client {
         self.end(&call, end, &asked);
     }
 
-    /// Ends a call. A client that does not know how its call ended is another one from then on.
+    /// Records a call's completion. After an unknown outcome, the client continues under a new ID.
     fn end(&mut self, call: &Call, end: End, value: &Json) {
         self.tape.end(call, end, value);
         self.renew_after(end);
@@ -550,10 +551,10 @@ impl Client {
     }
 }
 
-/// Names of clients begin with it: those of gateways are others.
+/// Base of the client IDs in request IDs, chosen not to collide with the gateways' IDs.
 const FIRST_CLIENT: u64 = 1 << 56;
 
-/// Numbers of clients that take another one's place are so far from it.
+/// Added to a client's number after a call with an unknown outcome.
 const PROCESSES_STEP: u64 = 1_000;
 
 fn for_reads(level: Level) -> Level {

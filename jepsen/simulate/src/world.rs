@@ -1,8 +1,8 @@
-//! The simulated cluster: whole nodes with gateways on simulated disks and a network, which can be
-//! cut off, killed, lose their power, and come back.
+//! The simulated cluster: complete nodes with gateways, on simulated disks and a simulated network. Nodes can
+//! be partitioned, killed, powered off and restarted.
 //!
-//! Not here: when that befalls them (`faults`), what clients ask (`ask`, `work`), and what must be
-//! so at the end (`final_checks`).
+//! Fault timing is in `faults`, client requests are in `ask` and `work`, and the checks at the end of a run
+//! are in `final_checks`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,17 +33,17 @@ use crate::trace::Trace;
 use crate::work::Work;
 use crate::work::indexes::await_index;
 
-/// Simulated time within which a cluster that nothing befalls is ready.
+/// Maximum simulated time for a fault-free cluster to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// How often nodes that have failed are looked for, as their server would notice at once.
+/// Polling interval for failed nodes. A real server would notice its failure immediately.
 const REAP_PAUSE: Duration = Duration::from_millis(20);
-/// A server that has stopped because of its disk is started again after this.
+/// Delay before restarting a node that stopped because of its disk.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
-/// The last bytes of a log, which no planned damage touches.
+/// Length of the log's tail that bit flips never touch.
 const LOG_END_BYTES: u64 = 4_096;
 
-/// The sync of a start that lies, if one is to, is among so many.
+/// With `Bug::LyingSync`, the lying sync is among this many first syncs of each incarnation.
 const LYING_SYNC_MAX: u64 = 400;
 
 struct Member {
@@ -52,13 +52,13 @@ struct Member {
     process: Option<Process>,
     life: Option<watch::Sender<()>>,
     starts: u64,
-    /// Which start is under way.
+    /// The incarnation that is currently starting, if any.
     starting: Option<u64>,
-    /// Its disk was damaged: it need not start again, and says nothing wrong.
+    /// The node's disk was corrupted. The node need not restart, but must not return wrong data.
     condemned: bool,
 }
 
-/// The last chunk of a snapshot that was sent: its number, sender and receiver.
+/// The most recently sent snapshot chunk: its number, sender and receiver.
 #[derive(Clone, Default)]
 struct Snapshots {
     last: Arc<Mutex<(u64, (NodeId, NodeId))>>,
@@ -72,7 +72,7 @@ impl Snapshots {
     }
 }
 
-/// A cluster, and what is known against it. Nodes are counted from 0.
+/// A cluster and the violations found in it. Node indexes start at 0.
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) network: SimulatedNetwork,
@@ -80,19 +80,19 @@ pub(crate) struct World {
     members: Vec<Mutex<Member>>,
     dice: Mutex<Dice>,
     snapshots: Snapshots,
-    /// Groups of nodes that do not hear each other now, with the number of the cut.
+    /// The active partitions: each one's number, its two sides, and whether it blocks both directions.
     cuts: Mutex<Vec<(u64, Sides, bool)>>,
     faults: AtomicU64,
     violations: Mutex<Vec<String>>,
-    /// All is whole again: nothing but sound nodes starts.
+    /// The cluster has been healed. From then on, nodes with corrupt disks stay down.
     healed: AtomicBool,
-    /// A node that is no founder may start.
+    /// The node that is not an initial member may start.
     joins: AtomicBool,
-    /// Nothing starts any more.
+    /// The run is over, and no node starts any more.
     over: AtomicBool,
 }
 
-/// What a disk loses by lying is to be missed by those who read: its node must not notice.
+/// With lying syncs, also disables the node's own detection of lost data, so that readers see the loss.
 fn planted_by(asked: Bugs) -> Bugs {
     if asked.has(Bug::LyingSyncs) || asked.has(Bug::LyingSync) {
         asked.and(Bug::TrustAnyDisk)
@@ -106,7 +106,7 @@ type Sides = (Vec<usize>, Vec<usize>);
 pub(crate) type Shared = Arc<World>;
 
 impl World {
-    /// Starts all nodes, makes the keyspaces, and waits until they are known and led.
+    /// Starts all nodes, creates the keyspaces, and waits until they are known everywhere and have leaders.
     pub(crate) async fn start(plan: Plan, trace: Trace) -> Result<Shared, String> {
         seed_thread(Some(plan.course));
         plant_in_thread(planted_by(plan.planted));
@@ -161,7 +161,7 @@ impl World {
             world.restart(at).await;
         }
         world.make_keyspaces().await?;
-        // Others are built among writes; of this one it must be known from when on it holds.
+        // Other indexes are built during the workload. Uniqueness must be enforced from a known point on.
         if world.plan.work.contains(&Work::Unique) {
             await_index(&world, 0, Work::Unique).await?;
         }
@@ -241,12 +241,12 @@ impl World {
         self.members[at].lock().clock.clone()
     }
 
-    /// A node's process, if it runs.
+    /// A node's process, if it is running.
     pub(crate) fn process(&self, at: usize) -> Option<Process> {
         self.members[at].lock().process.clone()
     }
 
-    /// The ranges that clients work in, each with its primaries, as a node that runs knows them.
+    /// The workloads' ranges with their primaries, according to the catalog of a running node.
     pub(crate) fn ranges(&self) -> Vec<(RangeId, Vec<usize>)> {
         let Some(process) = self.all().find_map(|at| self.process(at)) else {
             return Vec::new();
@@ -271,7 +271,7 @@ impl World {
         self.process(at)?.raft.group(range)
     }
 
-    /// Waits until something is so.
+    /// Polls until the condition `so` holds, or fails after `within`.
     pub(crate) async fn eventually(
         &self,
         what: &str,
@@ -301,12 +301,13 @@ impl World {
         self.faults.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Faults that have befallen it so far.
+    /// Number of faults injected so far.
     pub(crate) fn faults(&self) -> u64 {
         self.faults.load(Ordering::Relaxed)
     }
 
-    /// Cuts between two groups for a while, one way or both; other cuts stay.
+    /// Partitions two groups of nodes for `lasts`, in one or both directions. Other partitions are
+    /// unaffected.
     pub(crate) async fn cut_for(&self, sides: Sides, both: bool, lasts: Duration) {
         let number = {
             let mut cuts = self.cuts.lock();
@@ -343,14 +344,14 @@ impl World {
         self.network.break_connections(id_of(one), id_of(other));
     }
 
-    /// Asks the leaders of ranges to hand over to a node.
+    /// Asks range leaders to transfer leadership to a node.
     pub(crate) async fn hand_over(&self, to: usize) {
         for (range, primaries) in self.ranges() {
             let mut groups = primaries.iter().filter_map(|at| self.group(*at, range));
             let leader = groups.find(|group| group.is_leader());
             if let Some(leader) = leader.filter(|_| primaries.contains(&to)) {
                 let deadline = Instant::now() + Duration::from_secs(1);
-                // One that refuses leads on.
+                // If the transfer fails, the current leader stays.
                 let _ = leader.move_leader(id_of(to), deadline).await;
             }
         }
@@ -360,12 +361,12 @@ impl World {
         self.disk(at).inject(for_ever(operation, error));
     }
 
-    /// Kills a node's process: what it wrote stays, whether synced or not.
+    /// Kills a node's process. Its writes survive, synced or not.
     pub(crate) fn kill(&self, at: usize) {
         self.end(at, SimDisk::process_kill);
     }
 
-    /// Cuts a node's power: what was not synced is lost, torn or reordered.
+    /// Cuts a node's power: unsynced writes are lost, torn or reordered.
     pub(crate) fn cut_power(&self, at: usize) {
         let seed = self.dice.lock().any();
         self.end(at, |disk| disk.power_cut(seed));
@@ -383,14 +384,14 @@ impl World {
         }
     }
 
-    /// Takes nodes down whose log or engine has failed, as the server does, and starts them again;
-    /// until it is dropped.
+    /// Stops nodes whose log or engine has failed, as the real server does, and restarts them. Runs until
+    /// dropped.
     pub(crate) async fn reap(self: Arc<Self>) {
         loop {
             tokio::time::sleep(REAP_PAUSE).await;
             for at in self.all().filter(|at| self.has_failed(*at)) {
                 self.kill(at);
-                // Who has read what is damaged is not asked to try again.
+                // Do not restart a node that has read corrupt data.
                 if !self.is_condemned(at) {
                     self.restart_after(at, RESTART_PAUSE);
                 }
@@ -415,13 +416,13 @@ impl World {
         })
     }
 
-    /// Starts the node that is no founder.
+    /// Starts the node that is not an initial member.
     pub(crate) fn join(self: &Arc<Self>) {
         self.joins.store(true, Ordering::Relaxed);
         self.restart_after(self.len() - 1, Duration::ZERO);
     }
 
-    /// In a task of its own: a start is not cut off in its midst.
+    /// Restarts a node after `pause`, in a separate task so that the start cannot be cancelled midway.
     pub(crate) fn restart_after(self: &Arc<Self>, at: usize, pause: Duration) {
         let world = self.clone();
         tokio::spawn(async move {
@@ -430,7 +431,7 @@ impl World {
         });
     }
 
-    /// Starts a node that does not run, on what its disk holds.
+    /// Starts a stopped node from the contents of its disk.
     pub(crate) async fn restart(self: &Arc<Self>, at: usize) {
         let starts = {
             let mut member = self.members[at].lock();
@@ -454,7 +455,7 @@ impl World {
         let opened = self.open(at, starts, life).await;
         let mut member = self.members[at].lock();
         if member.starting != Some(starts) {
-            // It was ended while it was starting.
+            // The node was killed while it was starting.
             if let Ok(process) = opened {
                 process.end();
             }
@@ -472,7 +473,7 @@ impl World {
                 self.trace
                     .line(|| format!("node {name} refuses: {problem}"));
             }
-            // Whoever runs the server sees to the disk, and starts it again.
+            // Act as an operator who repairs the disk and restarts the server.
             Err(_) if member.disk.has_faults() => {
                 drop(member);
                 self.kill(at);
@@ -528,7 +529,7 @@ impl World {
         }
     }
 
-    /// Everything runs, reaches everything, and has the right time again.
+    /// Heals the cluster: clears network, disk and clock faults, and restarts all nodes with intact disks.
     pub(crate) async fn make_whole(self: &Arc<Self>) {
         self.trace.line(|| "all is made whole".to_owned());
         self.healed.store(true, Ordering::Relaxed);
@@ -549,7 +550,7 @@ impl World {
             self.clock(at).set_offset(0);
             self.slow_down(at, Duration::ZERO);
             disk.set_sync_latency(self.plan.settings.sync_latency);
-            // As long as a damaged node runs, what nobody else has may come from it.
+            // While a node with a corrupt disk runs, it could spread data that no other node has.
             if self.is_condemned(at) {
                 self.kill(at);
             }
@@ -557,12 +558,12 @@ impl World {
         }
     }
 
-    /// Nodes of which all is asked.
+    /// The nodes whose disks are not corrupt. All checks apply to them.
     pub(crate) fn sound(&self) -> impl Iterator<Item = usize> + '_ {
         self.all().filter(|at| !self.is_condemned(*at))
     }
 
-    /// Whether something is wrong with a node's disk: reading it may fail.
+    /// Whether a node's disk is faulty, so that reads from it may fail.
     pub(crate) fn is_struck(&self, at: usize) -> bool {
         let disk = self.disk(at);
         self.is_condemned(at) || disk.has_faults() || disk.is_powered_off()
@@ -572,8 +573,8 @@ impl World {
         self.members[at].lock().condemned
     }
 
-    /// Counts a node's disk as damaged, if no other one's is: a majority of the copies of each byte
-    /// is to stay.
+    /// Marks a node's disk as corrupt unless one already is, so that a majority of the copies of all data
+    /// survives. Returns whether it did.
     pub(crate) fn mark_damaged(&self, at: usize) -> bool {
         let is_first = self.sound().count() == self.len();
         if is_first {
@@ -582,7 +583,7 @@ impl World {
         is_first
     }
 
-    /// Flips bits of a node that does not run, in one of the files of a part.
+    /// Flips bits in one of a stopped node's log or engine files.
     pub(crate) fn flip_bits(&self, at: usize, part: Part, bits: u64) {
         let disk = self.disk(at);
         let dir = PathBuf::from(format!("/node{}", id_of(at))).join(part.folder());
@@ -592,7 +593,7 @@ impl World {
             let path = dir.join(&name);
             let data = disk.read_whole(&path).ok()?;
             let used = data.iter().rposition(|byte| *byte != 0)? as u64;
-            // Damage at the very end of a log is a torn write by all that can be seen.
+            // Corruption at the very end of a log is indistinguishable from a torn write.
             let is_end = part == Part::Log && Some(name) == last;
             let used = if is_end {
                 used.saturating_sub(LOG_END_BYTES)
@@ -609,19 +610,19 @@ impl World {
         };
         for _ in 0..bits {
             let (offset, bit) = (dice.below(*used), dice.below(8) as u8);
-            // A file that is there has those bytes.
+            // This cannot fail: the offset is within an existing file.
             let _ = disk.flip_bit(path, offset, bit);
         }
     }
 
-    /// A node takes so much longer for all that it does.
+    /// Adds latency to a node's messages and syncs.
     pub(crate) fn slow_down(&self, at: usize, by: Duration) {
         self.network.slow_down(id_of(at), by);
         let usual = self.plan.settings.sync_latency;
         self.disk(at).set_sync_latency(usual + by);
     }
 
-    /// Waits for a snapshot of which so many chunks were sent. Answers its sender and receiver.
+    /// Waits for a snapshot transfer to reach chunk number `chunks`. Returns its sender and receiver.
     pub(crate) async fn snapshot_seen(
         &self,
         chunks: u64,
@@ -639,12 +640,12 @@ impl World {
         }
     }
 
-    /// A hash of all that disks were told to do.
+    /// A hash of the operations on each disk.
     pub(crate) fn disks_digest(&self) -> Vec<u64> {
         self.all().map(|at| self.disk(at).digest()).collect()
     }
 
-    /// Ends all processes, so that the runtime has nothing left to do.
+    /// Stops all processes, so that the runtime has no tasks left.
     pub(crate) fn end_all(&self) {
         self.over.store(true, Ordering::Relaxed);
         self.all().for_each(|at| self.kill(at));

@@ -1,4 +1,4 @@
-//! Batches over some keys: a get of each, then a put where the batch writes; all of it in one step.
+//! The batch workload: each atomic batch gets several keys and, if it writes, puts each key after its get.
 
 use quorate_proto::v1::{self, operation::Operation as Kind};
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
@@ -8,7 +8,7 @@ use super::transactions::operation;
 use super::{Client, told};
 use crate::ask::{Asked, Level, name, number, text};
 
-/// Most keys of one batch.
+/// Maximum number of keys per batch.
 const KEYS_MAX: u64 = 3;
 
 impl Client {
@@ -58,7 +58,7 @@ impl Client {
         let errors = done.results.iter().filter_map(|one| one.error.as_ref());
         let mut effects = errors.map(|error| error.effect.as_str()).peekable();
         if effects.peek().is_some() {
-            // Of one range: all of it was refused, or nobody knows.
+            // The batch is within one range, so either all of it was rejected or the outcome is unknown.
             return if effects.all(|effect| effect == "none") {
                 Asked::Refused
             } else {

@@ -1,6 +1,6 @@
-//! Values that expire, each replaced at once by one that does not: what replaced them stays, and
-//! replicas agree on what went. A client has keys of its own, and reads one only while its last
-//! value is one that stays: who finds less has lost it.
+//! The TTL workload: writes expiring values and immediately replaces them with permanent ones. The
+//! replacements must survive, and replicas must agree on which values expired. Each client has its own keys
+//! and reads one only while its latest value is permanent, so reading anything older is a lost write.
 
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use serde_json::{Value as Json, json};
@@ -9,13 +9,13 @@ use super::Client;
 use crate::ask::{Asked, Level, name, text};
 use crate::history::End;
 
-/// Keys of one client, and how far they are from another's.
+/// Number of keys per client, and the stride between clients' keys.
 const KEYS: u64 = 3;
 const KEYS_APART: i64 = 4;
-/// Longest life of what expires.
+/// Maximum TTL of an expiring value.
 const LIFE_MAX_MILLIS: u64 = 900;
 
-/// The last number of a key that was tried, and whether the key's value is known to stay.
+/// The last version that the client tried to write to a key, and whether its value is known to be permanent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Last {
     version: i64,
@@ -46,7 +46,8 @@ impl Client {
         }
     }
 
-    /// Writes a key's next number, for so many milliseconds; 0: for good.
+    /// Writes a key's next version with a TTL of `ttl_ms`, where 0 means no expiry. Returns whether it
+    /// succeeded.
     async fn write_for(&mut self, key: i64, ttl_ms: u64) -> bool {
         let (at, within) = (self.node(), self.within());
         let last = self.lasts.entry(key).or_default();
@@ -86,7 +87,7 @@ impl Client {
                 let told = json!({"value": value, "version": value.unwrap_or(0)});
                 (End::Ok, told)
             }
-            // A read that ends with nothing to tell leaves nothing open.
+            // A read has no effect, so one without a result is recorded as failed, not unknown.
             Asked::Refused | Asked::Unknown => (End::Fail, Json::Null),
         };
         self.end(&call, end, &told);

@@ -1,5 +1,5 @@
-//! Eventual writes at a quorum of primaries, then fenced reads elsewhere: each read sees the write.
-//! A key is written once, so it is a linearizable register.
+//! The fence workload: eventual writes to a quorum of primaries, followed by fenced reads at random nodes,
+//! which must see the write. Each key is written once, so it is a linearizable register.
 
 use quorate_proto::v1::Copies;
 use serde_json::json;
@@ -8,9 +8,9 @@ use super::{Client, told};
 use crate::ask::{Level, Write};
 use crate::history::End;
 
-/// Reads of a key, by its writer, after its write.
+/// Number of times that a writer reads its key after the write.
 const READS: usize = 2;
-/// Keys back from the newest one that are read by others.
+/// Other clients read among this many of the newest keys.
 const RECENT_KEYS: u64 = 6;
 
 impl Client {

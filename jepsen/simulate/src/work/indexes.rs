@@ -1,5 +1,6 @@
-//! Keys that are found through an index of their values, which is built, and now and then dropped and built
-//! again, while all else goes on; and registers of which no two may have values that begin alike.
+//! The index workloads: look up keys through an index on their values, which is built, and occasionally
+//! dropped and rebuilt, concurrently with other operations. The unique variant uses registers whose values
+//! must not share a prefix.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use crate::history::End;
 use crate::world::World;
 
 const INDEX: &str = "by-value";
-/// Rows of a page: few, so that queries have many.
+/// Rows per page. It is small so that queries span many pages.
 const PAGE_ROWS: u32 = 5;
-/// So many values in a row have the same term of the unique index.
+/// This many consecutive values share one term of the unique index.
 const RIVALS: i64 = 3;
-/// Added to a value, it gives one whose term only the same sums of its rivals have.
+/// Adding this to a value yields a term that collides only with its rivals plus the same offset.
 pub(super) const APART: i64 = 500_000;
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 const QUORUM: Level = Level::Eventual {
@@ -28,12 +29,12 @@ const QUORUM: Level = Level::Eventual {
     strict: true,
 };
 
-/// The value that stands for a number where the index is unique: its first five digits are its term.
+/// Maps a number to a value for the unique index. The value's first five digits are its term.
 pub(super) const fn among_rivals(number: i64) -> i64 {
     (10_000 + number / RIVALS) * 10 + number % RIVALS
 }
 
-/// Whether the index of a kind of work is ready. If it is not there, its building begins.
+/// Whether the workload's index is ready. Starts building the index if it does not exist.
 async fn is_ready(world: &World, at: usize, work: Work) -> bool {
     let is_unique = work == Work::Unique;
     let on = if is_unique {
@@ -59,7 +60,7 @@ async fn is_ready(world: &World, at: usize, work: Work) -> bool {
     index.is_some_and(|index| index.state() == v1::index::State::Ready)
 }
 
-/// Waits until the index of a kind of work is ready.
+/// Waits until the workload's index is ready.
 pub(crate) async fn await_index(world: &World, at: usize, work: Work) -> Result<(), String> {
     let deadline = Instant::now() + WHOLE_MAX;
     while !is_ready(world, at, work).await {
@@ -71,7 +72,7 @@ pub(crate) async fn await_index(world: &World, at: usize, work: Work) -> Result<
     Ok(())
 }
 
-/// One node, as it is asked about one keyspace.
+/// The node and workload that a query targets, and its timeout.
 #[derive(Clone, Copy)]
 struct Asking<'a> {
     world: &'a World,
@@ -91,7 +92,7 @@ impl Asking<'_> {
         }
     }
 
-    /// The rows of all pages by key and value, and their snapshot.
+    /// Returns the rows of all pages, sorted by key and value, and their snapshot's revision.
     async fn query(self, mut request: v1::QueryRequest) -> Option<(Vec<(Bytes, i64)>, u64)> {
         let mut rows = Vec::new();
         loop {
@@ -134,8 +135,8 @@ impl Asking<'_> {
         }
     }
 
-    /// Holds all of the index against a scan of the same snapshot, or of a cluster at rest; none: one of them
-    /// was not answered.
+    /// Compares the whole index with a scan of the same snapshot, or of a quiescent cluster. Returns `None`
+    /// if the comparison could not be made, for example because a request failed.
     async fn compare(self, consistency: Option<v1::Consistency>, is_at_rest: bool) -> Option<()> {
         let mut request = self.everything(consistency);
         request.first_values = true;
@@ -193,7 +194,7 @@ impl Client {
         }
     }
 
-    /// Makes the index if it is not there; seldom, drops it.
+    /// Creates the index if it does not exist, and occasionally drops it.
     async fn tend_index(&mut self) {
         let (at, work) = (self.node(), self.tape.work());
         if is_ready(&self.world, at, work).await
@@ -228,7 +229,7 @@ impl Client {
         self.asking().compare(Some(consistency), false).await;
     }
 
-    /// A linearizable read like any other, but by the index.
+    /// A linearizable read of one key through the index.
     async fn read_by_index(&mut self, key: i64) {
         let call = self.call("read", key, Json::Null);
         let asking = self.asking();
@@ -247,7 +248,7 @@ impl Client {
         self.end(&call, end, &shown);
     }
 
-    /// What a quorum has replaced is not found by a quorum.
+    /// Checks that a quorum query does not find a value that a quorum write has replaced.
     async fn replace(&mut self, key: i64) {
         let seen = self.seen.get(&key).cloned().unwrap_or_default();
         let is_mixed = self.tape.work() == Work::Index;
@@ -274,7 +275,7 @@ impl Client {
     }
 }
 
-/// Once all is whole, the index is ready at every node, and agrees with the values.
+/// Checks that after healing, the index is ready on every node and agrees with the values.
 pub(super) async fn finish(world: &World, work: Work) {
     for at in world.sound() {
         let asking = Asking {

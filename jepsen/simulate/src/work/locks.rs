@@ -1,7 +1,6 @@
-//! A lock: a key that goes with its holder's lease, around a list in another key. The holder reads
-//! the list, and writes it back with one element more, under the condition that the lock is still
-//! its own. Some holders are held up past their lease: the next one works, and then they write what
-//! they had prepared.
+//! The lock workload: a key attached to its holder's lease guards a list in another key. The holder reads the
+//! list and writes it back with one more element, on condition that it still holds the lock. Some holders
+//! stall past their lease, and attempt their stale write after the next holder has taken over.
 
 use std::time::Duration;
 
@@ -18,17 +17,17 @@ use crate::world::World;
 
 const LOCK: &[u8] = b"lock";
 const LIST: &[u8] = b"list";
-/// The shortest that there is.
+/// The minimum lease TTL.
 const TTL_MILLISECONDS: u64 = 1_000;
-/// How long a holder takes between reading and writing.
+/// Maximum delay between a holder's read and its write.
 const THINKS_MAX_MILLIS: u64 = 30;
-/// And how long one that is held up takes, beyond its lease: so many of a hundred.
+/// Maximum time that a stalled holder waits beyond its lease, and the percentage of holders that stall.
 const HELD_UP_MAX_MILLIS: u64 = 2_000;
 const HELD_UP_PERCENT: u64 = 10;
 const READS_PERCENT: u64 = 30;
 
 fn list(entry: Option<&v1::KeyValue>) -> Vec<i64> {
-    // What cannot be read is told as an element that nobody added.
+    // Report an unparsable value as an element that no client added.
     entry.map_or(Vec::new(), |entry| {
         serde_json::from_slice(&entry.value).unwrap_or_else(|_| vec![i64::MIN])
     })
@@ -52,7 +51,7 @@ fn put(key: &'static [u8], value: String, lease: u64) -> v1::Operation {
     }
 }
 
-/// The list as a node has it, linearizable.
+/// Reads the list linearizably through one node.
 async fn listed(world: &World, keyspace: &str, at: usize, within: Duration) -> Option<Vec<i64>> {
     let request = Request::Get(v1::GetRequest {
         keyspace: keyspace.to_owned(),
@@ -66,7 +65,7 @@ async fn listed(world: &World, keyspace: &str, at: usize, within: Duration) -> O
     }
 }
 
-/// A read of the list that is recorded.
+/// Reads the list and records the read in the history.
 pub(super) async fn read_list(
     world: &World,
     tape: &crate::history::Tape,
@@ -88,7 +87,7 @@ impl Client {
             let (at, within) = (self.node(), self.within());
             return read_list(&self.world, &self.tape, self.number, at, within).await;
         }
-        // Who does not get the lock does nothing that could be right or wrong.
+        // A client that fails to get the lock has nothing to record.
         let Some((lease, token)) = self.acquire().await else {
             return;
         };
@@ -103,7 +102,7 @@ impl Client {
         };
         self.end(&call, end, &json!(element));
         if !held_up {
-            // If the lock is not free now, it is when the lease is over.
+            // If this fails to release the lock, the lease's expiry will.
             let request = Request::LeaseRevoke(v1::LeaseRevokeRequest {
                 keyspace: self.tape.work().keyspace().to_owned(),
                 id: lease,
@@ -114,7 +113,7 @@ impl Client {
         }
     }
 
-    /// Takes the lock with a lease of its own, if it is free. Gives the lease and the token.
+    /// Acquires the lock with a new lease, if it is free. Returns the lease ID and the fencing token.
     async fn acquire(&mut self) -> Option<(u64, u64)> {
         let keyspace = self.tape.work().keyspace();
         let request = Request::LeaseGrant(v1::LeaseGrantRequest {
@@ -143,7 +142,7 @@ impl Client {
     async fn add(&mut self, token: u64, element: i64, held_up: bool) -> Asked<bool> {
         let (at, within) = (self.node(), self.within());
         let keyspace = self.tape.work().keyspace();
-        // Nothing was written yet, whatever became of the reading.
+        // Nothing has been written yet, so a failed read is a definite failure.
         let Some(mut list) = listed(&self.world, keyspace, at, within).await else {
             return Asked::Refused;
         };

@@ -1,6 +1,6 @@
-//! Sessions that hop over nodes, levels and stores with their tokens. Each client writes a key of
-//! its own, with numbers that rise, and reads everybody's: so the number that is read is the
-//! version, whatever the level.
+//! The session workload: sessions carry their tokens across nodes, levels and stores. Each client writes
+//! increasing numbers to its own key and reads the keys of all clients, so the number read is the key's
+//! version at every level.
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
@@ -10,7 +10,7 @@ use super::{Client, for_reads};
 use crate::ask::{Asked, Level, name, number, text};
 use crate::history::{Call, End};
 
-/// Calls to a client's own key, percent: what a session has written itself says most.
+/// Percentage of calls on a client's own key. Reading its own writes tests a session best.
 const OWN_PERCENT: u64 = 80;
 
 /// The token of a session that has seen nothing.
@@ -18,7 +18,7 @@ pub(super) const BEGIN: &[u8] = &[0];
 
 impl Client {
     pub(super) async fn session(&mut self) {
-        // A new client has a new key: what an old one left open may still be written to its own.
+        // A new client gets a new key: its predecessor's unresolved write may still apply to the old key.
         let own = self.number as i64;
         let others = self.world.plan.clients as u64;
         match self.dice.percent(OWN_PERCENT) {
@@ -71,7 +71,7 @@ impl Client {
                 let told = json!({"value": highest, "version": highest.unwrap_or(0)});
                 self.end(&call, End::Ok, &told);
             }
-            // A read that ends with nothing to tell leaves nothing open.
+            // A read has no effect, so one without a result is recorded as failed, not unknown.
             Asked::Done(_) | Asked::Unknown | Asked::Refused => {
                 self.end(&call, End::Fail, &Json::Null);
             }

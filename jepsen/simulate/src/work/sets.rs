@@ -1,5 +1,5 @@
-//! Elements, each a key of its own, which are added and never removed; a read is a scan by small
-//! pages, and finds all that were there before it.
+//! The set workload: elements, one per key, are added and never removed. A read is a scan in small pages, and
+//! must find all elements added before it.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::ask::{Asked, Level, Write, number};
 use crate::history::{Call, End, Tape};
 use crate::world::World;
 
-/// Rows of a page: few, so that scans have many.
+/// Rows per page. It is small so that scans span many pages.
 const PAGE_ROWS: u32 = 7;
 
 impl Client {
@@ -39,7 +39,7 @@ impl Client {
     }
 }
 
-/// Reads all elements at a node, and tells of it.
+/// Reads all elements through one node and records the read in the history.
 pub(super) async fn read_set(
     world: &World,
     tape: &Tape,
@@ -55,7 +55,7 @@ pub(super) async fn read_set(
     end
 }
 
-/// The last reads, at every node.
+/// Performs the final reads at every node.
 pub(super) async fn finish(world: &World, tape: &Tape, first: u64) {
     for at in world.sound() {
         read_set(world, tape, first + at as u64, at, FINAL_WITHIN).await;
@@ -68,7 +68,7 @@ async fn scan(world: &World, tape: &Tape, at: usize, within: Duration) -> Asked<
     loop {
         let request = v1::ScanRequest {
             keyspace: tape.work().keyspace().to_owned(),
-            // The key by which it is seen that nodes serve is another one.
+            // The prefix also matches the key of the final liveness check, which is filtered out below.
             prefix: bytes::Bytes::from_static(b"key-"),
             limit: PAGE_ROWS,
             page_token,
@@ -81,7 +81,7 @@ async fn scan(world: &World, tape: &Tape, at: usize, within: Duration) -> Asked<
             Asked::Refused => return Asked::Refused,
         };
         let found = page.entries.iter().map(|entry| number(&entry.value));
-        // What is written to see that nodes serve is no element.
+        // The final liveness check writes 0, which is not an element.
         elements.extend(found.filter(|element| *element != 0));
         page_token = page.next_page_token;
         if page_token.is_empty() {

@@ -1,5 +1,5 @@
-//! Transactions over lists of one range: some appends, some reads. A transaction reads all its keys
-//! at one time, then writes under the condition that none of them has changed.
+//! The list-append workload: transactions of appends and reads on lists, in one range or several. A
+//! transaction reads all its keys atomically, then writes on condition that none of them has changed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::Client;
 use crate::ask::{Asked, Level, name, text};
 use crate::history::End;
 
-/// Most steps of one transaction.
+/// Maximum number of steps per transaction.
 const STEPS_MAX: u64 = 4;
 
 #[derive(Clone, Copy)]
@@ -31,11 +31,11 @@ impl Step {
     }
 }
 
-/// The keys of a transaction as they were at one time, with what each must still be.
+/// A snapshot of a transaction's keys: each key's list, and the entry that must be unchanged at commit.
 type Found = BTreeMap<i64, (Vec<i64>, Option<v1::KeyValue>)>;
 
 fn list(value: &[u8]) -> Vec<i64> {
-    // What cannot be read is told as an element that nobody appended.
+    // Report an unparsable value as an element that no client appended.
     serde_json::from_slice(value).unwrap_or_else(|_| vec![i64::MIN])
 }
 
@@ -66,10 +66,10 @@ impl Client {
         self.end(&call, end, &told);
     }
 
-    /// Runs the steps on a state that is still to hold.
+    /// Runs the steps optimistically on a snapshot, and commits if it is unchanged.
     async fn transact(&mut self, steps: &[Step]) -> (End, Json) {
         let Some(found) = self.state_of(steps).await else {
-            // Nothing was written yet, whatever became of the reading.
+            // Nothing has been written yet, so a failed read is a definite failure.
             return (End::Fail, Json::Null);
         };
         let lists = found.iter().map(|(key, (list, _))| (*key, list.clone()));
@@ -152,7 +152,7 @@ impl Client {
         self.succeeds(at, within, request).await
     }
 
-    /// Runs a transaction; whether its conditions held.
+    /// Runs a transaction and returns whether its conditions held.
     pub(super) async fn succeeds(
         &self,
         at: usize,
@@ -166,8 +166,8 @@ impl Client {
         }
     }
 
-    /// Puts a value into a key, and in the same step into another one, which often lies in another range,
-    /// before it or behind it.
+    /// Atomically puts a value to a key and to a second key, which sorts before or after it and is often in
+    /// another range.
     pub(super) async fn put_beside(
         &mut self,
         at: usize,
@@ -177,7 +177,7 @@ impl Client {
     ) -> Asked<v1::TxnResponse> {
         let before = self.dice.percent(50);
         let beside = format!("{}-{key}", if before { "beside" } else { "other" });
-        // Two keys with one value would be refused.
+        // The unique index would reject two keys with the same value.
         let is_unique = self.tape.work() == super::Work::Unique;
         let other = if is_unique {
             value + super::indexes::APART

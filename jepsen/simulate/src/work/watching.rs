@@ -1,6 +1,6 @@
-//! Puts and deletes of some clients, and what others are told of them who watch: through any node,
-//! over lost ones, and by watches that are begun again where they had come to. In the end each is
-//! asked for all that was acknowledged, and at each node a new one for all that ever happened.
+//! The watch workload: some clients put and delete keys while others watch them. Watchers connect to any node
+//! and resume from their last position when they switch or lose nodes. At the end, each watcher must catch up
+//! with all acknowledged writes, and a new watcher at each node must receive the entire history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,38 +23,38 @@ use crate::history::{Call, End, Tape};
 use crate::node::EPOCH;
 use crate::world::World;
 
-/// Of so many clients one watches.
+/// One in this many clients is a watcher.
 const CLIENTS_PER_WATCHER: u64 = 4;
 const PREFIX: &str = "watched-";
 const DELETES_PERCENT: u64 = 25;
-/// A watch that says nothing for so long is left for another node's.
+/// A watcher switches nodes if its watch is silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const PROGRESS_MILLIS: u32 = 300;
-/// Once all is whole, all that was acknowledged is told within this.
+/// Maximum time after healing for a watcher to receive all acknowledged writes.
 const LAST_MAX: Duration = Duration::from_secs(30);
 
-/// No clock is so wrong that something is written earlier than this before all began.
+/// Margin before the run's start. No clock is skewed enough to assign an earlier revision.
 const BEFORE_ALL_MICROS: u64 = 10_000_000;
-/// Number of the first of those that begin once all is over.
+/// The first ID of the watchers that start after the workload has ended.
 const LATE_FIRST: i64 = 1_000;
 
-/// What all clients of this work share.
+/// State shared by all clients of the watch workload.
 #[derive(Default)]
 pub(super) struct Watches {
     /// The highest revision that was acknowledged.
     acknowledged: AtomicU64,
-    /// Those whose clients have stopped.
+    /// The watchers whose clients have stopped.
     watchers: Mutex<Vec<Watcher>>,
 }
 
-/// One who watches.
+/// A watcher, which keeps its position across connections.
 pub(super) struct Watcher {
     number: i64,
-    /// The first revision that it wants; 0: what comes from when it begins.
+    /// The first revision to deliver, or 0 to start from the present.
     from: u64,
     positions: BTreeMap<u64, v1::WatchPosition>,
     complete: u64,
-    /// It was refused for good.
+    /// The watch was rejected with a permanent error.
     is_lost: bool,
 }
 
@@ -70,8 +70,8 @@ impl Watcher {
     }
 }
 
-/// An event as it is recorded. Events of a range come in order; where ranges split, those of a key
-/// do, which then stands in the range's place.
+/// Formats an event for the history. Events are ordered per range. If ranges split or merge, they are ordered
+/// per key, and the key is recorded instead of the range.
 fn shown(event: &v1::WatchEvent, by_key: bool) -> Json {
     let entry = event.entry.clone().unwrap_or_default();
     let key = entry.key.strip_prefix(PREFIX.as_bytes()).map(number);
@@ -113,8 +113,7 @@ impl Watcher {
         !self.positions.is_empty()
     }
 
-    /// Watches at a node until that ends or `is_over`; records what it is told. `f`: how events are
-    /// recorded.
+    /// Watches through one node until the stream ends or `is_over` returns true, and records the events.
     async fn follow(
         &mut self,
         world: &World,
@@ -185,7 +184,7 @@ impl Watcher {
         self.not_begun(tape, &begin, began || self.has_begun());
     }
 
-    /// Ends the call that was to begin it, if it has not.
+    /// Records the `watch` call as failed if the watch never started.
     fn not_begun(&self, tape: &Tape, begin: &Call, has_begun: bool) {
         if !has_begun {
             tape.end(begin, End::Fail, &begin.value);
@@ -207,17 +206,17 @@ impl Watcher {
 }
 
 impl Client {
-    /// Whether this client is one of those who watch.
+    /// Whether this client is a watcher.
     pub(super) fn watches(&self) -> bool {
         self.number % CLIENTS_PER_WATCHER == 1
     }
 
-    /// Watches until it is to stop.
+    /// Watches until `stop` is set.
     pub(super) async fn watch(mut self, stop: Arc<AtomicBool>) {
         let mut watcher = Watcher::new(self.number as i64, 0);
         while !stop.load(Ordering::Relaxed) && !watcher.is_lost {
             let at = self.node();
-            // How many messages it takes before it leaves for another node.
+            // Number of messages to receive before switching to another node.
             let mut left = if self.dice.percent(30) {
                 self.dice.below(20)
             } else {
@@ -235,7 +234,7 @@ impl Client {
         self.keys.watches.watchers.lock().push(watcher);
     }
 
-    /// Changes one of the keys that are watched.
+    /// Puts or deletes one of the watched keys.
     pub(super) async fn change(&mut self, key: i64) {
         let (at, within) = (self.node(), self.within());
         let keyspace = self.tape.work().keyspace().to_owned();
@@ -284,7 +283,7 @@ impl Client {
         self.end(&call, end, &told);
     }
 
-    /// Before it is recorded: what stands in the recording is never above this.
+    /// Call this before recording the write, so that no revision in the history exceeds `acknowledged`.
     fn acknowledge(&self, revision: u64) {
         let acknowledged = &self.keys.watches.acknowledged;
         acknowledged.fetch_max(revision, Ordering::Relaxed);
@@ -292,8 +291,8 @@ impl Client {
 }
 
 impl Watches {
-    /// Has every watcher told all that was acknowledged, and at each node a new one all that ever
-    /// happened.
+    /// Checks that every watcher receives all acknowledged writes, and that a new watcher at each node
+    /// receives the entire history.
     pub(super) async fn finish(&self, world: &World, tape: &Tape, first: u64) {
         let goal = self.acknowledged.load(Ordering::Relaxed);
         let mut watchers = std::mem::take(&mut *self.watchers.lock());
