@@ -92,8 +92,7 @@ pub(super) struct ElectArgs {
 /// The lock that a write demands.
 #[derive(Args, Debug)]
 pub(super) struct FenceArgs {
-    /// Only while this lock has not moved on: `quorate lock` and `quorate elect` give NAME=TOKEN.
-    /// The lock must lie in the key's range
+    /// Only while this lock has not moved on: `quorate lock` and `quorate elect` give NAME=TOKEN
     #[arg(long = "lock", value_name = "NAME=TOKEN", value_parser = parse_fence)]
     demanded: Option<Fence>,
 }
