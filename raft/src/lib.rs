@@ -1,7 +1,8 @@
-//! Many Raft groups on one node: consensus and the state machine. The only crate that names openraft.
+//! Multi-Raft: consensus and the replicated state machine for all groups on one node. This is the only crate
+//! that uses openraft.
 //!
-//! Start at [`RaftNode`] (a node's groups), [`Group`] (one replica: propose and read) and [`machine`]
-//! (what a command does). The catalog and the transport are `quorate-cluster`'s.
+//! Start at [`RaftNode`] (a node's groups), [`Group`] (one replica: propose and read) and [`machine`] (how
+//! commands are applied). The catalog and the transport are in `quorate-cluster`.
 
 mod consensus;
 mod group;
@@ -30,7 +31,7 @@ pub use node::{
     StartError,
 };
 
-/// The openraft-facing types, for openraft's own conformance suite alone.
+/// The openraft-facing types, exported only for openraft's conformance suite.
 #[doc(hidden)]
 pub mod testing {
     pub use crate::consensus::log_store::LogStore;

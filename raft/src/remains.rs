@@ -1,5 +1,6 @@
-//! Replicas in a copy of a folder whose cluster is gone, read without consensus. All of a log is applied:
-//! an entry may have been acknowledged though this replica never heard that it was committed.
+//! Salvage: reads replicas from a copy of a data directory whose cluster is gone, without consensus. The
+//! whole log is applied, because an entry may have been acknowledged to a client even if this replica never
+//! learned that it was committed.
 
 use std::io;
 use std::path::Path;
@@ -22,28 +23,28 @@ use crate::machine::transactions::{Attempt, Verdict};
 use crate::node::reconcile::COPY_FILE;
 use crate::node::sealed_file;
 
-/// Entries that are applied at a time.
+/// Maximum bytes of entries applied per batch.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;
 
-/// The last catalog that a folder's node has acted by; none: there is none, or it is damaged.
+/// Reads the last catalog that the directory's node used. Returns `None` if it is missing or corrupt.
 ///
 /// # Errors
-/// The disk's.
+/// Disk I/O errors.
 pub fn catalog_copy(disk: &dyn Disk, dir: &Path) -> io::Result<Option<wire::Catalog>> {
     sealed_file::read(disk, &dir.join(COPY_FILE))
 }
 
-/// One replica at the end of its log.
+/// A replica with its whole log applied.
 pub struct Remains {
     machine: RangeMachine,
     shared: Shared,
 }
 
 impl Remains {
-    /// Applies what the table lacks of the log. None: the replica was never filled.
+    /// Applies the log entries that the table lacks. Returns `None` if the replica never received any state.
     ///
     /// # Errors
-    /// Table or log cannot be read.
+    /// The table or the log cannot be read.
     pub async fn replay(table: RangeTable, log: &GroupLog) -> io::Result<Option<Remains>> {
         let mut next = table.durable().map_or(0, |position| position.index + 1);
         let end = log.last().map_or(0, |last| last.index + 1);
@@ -64,17 +65,17 @@ impl Remains {
         Ok((next > 0).then_some(Remains { machine, shared }))
     }
 
-    /// Its keys.
+    /// The table with the replica's keys.
     pub fn table(&self) -> &RangeTable {
         &self.shared.table
     }
 
-    /// How far it has come.
+    /// The last applied position.
     pub fn applied(&self) -> AppliedAt {
         *self.shared.applied.borrow()
     }
 
-    /// Transactions that wait here, each with the key whose range decides it.
+    /// Prepared transactions, each with a key of its home range, which decides the outcome.
     pub fn reserved(&self) -> Vec<(Attempt, Bytes)> {
         let machine = self.shared.machine.lock();
         let reserved = machine.transactions().reserved();
@@ -83,12 +84,12 @@ impl Remains {
             .collect()
     }
 
-    /// What this range has decided of one.
+    /// This range's decision on a transaction attempt.
     pub fn verdict(&self, attempt: Attempt) -> Verdict {
         self.shared.machine.lock().verdict(attempt)
     }
 
-    /// Does this range's part of a transaction, if that was decided.
+    /// Applies this range's part of a transaction, if the transaction was decided.
     ///
     /// # Errors
     /// The table cannot be read.
@@ -125,7 +126,7 @@ impl Remains {
         self.shared.stored_page(wanted).await
     }
 
-    /// What the log knows of a key, and the key's lease.
+    /// Returns a key's committed state and its lease.
     ///
     /// # Errors
     /// The table cannot be read.

@@ -1,11 +1,10 @@
-//! Which appends travel to a follower, and when: those that carry nothing but a newer commit index
-//! wait a moment for one with entries, which says the same, unless somebody at the follower waits for
-//! them; and while one with entries is under way, what comes meanwhile is collected for the next.
-//! Not here: sending them (see `network`).
+//! Batching of AppendEntries requests to a follower. A request that only advances the commit index is held
+//! briefly, so that a request with entries can replace it, unless the follower has subscribers. While a
+//! request with entries is in flight, new entries accumulate for the next one. `network` does the sending.
 //!
-//! openraft sends an append without entries after every commit that no other append has told of.
-//! Under load the next entries are there within the moment; a lone put would otherwise cost each
-//! node two more messages, both ways, than its entry does.
+//! openraft sends an empty AppendEntries after every commit that no other request has announced. Under load
+//! the next entries arrive within the delay. Without it, a single put would cost each node two extra messages
+//! in each direction.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,29 +20,28 @@ use tokio::time::Sleep;
 
 use crate::consensus::types::Consensus;
 
-/// How long a commit index waits for entries to travel with. Followers apply so much later at
-/// most; the leader's answers do not wait for them, but watches at a follower would.
+/// Maximum time to hold a commit index update while waiting for entries. This delays applying on followers,
+/// and would delay watches there, but not the leader's responses.
 const COMMIT_HOLD: Duration = Duration::from_millis(1);
 
-/// How long entries wait for the answer to the append before theirs. What an append costs all
-/// nodes depends little on its entries, so few large ones are better; but where peers are far, the
-/// next must not wait for the way there and back.
+/// Maximum time that entries wait for the response to the previous request. The cost of a request depends
+/// little on its size, so a few large ones are cheaper. With distant peers, however, a request must not wait
+/// a full round trip.
 const ENTRIES_HOLD: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Consensus>;
 
-/// Appends of one stream session, less those that a later one makes needless.
+/// The AppendEntries requests of one replication stream, without those that a later request supersedes.
 ///
-/// Whoever answers need not answer for those: an answer covers all requests of the session up to
-/// the position that it names.
+/// Dropped requests need no response: a response covers all requests of the stream up to its log position.
 pub(crate) struct Merged<S> {
     input: S,
-    /// Without entries, waiting for one that covers it.
+    /// An empty request, held until a later one supersedes it or the timer fires.
     held: Option<(Request, Pin<Box<Sleep>>)>,
-    /// Came behind one that it does not cover.
+    /// A request that arrived after a held one that it does not supersede.
     next: Option<Request>,
     ended: bool,
-    /// Somebody waits for commits at the follower.
+    /// Whether the follower has subscribers waiting for commits.
     is_followed: Arc<AtomicBool>,
 }
 
@@ -75,7 +73,7 @@ impl<S: Stream<Item = Request> + Unpin> Merged<S> {
         }
     }
 
-    /// Takes one in. What is to be sent now, if anything, comes back.
+    /// Accepts a request and returns the one to send now, if any.
     fn take(&mut self, next: Request) -> Option<Request> {
         let held = self.held.take();
         let timer = match held {
@@ -95,8 +93,8 @@ impl<S: Stream<Item = Request> + Unpin> Merged<S> {
     }
 }
 
-/// Whether `later` tells a follower everything that `held` does. An answer to `later` then covers
-/// `held`: same leader, and its log up to `held` is part of its log up to `later`.
+/// Whether `later` supersedes `held`. A response to `later` then covers `held`: the leader is the same, and
+/// its log up to `held` is a prefix of its log up to `later`.
 fn covers(later: &Request, held: &Request) -> bool {
     later.vote == held.vote
         && later.prev_log_id >= held.prev_log_id
@@ -120,7 +118,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Merged<S> {
                 Poll::Pending
             };
         };
-        // An ended session waits for nothing.
+        // Do not hold a request once the stream has ended.
         let waits = !this.ended && !this.is_followed.load(Ordering::Relaxed);
         if waits && timer.as_mut().poll(task).is_pending() {
             return Poll::Pending;
@@ -129,12 +127,12 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Merged<S> {
     }
 }
 
-/// Appends of one stream session, so that little is under way at once: openraft makes the next
-/// request when it is asked for it, of all entries that are there by then.
+/// Limits the requests in flight on one replication stream. openraft builds the next request only when
+/// polled, from all entries available by then.
 pub(crate) struct Paced<S> {
     input: S,
     under_way: Arc<UnderWay>,
-    /// Since the last one with entries.
+    /// Timer started by the last request with entries.
     hold: Option<Pin<Box<Sleep>>>,
 }
 
@@ -144,7 +142,7 @@ struct UnderWay {
     waiting: AtomicWaker,
 }
 
-/// An append with entries that is under way until this is dropped.
+/// Counts a request with entries as in flight until dropped.
 pub(crate) struct Ticket(Arc<UnderWay>);
 
 impl Drop for Ticket {
@@ -267,7 +265,7 @@ mod tests {
     async fn what_is_not_covered_and_what_comes_last_goes_out() {
         let (sender, requests) = mpsc::unbounded_channel();
         let mut merged = Merged::new(UnboundedReceiverStream::new(requests), Arc::default());
-        // The log went back to an earlier position, then another term came.
+        // The stream moves back to an earlier position, then the term changes.
         for sending in [(1, 9, 9, 0), (1, 4, 9, 2), (1, 6, 9, 0), (2, 6, 9, 0)] {
             let (term, previous, committed, entries) = sending;
             sender

@@ -1,6 +1,6 @@
-//! Leaders whose log contradicts a replica's where that one knows its entries to be committed. One
-//! of both is wrong, which consensus cannot mend: the library below takes a committed place for
-//! equal without looking. So the replica here stops, keeps all that it has, and says why.
+//! Detects a leader whose log conflicts with entries that this replica knows to be committed. One of the two
+//! logs is wrong, and Raft cannot repair that: openraft assumes that committed entries match and does not
+//! compare them. The replica therefore stops, keeps its data and raises an alarm.
 
 use quorate_proto::internal as wire;
 use quorate_storage::log::GroupLog;
@@ -9,7 +9,7 @@ use quorate_types::{NodeId, RangeId};
 use crate::node::Inner;
 use crate::node::alarms::Subject;
 
-/// A committed entry here, and a leader that has another in its place.
+/// A committed local entry for which the leader has a different term at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the log here has an entry of term {here} committed at index {index}, where leader {leader} has \
@@ -23,16 +23,16 @@ pub(crate) struct Contradiction {
 }
 
 impl Contradiction {
-    /// Looks for one between a replica's log and an append to it.
+    /// Checks an AppendEntries request against the local log.
     ///
-    /// A leader must have what was committed in its term or before. So one of an older term than
-    /// this replica has voted in is not judged: consensus refuses it.
+    /// By the Leader Completeness property, a leader has every entry committed in its term or earlier.
+    /// Requests from a term older than this replica's are not checked: Raft rejects them.
     pub(crate) fn find(
         log: &GroupLog,
         leader: NodeId,
         append: &wire::AppendRequest,
     ) -> Option<Contradiction> {
-        // In this order: what is committed by now was so under the vote that is read after it.
+        // Read the commit index before the vote, so that it was committed no later than the vote's term.
         let committed = log.committed()?;
         let claims = append.previous.iter().copied();
         let entries = append.entries.iter().map(|entry| wire::LogId {
@@ -61,7 +61,7 @@ impl Contradiction {
 }
 
 impl Inner {
-    /// Takes a replica out of service until the node's next start. Its log and its keys stay.
+    /// Takes a replica out of service until the node restarts. Its log and data are kept.
     pub(crate) fn stop_replica(&self, range: RangeId, contradiction: Contradiction) {
         let Some(group) = self.groups.write().remove(&range) else {
             return;

@@ -1,6 +1,6 @@
-//! A replica waits with what it applies until a former leader's lease for reads has ended.
+//! Delays applying entries until a former leader's read lease has expired.
 //!
-//! Not here: which lease that is (`machine::read_lease`).
+//! `machine::read_lease` determines which lease to wait for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,16 +15,16 @@ use quorate_proto::internal::command::Operation;
 use crate::consensus::types::{CommandBytes, Consensus, log_id_term};
 use crate::machine::read_lease::to_wait_out;
 
-/// No command that says a lease is longer: others need not be opened.
+/// Maximum size of a read lease command. Larger commands need not be decoded.
 const COMMAND_MAX_BYTES: usize = 64;
 
-/// What one replica needs for it.
+/// One replica's state for waiting out read leases.
 pub(crate) struct LeaseWait {
     clock: Arc<NodeClock>,
-    /// The highest term that the replica knows of. It rises before anything is applied that a leader of
-    /// that term has said to be committed.
+    /// The highest term that the replica has seen. It is raised before the replica applies any entry that a
+    /// leader of that term reported as committed.
     voted: Arc<AtomicU64>,
-    /// The end of the last lease that was waited out.
+    /// Expiry time of the last lease that was waited out.
     waited_out: u64,
 }
 
@@ -45,8 +45,8 @@ impl LeaseWait {
         }
     }
 
-    /// How long the replica has to wait before it applies a batch, where `lease` is in force before it.
-    /// A clock that is behind makes that no longer than the lease lasts.
+    /// How long to wait before applying `batch`, given the `lease` in force before it. Even with a slow
+    /// clock, the wait never exceeds the lease duration.
     pub(crate) fn before(
         &mut self,
         lease: Option<ReadLease>,
@@ -64,7 +64,7 @@ impl LeaseWait {
         let awaited =
             to_wait_out(lease, voted, commands).filter(|it| it.ends != self.waited_out)?;
         self.waited_out = awaited.ends;
-        // The lease ends by its holder's clock, which may be behind this node's.
+        // The lease expires by its holder's clock, which may lag this node's.
         let now = self.clock.earliest();
         let left = awaited.ends.saturating_sub(now.0).min(awaited.lasts);
         (left > 0).then(|| Duration::from_micros(left))

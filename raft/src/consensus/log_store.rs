@@ -1,5 +1,5 @@
-//! openraft's log, on the node log of `quorate-storage`. No policy: what openraft asks is written
-//! in the order it was asked, and acknowledged once it is synced.
+//! openraft's log storage, implemented on the node log (WAL) of `quorate-storage`. Writes are issued in
+//! request order and acknowledged once synced. There is no policy here.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,16 +21,16 @@ use crate::consensus::types::{
     vote_to_disk,
 };
 
-/// Bytes of entries that one read for replication or apply takes into memory.
+/// Maximum bytes of entries loaded by one read for replication or apply.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
-/// One group's log as openraft wants it.
+/// One group's Raft log, as an openraft log store.
 #[derive(Clone, Debug)]
 pub struct LogStore {
     log: GroupLog,
-    /// The term of its vote, from before that is on disk.
+    /// The term of the latest vote, updated before the vote is persisted.
     pub(crate) voted: Arc<AtomicU64>,
-    /// For a planted bug: the first entry that was truncated last.
+    /// For a planted bug: the first entry removed by the last truncation.
     truncated: Arc<Mutex<Option<Entry>>>,
 }
 
@@ -44,7 +44,7 @@ impl LogStore {
         }
     }
 
-    /// What a faulty log makes of entries that it is given.
+    /// Planted bug: replaces a new entry's payload with that of the truncated entry at its index.
     fn with_truncated(&self, entries: &mut [LogEntry]) {
         let mut truncated = self.truncated.lock();
         let Some(old) = truncated.as_ref() else {
@@ -68,21 +68,20 @@ impl LogStore {
             Bound::Excluded(i) => *i,
             Bound::Unbounded => self.log.last().map_or(0, |l| l.index + 1),
         };
-        // What is not there (any more) is left out, as openraft expects.
+        // openraft expects entries that are missing or purged to be omitted.
         (start.max(self.log.first_index().unwrap_or(end)), end)
     }
 
-    /// Entries from `start`, before `end`, at least one if there is one, and no more than about
-    /// [`READ_BYTES_MAX`] bytes.
+    /// Reads entries in `start..end`: at least one if any exists, and at most about [`READ_BYTES_MAX`] bytes.
     fn read_some(&self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.log.read(start..end, READ_BYTES_MAX);
         decode(entries.map_err(io::Error::other)?)
     }
 
-    /// Whether the log goes on where a range's table ends.
+    /// Checks that there is no gap between the range's table and the start of its log.
     ///
     /// # Errors
-    /// The log was purged of entries that the table lacks: files of the engine are lost.
+    /// Entries that the table lacks were purged from the log, which means that engine files are lost.
     pub(crate) fn check_continues(&self, table: Option<Position>) -> Result<(), io::Error> {
         let has = table.map_or(0, |position| position.index);
         match self.log.purged().filter(|purged| purged.index > has) {
@@ -106,7 +105,7 @@ fn decode(entries: Vec<LogEntry>) -> Result<Vec<Entry>, io::Error> {
 fn waiter() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
     let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
-        // Nobody waits any more when the group is being stopped.
+        // The receiver is gone if the group is stopping.
         let _ = sender.send(result);
     });
     (done, receiver)
@@ -119,7 +118,7 @@ async fn outcome(receiver: oneshot::Receiver<Result<(), Arc<LogError>>>) -> Resu
     }
 }
 
-/// Waits until all that was given to a log before this call is on disk.
+/// Waits until all earlier writes to the log are durable.
 pub(crate) async fn synced(log: &GroupLog) -> Result<(), io::Error> {
     let (done, receiver) = waiter();
     log.append(Vec::new(), done);
@@ -149,8 +148,8 @@ impl RaftLogReader<Consensus> for LogStore {
     ) -> Result<Vec<Entry>, io::Error> {
         match self.log.read(start..end, READ_BYTES_MAX) {
             Ok(entries) => decode(entries),
-            // Replication reads on for a moment after its leader is replaced, and the log may be purged
-            // then. An error would end the replica; after an answer without entries it is asked again.
+            // Replication keeps reading briefly after the leader is deposed, and the log may be purged by
+            // then. An error would stop the replica, whereas an empty result is retried.
             Err(LogError::Purged { .. }) => Ok(Vec::new()),
             Err(error) => Err(io::Error::other(error)),
         }
@@ -178,7 +177,7 @@ impl RaftLogReader<Consensus> for LogStore {
     }
 }
 
-/// Entries of an interval, read a few megabytes at a time.
+/// Iterates over an index range, reading a few megabytes at a time.
 struct Chunks {
     store: LogStore,
     next: u64,
@@ -286,7 +285,7 @@ impl RaftLogStorage<Consensus> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        // Not awaited: a purge that is lost is done again.
+        // Not awaited: a lost purge is repeated later.
         self.log.purge(log_id_to_disk(&upto), Box::new(|_| {}));
         Ok(())
     }

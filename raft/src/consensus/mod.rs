@@ -1,5 +1,5 @@
-//! Consensus as openraft does it: its traits for log, network, state machine and runtime, on a node's
-//! own log, engine and transport.
+//! The openraft integration: its log, network, state machine and runtime traits, implemented on the node's
+//! log, engine and transport.
 
 pub(crate) mod append_batching;
 pub(crate) mod contradiction;

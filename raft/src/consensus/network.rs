@@ -1,5 +1,5 @@
-//! openraft's network, on calls between peers: one value per group and target. Appends are
-//! pipelined in a bounded window; snapshots are fragmented in `snapshot_transfer`.
+//! openraft's network, implemented on peer RPCs, with one instance per group and target. AppendEntries
+//! requests are pipelined in a bounded window. `snapshot_transfer` sends snapshots in chunks.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -34,19 +34,19 @@ use crate::consensus::types::{
 };
 use crate::group::pace;
 
-/// Appends of one group to one follower that may be under way at once. It bounds what a leader
-/// holds in memory for a follower that does not answer. At the pace of `append_batching` this many are under
-/// way where a round trip takes a quarter of a second.
+/// Maximum AppendEntries requests in flight per group and follower. This bounds the leader's memory use for
+/// an unresponsive follower. At the rate set by `append_batching`, the window fills at a round-trip time of
+/// 250 ms.
 const APPENDS_IN_FLIGHT_MAX: usize = 128;
-/// A follower that has not answered an append by then is treated as unreachable.
+/// AppendEntries timeout, after which the follower is treated as unreachable.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Large entries are given longer, as if the way took so many bytes a millisecond: one that cannot
-/// arrive in time would hold up its range for ever.
+/// Bandwidth assumed when extending the timeout for large requests. An entry that can never arrive in time
+/// would block its range forever.
 const APPEND_BYTES_A_MILLISECOND: usize = 1 << 10;
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Consensus, SnapshotData>;
 
-/// Makes the networks of one group.
+/// Creates the network clients of one group.
 #[derive(Clone, Debug)]
 pub(crate) struct Factory {
     pub(crate) range: RangeId,
@@ -55,17 +55,17 @@ pub(crate) struct Factory {
     pub(crate) acknowledged: Arc<Acknowledged>,
 }
 
-/// Up to where followers have acknowledged a leader's entries, for receipts: openraft tells only
-/// that a majority has. Noted before openraft hears of it, so whoever made an entry committed is
-/// there when it is applied.
+/// The last entry that each follower has acknowledged, for receipts: openraft only reports that a majority
+/// has an entry. It is updated before openraft sees the response, so the followers that committed an entry
+/// are recorded by the time it is applied.
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledged {
     upto: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
     pub(crate) rivals: Rivals,
-    /// How full each follower's memory is, in percent.
+    /// Each follower's memory usage for unflushed data, in percent.
     memory: Mutex<BTreeMap<NodeId, u32>>,
-    /// How full it is at most at the followers that make a majority with the leader.
+    /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     told_committed: AtomicU64,
     /// Set by check-quorum: this leader sends no appends.
@@ -75,12 +75,12 @@ pub(crate) struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// The last entry that any follower may have been told from here to be committed.
+    /// The highest commit index that this node may have sent to any follower.
     pub(crate) fn told_committed(&self) -> u64 {
         self.told_committed.load(Ordering::SeqCst)
     }
 
-    /// Takes note of how full a follower's memory for unflushed data is.
+    /// Records a follower's memory usage for unflushed data.
     fn note_memory(&self, node: NodeId, percent: u32) {
         let mut memory = self.memory.lock();
         if memory.insert(node, percent) == Some(percent) {
@@ -88,19 +88,19 @@ impl Acknowledged {
         }
         let mut all: Vec<u32> = memory.values().copied().collect();
         all.sort_unstable();
-        // Of two followers one is enough, of four two.
+        // A majority needs one of two followers, or two of four.
         let needed = all.len().div_ceil(2);
         let most = all.get(needed - 1).copied().unwrap_or(0);
         self.majority_memory.store(most, Ordering::Relaxed);
     }
 
-    /// How full the memory for unflushed data is, in percent, at the fastest followers that make a
-    /// majority with the leader. One that is slower alone catches up later.
+    /// Memory usage for unflushed data, in percent, on the fastest followers that form a majority with the
+    /// leader. Slower followers catch up later.
     pub(crate) fn majority_memory(&self) -> u32 {
         self.majority_memory.load(Ordering::Relaxed)
     }
 
-    /// The last entry that a follower has acknowledged to any leader here.
+    /// The last index that a follower has acknowledged to this node, in any term.
     pub(super) fn upto(&self, node: NodeId) -> u64 {
         self.upto.lock().get(&node).map_or(0, |id| id.index)
     }
@@ -111,7 +111,7 @@ impl Acknowledged {
         *known = upto.max(*known);
     }
 
-    /// Who has acknowledged an entry in the term in which it was made.
+    /// The followers that acknowledged an entry in the term in which it was created.
     pub(crate) fn of(&self, entry: &LogId) -> Vec<NodeId> {
         let term = log_id_term(entry);
         let has = |upto: &LogId| log_id_term(upto) == term && upto.index >= entry.index;
@@ -130,7 +130,7 @@ impl RaftNetworkFactory<Consensus> for Factory {
 }
 
 impl Factory {
-    /// The way to a member of the group.
+    /// Creates a client for a member of the group.
     pub(crate) fn network(&self, target: u64) -> Network {
         Network {
             range: self.range,
@@ -146,18 +146,18 @@ impl Factory {
     }
 }
 
-/// One group's way to one node.
+/// One group's RPC client for one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     pub(crate) range: RangeId,
     pub(crate) member: u64,
     pub(crate) target: NodeId,
     pub(crate) distances: Arc<Distances>,
-    /// How many disks it had before the one that is meant.
+    /// Identifies the target's disk: the number of disks that the node had before it.
     added: u32,
     pub(crate) calls: Arc<Calls>,
     pub(super) acknowledged: Arc<Acknowledged>,
-    /// Whether somebody waits for commits there, as its last answer said.
+    /// Whether the follower's last response reported subscribers waiting for commits.
     is_followed: Arc<AtomicBool>,
     pub(super) probed: Arc<Probed>,
 }
@@ -219,7 +219,7 @@ where
     }
 }
 
-/// A request as it travels.
+/// Converts a request to its wire format.
 pub(crate) fn append_to_wire(request: &AppendEntriesRequest<Consensus>) -> wire::AppendRequest {
     let entries = request.entries.iter().map(|entry| wire::Entry {
         term: log_id_term(&entry.log_id),
@@ -334,8 +334,8 @@ impl RaftNetworkV2<Consensus> for Network {
         self.append(request).await
     }
 
-    /// Pipelined: requests are sent in order, less those that [`Merged`] makes needless, at the pace
-    /// of [`Paced`], up to the window, and answers are given in that order.
+    /// Pipelines requests in order, up to the window size, and yields responses in the same order. [`Merged`]
+    /// drops superseded requests and [`Paced`] limits the rate.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -404,8 +404,8 @@ impl RaftNetworkV2<Consensus> for Network {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
                 response.granted &= !self.acknowledged.rivals.gives_way(term);
-                // openraft takes the committed form of its own vote for a higher one, and restarts
-                // its election timeout on every such rejection.
+                // openraft treats the committed form of its own vote as a higher vote, and restarts its
+                // election timeout on every such rejection.
                 if let Some(vote) = &mut response.vote {
                     vote.committed = false;
                 }

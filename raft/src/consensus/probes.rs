@@ -1,11 +1,12 @@
-//! A new leader finds out how much of its log a follower has.
+//! Speeds up a new leader's search for each follower's match index.
 //!
-//! openraft searches by halves from the log's beginning, a round trip for each step: sixteen of them in a long
-//! log, before anything is committed. But followers have nearly all. So the follower is asked once for an entry
-//! near the end, and the steps below that one are answered here: who has an entry has all before it.
+//! openraft does a binary search from the start of the log, one round trip per step: sixteen for a long log,
+//! before anything can be committed. Followers usually have almost the whole log, so the leader probes once
+//! for an entry near the end and answers the steps below it locally. By the Log Matching property, a follower
+//! that has an entry has all earlier ones.
 //!
-//! These answers are of earlier terms' entries alone, so they commit nothing. Nor do they confirm a leader to a read,
-//! which has a round of its own (`read_index`).
+//! Local answers cover only entries of earlier terms, so they commit nothing. Nor do they confirm leadership
+//! for reads, which use their own round (`read_index`).
 
 use std::collections::BTreeMap;
 
@@ -16,16 +17,16 @@ use quorate_types::NodeId;
 use crate::consensus::network::Network;
 use crate::consensus::types::{Consensus, LogId, Vote, log_id_term, vote_to_wire};
 
-/// The question is worth its round trip where it may save the search through so many entries.
+/// A probe is worth its round trip only if it can skip at least this many entries.
 const SKIPPED_MIN: u64 = 32;
-/// A step of the search carries no more.
+/// Maximum entries in a request that counts as a search step.
 const STEP_ENTRIES_MAX: usize = 8;
 
-/// What a follower has answered to which leader: an entry that it has on disk, or none.
+/// The leader's vote at the time of the probe, and the entry that the follower has on disk, if any.
 #[derive(Debug, Default)]
 pub(super) struct Probed(tokio::sync::Mutex<Option<(Vote, Option<LogId>)>>);
 
-/// Where logs ended when this replica last asked for votes.
+/// The last log IDs seen in this replica's most recent candidacy.
 #[derive(Debug, Default)]
 pub(super) struct Election {
     term: u64,
@@ -34,7 +35,7 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// This replica asks for votes.
+    /// Records that this replica is requesting votes.
     pub(super) fn asks(&mut self, term: u64, own: Option<LogId>) {
         if term > self.term {
             *self = Election {
@@ -45,15 +46,15 @@ impl Election {
         }
     }
 
-    /// A voter has answered.
+    /// Records the last log ID from a voter's response.
     pub(super) fn answered(&mut self, node: NodeId, last: Option<LogId>) {
         self.of_voters.extend(last.map(|last| (node, last)));
     }
 
-    /// The last entry that a follower is likely to have, of the log of who has won it in `term`.
+    /// The last entry that a follower probably shares with this replica, which won the election in `term`.
     fn likely(&self, term: u64, node: NodeId) -> Option<LogId> {
         let own = self.own.filter(|_| term == self.term)?;
-        // Of one term all logs have the same entries.
+        // Entries with the same term and index are identical in all logs.
         let is_ours = |it: &&LogId| log_id_term(it) == log_id_term(&own);
         let theirs = self.of_voters.get(&node).filter(is_ours);
         Some(theirs.map_or(own, |theirs| own.min(*theirs)))
@@ -61,17 +62,18 @@ impl Election {
 }
 
 impl Network {
-    /// Whether the follower is known to have all entries of a request, which need not be sent then.
+    /// Whether the follower is known to have all entries of a request, so that it need not be sent.
     pub(super) async fn has_already(
         &self,
         request: &AppendEntriesRequest<Consensus>,
     ) -> Result<bool, RPCError<Consensus>> {
         let term = vote_to_wire(&request.vote).term;
-        // The stream that follows the search does not wait here: it is to arrive in order.
+        // Regular replication after the search must not wait here, so that its requests stay in order.
         let is_step =
             |last: &LogId| log_id_term(last) < term && request.entries.len() <= STEP_ENTRIES_MAX;
         let last = request.entries.last().map(|entry| entry.log_id);
-        // Between two steps comes a request without entries, which tells what is committed of those found so far.
+        // Between two steps, openraft sends an empty request with the commit index for the entries matched so
+        // far.
         let Some(last) = last.or(request.prev_log_id).filter(is_step) else {
             return Ok(false);
         };
@@ -79,7 +81,7 @@ impl Network {
         if let Some((_, had)) = probed.filter(|(vote, _)| *vote == request.vote) {
             return Ok(had > Some(last));
         }
-        // A heartbeat has none either, and goes all the way.
+        // A heartbeat is empty too, and must reach the follower.
         if request.entries.is_empty() {
             return Ok(false);
         }

@@ -1,23 +1,25 @@
-//! Of two replicas that ask for pre-votes at the same time, one gives way.
+//! Pre-vote tie-break: if two replicas request pre-votes at the same time, one of them yields.
 //!
-//! Each would grant the other's and then vote for itself. Where every replica that is left is needed, as after
-//! the loss of a region, the term is then lost, and the farther they are apart the more often. A replica gives
-//! way once in a term, so a rival that cannot win holds up nobody for long. No promise rests on it.
+//! Otherwise each would grant the other's pre-vote and then vote for itself. If every remaining replica is
+//! needed for a majority, as after the loss of a region, the result is a split vote, and more often the
+//! farther apart they are. A replica yields once per term, so a rival that cannot win delays the election
+//! only briefly. Safety does not depend on this.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What a rival needs to become a candidate, beside the way.
+/// Time for a rival to become a candidate, excluding network delay.
 const CAMPAIGN: Duration = Duration::from_millis(20);
 
-/// To whom one replica gives way: in which term, and until when.
+/// The term in which this replica yields, and until when.
 #[derive(Debug, Default)]
 pub(crate) struct Rivals(Mutex<Option<(u64, Instant)>>);
 
 impl Rivals {
-    /// This replica has granted a pre-vote for `term` to one that goes before it, and that has `way` to go.
+    /// Records that this replica granted a pre-vote for `term` to a rival with higher priority. `way` is the
+    /// network delay to allow for.
     pub(crate) fn give_way(&self, term: u64, way: Duration) {
         let mut given = self.0.lock();
         if given.is_none_or(|(before, _)| before < term) {
@@ -25,7 +27,7 @@ impl Rivals {
         }
     }
 
-    /// Whether its own pre-votes for `term` are not to count now.
+    /// Whether this replica must currently ignore the pre-votes that it receives for `term`.
     pub(crate) fn gives_way(&self, term: u64) -> bool {
         let given = *self.0.lock();
         given.is_some_and(|(given, until)| given == term && Instant::now() < until)

@@ -1,9 +1,9 @@
-//! The async runtime that openraft runs on: tokio, with its randomness under the seam.
+//! The async runtime for openraft: tokio with a seedable RNG.
 //!
-//! In production randomness is the system's. In a simulation, which is single-threaded, a seed set
-//! for the thread decides election time-outs, and so the whole run can be replayed.
+//! Production uses system randomness. A simulation is single-threaded and sets a thread-local seed, which
+//! determines election timeouts and makes the run reproducible.
 //!
-//! Its durations are those of the settings, stretched by the pace of the group (see `pace`).
+//! Configured durations are scaled by the group's pace (see `pace`).
 
 use std::cell::Cell;
 use std::future::Future;
@@ -21,7 +21,7 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes everything that openraft draws on this thread follow from `seed`; `None` undoes it.
+/// Seeds all of openraft's RNGs on this thread. `None` restores system randomness.
 pub fn seed_thread(seed: Option<u64>) {
     SEED.with(|cell| cell.set(seed));
 }
@@ -29,7 +29,7 @@ pub fn seed_thread(seed: Option<u64>) {
 #[allow(clippy::disallowed_methods)] // this is the seam, for what openraft draws
 fn next_seed() -> u64 {
     SEED.with(|cell| match cell.get() {
-        // Weyl sequence: each generator gets a seed of its own.
+        // A Weyl sequence gives each generator a distinct seed.
         Some(seed) => {
             cell.set(Some(seed.wrapping_add(0x9e37_79b9_7f4a_7c15)));
             seed
@@ -38,7 +38,7 @@ fn next_seed() -> u64 {
     })
 }
 
-/// Tokio, with randomness that can be seeded.
+/// Tokio with a seedable RNG.
 #[derive(Debug)]
 pub struct QuorateRuntime(TokioRuntime);
 

@@ -1,7 +1,7 @@
-//! Snapshots of a range: an engine export on the way out, a spooled file on the way in.
+//! Range snapshots: an engine export on the sender, a spool file on the receiver.
 //!
-//! A snapshot is taken when a follower needs it, not kept: what makes log purges safe is the
-//! engine's own durable position.
+//! Snapshots are created on demand and not retained. Log compaction relies on the engine's durable position
+//! instead.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use quorate_storage::disk::{Disk, DiskFile, OpenMode};
 use quorate_storage::engine::{EngineError, Export, Position, RangeTable};
 
-/// Bytes of the length that stands before each spooled chunk.
+/// Size of the length prefix of each spooled chunk.
 const LENGTH_BYTES: u64 = 4;
-/// A chunk larger than this is no chunk of ours.
+/// Maximum size of a valid chunk.
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 
-/// What openraft passes around as a snapshot.
+/// The snapshot handle that openraft passes around.
 #[derive(Clone, Debug)]
 pub enum SnapshotData {
     /// To be sent: a consistent view of this node's engine.
     Outgoing(Arc<Outgoing>),
     /// Received, complete, not yet installed.
     Incoming(Arc<Spool>),
-    /// Of a range that has ended there is nothing to send: its heirs have their own.
+    /// The range was split or merged, so there is nothing to send. Its successors have their own snapshots.
     Ended,
 }
 
-/// Why a snapshot cannot be sent or taken in.
+/// An error in sending or receiving a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The engine failed.
@@ -39,21 +39,21 @@ pub enum SnapshotError {
     /// The range has ended.
     #[error("the range has ended: who is behind is filled by those that have its keys")]
     Ended,
-    /// A received snapshot cannot be sent on.
+    /// A received snapshot cannot be forwarded.
     #[error("this snapshot is on its way in")]
     NotOutgoing,
-    /// A chunk that is not the next one.
+    /// A chunk was requested out of order.
     #[error("chunk {asked} was asked for after chunk {given}")]
     OutOfOrder {
-        /// The number that was asked for.
+        /// The requested chunk number.
         asked: u64,
-        /// The next number that could be given.
+        /// The next available chunk number.
         given: u64,
     },
 }
 
 impl SnapshotData {
-    /// The export behind an outgoing snapshot.
+    /// Returns the export of an outgoing snapshot.
     pub(crate) fn export(&self) -> Result<Arc<Outgoing>, SnapshotError> {
         match self {
             SnapshotData::Outgoing(outgoing) => Ok(outgoing.clone()),
@@ -62,7 +62,7 @@ impl SnapshotData {
         }
     }
 
-    /// What a table has on disk, for sending it.
+    /// Exports a table's durable state for sending.
     pub(crate) fn of(table: &RangeTable, position: Position) -> Result<SnapshotData, EngineError> {
         match table.export() {
             Ok(export) => Ok(SnapshotData::Outgoing(Arc::new(Outgoing::new(
@@ -74,7 +74,7 @@ impl SnapshotData {
     }
 }
 
-/// An export with its place in the sequence of chunks; the last chunk can be asked for again.
+/// An export with a cursor over its chunks. The most recent chunk can be requested again.
 pub struct Outgoing {
     position: Position,
     id: String,
@@ -114,12 +114,12 @@ impl Outgoing {
         self.position
     }
 
-    /// Names the snapshot among those of its range.
+    /// Identifies the snapshot within its range.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// The chunk of that number, counted from 0; `None` after the last one.
+    /// Returns chunk `number`, counted from 0, or `None` after the last chunk.
     pub(crate) fn chunk(&self, number: u64) -> Result<Option<Bytes>, SnapshotError> {
         let mut state = self.state.lock();
         if number + 1 == state.next {
@@ -139,7 +139,7 @@ impl Outgoing {
 }
 
 impl Outgoing {
-    /// All chunks from the first on, for a state machine of the same process.
+    /// Iterates over all chunks, for a state machine in the same process.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = Result<Bytes, EngineError>> + '_ {
         let mut number = 0;
         std::iter::from_fn(move || {
@@ -176,7 +176,7 @@ impl Spool {
     /// Starts an empty spool file, replacing one of an earlier attempt.
     pub(crate) fn create(disk: Arc<dyn Disk>, path: PathBuf) -> Result<Spool, SnapshotError> {
         let file = disk.open(&path, OpenMode::OpenOrCreate)?;
-        // ext4 writes a file that was cut to nothing to the disk when it is closed, also one that is removed.
+        // ext4 flushes a file on close if it was truncated to zero, even if it has been deleted.
         if !file.is_empty()? {
             file.set_len(0)?;
         }
@@ -188,7 +188,7 @@ impl Spool {
         })
     }
 
-    /// Adds chunk `number` if it is the next one; answers which one is wanted next.
+    /// Appends chunk `number` if it is the next one. Returns the number of the next expected chunk.
     pub(crate) fn add(&self, number: u64, data: &[u8]) -> Result<u64, SnapshotError> {
         let mut state = self.state.lock();
         if number != state.chunks {
@@ -202,7 +202,7 @@ impl Spool {
         Ok(state.chunks)
     }
 
-    /// Chunks kept so far.
+    /// The number of chunks stored so far.
     pub(crate) fn chunk_count(&self) -> u64 {
         self.state.lock().chunks
     }
@@ -241,7 +241,7 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // A file that stays behind is replaced by the next transfer.
+        // If removal fails, the next transfer overwrites the file.
         let _ = self.disk.remove(&self.path);
     }
 }

@@ -1,8 +1,8 @@
-//! A snapshot for a replica in another region comes from a follower there, where one has the range: the
-//! leader asks it to, and sends its own only if that fails.
+//! Delegated snapshots: the leader asks a follower in the recipient's region to send the snapshot, and sends
+//! its own only if there is no such follower or the attempt fails.
 //!
-//! What a follower has applied is committed, so it is as good as the leader's if it reaches as far. It
-//! travels under the leader's vote. Not here: the chunks (`snapshot_transfer`).
+//! A follower applies only committed entries, so its snapshot is as good as the leader's if it covers the
+//! same index. It is sent with the leader's vote. See `snapshot_transfer` for chunking.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -22,13 +22,13 @@ use crate::consensus::network::{Factory, Network, Snapshot};
 use crate::consensus::types::{Consensus, Vote, log_id_term, vote_from_wire, vote_to_wire};
 use crate::group::Group;
 
-/// Between two questions how far a follower is with it.
+/// Interval at which the leader polls the delegate for progress.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// A follower that does not answer by then, or has not applied enough, is done without.
+/// Maximum time for the delegate to respond, or to apply up to the required index.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Network {
-    /// Has the replica get a snapshot that covers this one, by the shortest way.
+    /// Sends the target a snapshot that covers at least `snapshot`, from a nearby follower if possible.
     pub(super) async fn send_snapshot_from_nearby(
         &self,
         vote: Vote,
@@ -51,7 +51,8 @@ impl Network {
         self.send_snapshot(vote, snapshot).await
     }
 
-    /// The receiver's vote once it has `sender`'s snapshot; none: it will not get it.
+    /// Asks `sender` to send its snapshot. Returns the receiver's vote after installation, or `None` on
+    /// failure.
     async fn have_sent(&self, sender: u64, vote: Vote, index: u64) -> Option<wire::Vote> {
         let asked = wire::SendSnapshot {
             vote: Some(vote_to_wire(&vote)),
@@ -79,19 +80,19 @@ impl Network {
     }
 }
 
-/// The last snapshot that a follower was to send to each other member.
+/// The latest delegated snapshot transfer from this follower to each other member.
 #[derive(Default)]
 pub(crate) struct Errands(Mutex<BTreeMap<u64, Errand>>);
 
 struct Errand {
     attempt: u64,
     task: AbortHandle,
-    /// The receiver's vote; none: it has failed.
+    /// The receiver's vote, or `None` if the transfer failed.
     outcome: Arc<OnceLock<Option<Vote>>>,
 }
 
 impl Group {
-    /// Begins to send what the leader asks for, unless that was done, and says how far it is.
+    /// Starts the transfer that the leader requests, unless it has already started, and reports its status.
     pub(crate) fn send_snapshot_for(
         self: &Arc<Self>,
         asked: wire::SendSnapshot,
@@ -132,7 +133,7 @@ impl Group {
         let applied = self.applied_once(|at| at.index >= asked.index, Instant::now() + PATIENCE);
         applied.await.ok()?;
         let snapshot = self.raft.get_snapshot().await.ok()??;
-        // No replica may have entries of a later term than its vote's.
+        // A replica must never have entries from a term later than its vote's.
         let last = snapshot.meta.last_log_id?;
         if last.index < asked.index || log_id_term(&last) > vote.term {
             return None;

@@ -1,8 +1,8 @@
-//! A snapshot on its way to a follower, chunk by chunk, on both ends. What is lost is sent again
-//! within seconds, from where the receiver stands. Not here: what a snapshot is (see `snapshot`).
+//! Chunked InstallSnapshot, sender and receiver. Lost chunks are resent within seconds, starting at the
+//! receiver's position. See `snapshot` for the snapshot itself.
 //!
-//! Each attempt has a name of its own. It reads its export from the beginning, and no other can be
-//! continued with it: chunks may lie otherwise although the position is the same.
+//! Each attempt has a unique ID and reads its export from the start. One attempt cannot resume another: chunk
+//! boundaries may differ even at the same log position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,22 +27,22 @@ use crate::consensus::types::{
 use crate::group::Group;
 use crate::node::Inner;
 
-/// A chunk that has no answer by then is sent again.
+/// Time to wait for a response before resending a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause before a chunk is sent again that could not be sent, or whose connection broke.
+/// Delay before resending a chunk after a send failure or a broken connection.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
-/// Behind a chunk comes a rest of so many times what it took, up to a limit: disks and processors of both ends are
-/// the clients' for most of the time, and a transfer gets slower as they get busier.
+/// After each chunk the sender sleeps for this multiple of the chunk's duration, up to a limit. This leaves
+/// most disk and CPU time on both ends to clients, and slows the transfer as the nodes get busier.
 const REST: u32 = 3;
 const REST_MAX: Duration = Duration::from_millis(15);
-/// A receiver that was not heard for so long is given up: an export holds old pages of the engine.
+/// Abort if the receiver is silent for this long, because an export pins old engine pages.
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How often a receiver that installs is asked how far it is.
+/// Interval at which the sender polls a receiver that is installing.
 const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A receiver that installs for longer is given up.
+/// Maximum time for the receiver to install the snapshot.
 const INSTALL_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// What the receiver keeps of the last attempt of one sender for one range.
+/// The receiver's state for the latest attempt of one sender and range.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     attempt: String,
@@ -56,7 +56,7 @@ enum Stage {
     Installed(wire::SnapshotResponse),
 }
 
-/// What follows from a chunk.
+/// The result of receiving a chunk.
 enum Taken {
     Answer(wire::SnapshotResponse),
     Whole(Arc<Spool>),
@@ -78,8 +78,8 @@ fn unreachable(error: &dyn std::fmt::Display) -> StreamingError<Consensus> {
 }
 
 impl Network {
-    /// Sends chunk by chunk; the receiver says which chunk it wants next. Given up when the
-    /// receiver is silent for long: the next attempt begins anew, with an export of its own.
+    /// Sends the snapshot in chunks; each response names the next chunk to send. Fails if the receiver stays
+    /// silent. The next attempt then starts over with a new export.
     pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -110,7 +110,7 @@ impl Network {
                 sending.still_installs()?;
                 tokio::time::sleep(INSTALL_POLL_INTERVAL).await;
             } else {
-                // A range of one chunk is no burden.
+                // Do not throttle a single-chunk snapshot.
                 if number > 0 {
                     tokio::time::sleep(REST_MAX.min(began.elapsed() * REST)).await;
                 }
@@ -121,7 +121,7 @@ impl Network {
 }
 
 impl Sending<'_> {
-    /// Sends a chunk. `None`: no answer, and the receiver may get it again.
+    /// Sends a chunk. Returns `None` if there was no response and the chunk can be resent.
     async fn ask(
         &mut self,
         number: u64,
@@ -188,7 +188,7 @@ impl Sending<'_> {
 }
 
 impl Inner {
-    /// Keeps a chunk; the last one has the snapshot installed.
+    /// Stores a chunk. The last chunk starts the installation.
     pub(crate) fn take_snapshot(
         &self,
         from: NodeId,
@@ -225,10 +225,10 @@ impl Inner {
             Some(Stage::Collecting(spool)) => spool.clone(),
             Some(Stage::Installing) => return Ok(Taken::Answer(installing())),
             Some(Stage::Installed(answer)) => return Ok(Taken::Answer(*answer)),
-            // Late, of an attempt that is over, or of one whose beginning a restart has taken away.
+            // A late chunk of a finished attempt, or of one whose start was lost in a restart.
             None if chunk.number > 0 => return wants(0),
             None => {
-                // First the file of the attempt before, which has the same path.
+                // Drop the previous attempt's file first: it has the same path.
                 incoming.remove(&(range, from));
                 let name = format!("snapshot-{range}-{from}.part");
                 let path = self.options.dir.join(name);
@@ -251,7 +251,7 @@ impl Inner {
         Ok(Taken::Whole(spool))
     }
 
-    /// Answers when all is installed. Until then, whoever asks again hears that it goes on.
+    /// Installs the snapshot and then responds. Meanwhile, repeated requests get an `installing` response.
     fn start_install(
         &self,
         from: NodeId,
@@ -315,12 +315,12 @@ async fn install(
         meta,
         snapshot: SnapshotData::Incoming(spool),
     };
-    // openraft acknowledges a second copy of a snapshot while the first is still being installed, and
-    // can apply entries ahead of a snapshot that is queued behind another.
+    // openraft acknowledges a second copy of a snapshot while the first is still being installed, and can
+    // apply entries ahead of a snapshot that is queued after another.
     let _installing = group.installing.lock().await;
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
-    // A snapshot of what the log has already is answered at once, whether the log is on disk or not.
-    // Who sent it counts on all of it from then on, and could never help a replica that forgot some.
+    // openraft immediately acknowledges a snapshot that the log already covers, even if the log is not
+    // synced. The sender then relies on those entries, and could never repair a replica that lost them.
     if let Err(error) = synced(log).await {
         tracing::error!(range = %group.range, %error, "a snapshot is not acknowledged");
         return wire::SnapshotResponse::default();

@@ -12,16 +12,16 @@ use quorate_types::{Author, Revision};
 use crate::group::recent_events::{self, Event};
 use crate::machine::Store;
 
-/// Rows of one page of the walk that counts a range's bytes.
+/// Rows per page of the scan that counts a range's bytes.
 const COUNT_PAGE_ROWS: usize = 1_000;
-/// Rows of one page of a scan by the machine, and the bytes that end it.
+/// Row and byte limits per page of a state machine scan.
 const SCAN_PAGE_ROWS: usize = 1_000;
 const SCAN_PAGE_BYTES: usize = 4 << 20;
-/// A scan's first page is this many times smaller, and pages double: one that stops early reads little.
+/// A scan's first page is smaller by this factor and pages then double, so a short scan reads little.
 const SCAN_FIRST_PAGE_DIVISOR: usize = 512;
 
-/// Changes of a batch on their way into the table. Reads of the machine see them; other readers
-/// see whole entries only.
+/// A batch's changes before they are written to the table. The state machine reads its own writes; other
+/// readers see only the effects of complete entries.
 pub(super) struct Staged<'a> {
     table: &'a RangeTable,
     done: Vec<Change>,
@@ -34,7 +34,7 @@ pub(super) struct Staged<'a> {
     pub(super) term: u64,
     position: Option<Position>,
     pub(super) changed: bool,
-    /// What followers are told; none: nobody follows.
+    /// Events for subscribers, or `None` if there are none.
     pub(super) events: Option<Vec<Event>>,
 }
 
@@ -63,14 +63,14 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
-    /// Takes note of what the entry did, for those who follow the range.
+    /// Records the entry's changes as events for subscribers.
     fn tell(&mut self) -> Result<(), EngineError> {
         let Some(mut events) = self.events.take() else {
             return Ok(());
         };
         let changes = self.own.iter().map(event_of).collect::<Vec<_>>();
         let existed = |key: &Bytes| {
-            // As of before this entry: its own changes are not visible yet.
+            // Read the state before this entry: its own changes are not visible yet.
             self.publish();
             Ok::<_, EngineError>(self.table.get(key)?.is_some())
         };
@@ -79,7 +79,7 @@ impl<'a> Staged<'a> {
         Ok(())
     }
 
-    /// Makes all entries that are done visible.
+    /// Makes the changes of all completed entries visible.
     pub(super) fn publish(&mut self) {
         if let Some(position) = self.position.take() {
             self.table.apply(position, std::mem::take(&mut self.done));
@@ -153,8 +153,7 @@ impl Store for Staged<'_> {
         self.publish();
         let mut keys = Vec::new();
         let mut next = Some(start.clone());
-        // A page may be short for reasons of its own; the answer must not be, since all replicas
-        // have to see the same keys.
+        // The engine may return a short page. Keep reading, because all replicas must see the same keys.
         while let Some(start) = next.filter(|_| keys.len() < limit) {
             let page = self.page(start, end, limit - keys.len(), true)?;
             keys.extend(page.rows.into_iter().map(|(key, _)| key));
@@ -257,8 +256,8 @@ mod tests {
         Bytes::copy_from_slice(&number.to_be_bytes())
     }
 
-    /// The engine ends a page after so many keys that are gone; a step of a deletion by prefix
-    /// that took the page for the whole would remove other keys on other replicas.
+    /// The engine ends a page after a fixed number of deleted keys. If a step of a prefix deletion treated
+    /// that page as complete, replicas would delete different keys.
     #[test]
     fn a_step_sees_all_its_keys_behind_any_number_of_deleted_ones() {
         const GONE: u32 = 10_000;

@@ -1,5 +1,5 @@
-//! openraft's state machine of one range: the pure machine of [`crate::machine`] over the range's
-//! engine table. Entries are applied in batches to memory, and answered from there.
+//! openraft's state machine for one range: the pure [`crate::machine`] on top of the range's engine table.
+//! Entries are applied to memory in batches, and responses do not wait for a flush.
 
 use std::io;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
 use crate::machine::{Machine, Results, heir_meta};
 
-/// Entries applied to memory and answered together.
+/// Maximum entries per apply batch.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
-/// A batch also ends with the entry at which it has read and written this much, so that results and
-/// changes leave memory before more are produced.
+/// A batch also ends once it has read and written this many bytes, so that results and changes leave memory
+/// before more are produced.
 const APPLY_BATCH_BYTES_MAX: usize = 32 << 20;
-/// So many entries are applied twice after a start: [`Bug::ApplyTwice`].
+/// Number of entries that [`Bug::ApplyTwice`] applies twice after a restart.
 const FAULTY_ENTRIES: usize = 30;
-/// So far beyond what it knows a replica says to be complete: [`Bug::ClosedTooFar`].
+/// How far [`Bug::ClosedTooFar`] advances the closed timestamp beyond its true value.
 const FAULTY_PROMISE_MICROSECONDS: u64 = 500_000;
 /// Name of the membership record in the range's metadata.
 const META_MEMBERSHIP: &[u8] = b"M";
@@ -51,38 +51,39 @@ pub struct AppliedAt {
     pub term: u64,
     /// Index of the last applied entry.
     pub index: u64,
-    /// Its revision, or that of the last command before it.
+    /// Revision of the last applied command.
     pub revision: Revision,
-    /// Nothing is written any more at or below it.
+    /// The closed timestamp: no further write will have a revision at or below it.
     pub closed: Revision,
-    /// Transactions over several ranges may write here what they have decided elsewhere.
+    /// Whether a prepared cross-range transaction may still write here.
     pub may_write: bool,
-    /// Versions superseded at or below it are collected.
+    /// The MVCC garbage collection floor: versions superseded at or below it are collected.
     pub floor: Revision,
-    /// Of the last command that could change a key.
+    /// Revision of the last command that could have changed a key.
     pub last_change: Revision,
     /// No entry after this index has changed a key. Replicas may differ in how close the bound is.
     pub changed_index: u64,
-    /// Puts must have been held against unique indexes under it; 0: they need not.
+    /// The guard under which puts must have been checked against unique indexes, or 0 if no check is
+    /// required.
     pub guard: u64,
-    /// The log has ended the range: others have its keys.
+    /// Whether a split or merge has ended the range, so that its keys belong to successor ranges.
     pub has_ended: bool,
 }
 
-/// Told of keys that an entry changed, after they are visible. The meta range uses it.
+/// Called once changes to keys are visible. Used by the meta range.
 pub type ChangeHook = Arc<dyn Fn(&RangeTable) + Send + Sync>;
 
-/// Told that a range has ended, and that its heirs are on disk here.
+/// Called when a range has ended: after a split, once its successors are on disk locally.
 pub(crate) type EndHook = Box<dyn Fn() + Send + Sync>;
 
-/// The record that says who holds an heir. Whoever formed the range would have written it as entry 0.
+/// The membership record of a successor range, equivalent to a membership entry at index 0.
 pub(crate) fn members_record(members: Membership) -> (Bytes, Bytes) {
     let members = StoredMembership::new(Some(log_id(0, 0)), members);
     let record = membership_to_wire(&members).encode_to_vec().into();
     (Bytes::from_static(META_MEMBERSHIP), record)
 }
 
-/// What apply shares with the group: readable while entries are applied.
+/// State that the apply task shares with the group. It is readable while entries are applied.
 #[derive(Clone)]
 pub struct Shared {
     pub(crate) table: RangeTable,
@@ -99,7 +100,7 @@ pub struct RangeMachine {
     applied: Option<LogId>,
     /// Taken once the range has ended.
     on_end: Option<EndHook>,
-    /// None: it is no replica that serves.
+    /// `None` if the replica does not serve requests.
     pub(crate) lease_wait: Option<LeaseWait>,
     /// For planted bugs: the node's clock.
     clock: Option<Arc<NodeClock>>,
@@ -108,7 +109,7 @@ pub struct RangeMachine {
 }
 
 impl RangeMachine {
-    /// Restores the state machine from what the engine has of the range.
+    /// Restores the state machine from the range's table.
     pub fn open(table: RangeTable, hook: Option<ChangeHook>) -> Result<RangeMachine, io::Error> {
         let mut machine = RangeMachine {
             shared: Shared {
@@ -129,18 +130,18 @@ impl RangeMachine {
         Ok(machine)
     }
 
-    /// Counts what followers find in memory with the node's other ranges.
+    /// Makes the range's recent events count against the node-wide memory budget.
     pub(crate) fn share_room(&mut self, room: &recent_events::Room) {
         self.shared.feed.share(room);
     }
 
-    /// Whom to tell that the range has ended.
+    /// Sets the hook to call when the range has ended.
     pub(crate) fn tell_end(&mut self, hook: EndHook) {
         self.on_end = Some(hook);
     }
 
-    /// Where the log has ended the range, gives its keys to its heirs, on disk. Each replica that
-    /// comes to this entry makes the same of it, and does it again after a crash in between.
+    /// If the range has ended, durably transfers its keys to its successors. Every replica derives the same
+    /// result from the entry, and repeats the transfer if a crash interrupts it.
     pub(crate) async fn begin_heirs(&mut self) -> Result<(), io::Error> {
         let has_ended = self.shared.applied.borrow().has_ended;
         let (true, Some(applied)) = (has_ended && self.on_end.is_some(), self.applied) else {
@@ -153,7 +154,8 @@ impl RangeMachine {
             self.freeze();
             let flushed = table.flushed(position(&applied)).await;
             flushed.map_err(io::Error::other)?;
-            // The heir begins once the other range has ended here too: whoever is told sees to it.
+            // The merged range starts once the other range has also ended on this node. The hook handles
+            // that.
             table.wait_for_neighbour();
             if let Some(tell) = self.on_end.take() {
                 tell();
@@ -162,7 +164,7 @@ impl RangeMachine {
         }
         table.freeze_to_end(self.changed_meta());
         let stored = table.meta_scan(b"").map_err(io::Error::other)?;
-        // They are the range's own.
+        // Successors inherit the range's membership.
         let members = members_record(self.membership.membership().clone());
         let heirs = end.heirs.into_iter().map(|heir| {
             let mut meta = heir_meta(&stored, &heir)?;
@@ -182,12 +184,12 @@ impl RangeMachine {
         Ok(())
     }
 
-    /// For planted bugs alone: what is right here follows from the log, not from a clock.
+    /// Only for planted bugs: correct apply logic depends on the log, never on a clock.
     pub(crate) fn know_clock(&mut self, clock: &Arc<NodeClock>) {
         self.clock = Some(clock.clone());
     }
 
-    /// What a faulty replica makes of a command.
+    /// Applies planted bugs to a command.
     fn broken(&self, machine: &Machine, command: &mut Command) {
         if let (true, Some(command::Operation::Expire(expire)), Some(clock)) = (
             is_planted(Bug::ExpireByOwnClock),
@@ -209,7 +211,7 @@ impl RangeMachine {
         }
     }
 
-    /// What the group may look at.
+    /// Returns the state shared with the group.
     pub fn shared(&self) -> Shared {
         self.shared.clone()
     }
@@ -275,7 +277,7 @@ impl RangeMachine {
         self.shared.applied.send_replace(at);
     }
 
-    /// Applies a run of entries once no former leader serves reads without them.
+    /// Applies entries after any former leader's read lease has expired.
     async fn apply_in_time(
         &mut self,
         batch: &mut Vec<EntryResponder<Consensus>>,
@@ -291,7 +293,7 @@ impl RangeMachine {
         self.apply_all(batch).await
     }
 
-    /// Applies a run of entries in batches, and waits for the disk where memory is full.
+    /// Applies entries in batches, waiting for a flush whenever memory is full.
     pub(crate) async fn apply_all(
         &mut self,
         entries: &mut Vec<EntryResponder<Consensus>>,
@@ -306,7 +308,7 @@ impl RangeMachine {
         }
     }
 
-    /// Applies a run of entries, makes them visible, then answers who waits. Entries beyond
+    /// Applies entries, makes their changes visible, then responds to the proposers. Entries beyond
     /// [`APPLY_BATCH_BYTES_MAX`] stay in `batch`.
     pub(crate) fn apply_batch(
         &mut self,
@@ -376,14 +378,14 @@ impl RangeMachine {
         Ok(())
     }
 
-    /// Seals the table in memory with the metadata as of the same entry, for the flusher.
+    /// Freezes the memtable for flushing, together with the metadata as of the same entry.
     pub(crate) fn freeze(&mut self) {
         if self.applied.is_some() {
             self.shared.table.freeze(self.changed_meta());
         }
     }
 
-    /// The metadata that has changed since the last call, and the members.
+    /// The metadata that has changed since the last call, plus the membership.
     fn changed_meta(&self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = self.shared.machine.lock().take_meta();
         let membership = membership_to_wire(&self.membership).encode_to_vec();
@@ -391,8 +393,8 @@ impl RangeMachine {
         records
     }
 
-    /// Waits for the disk where memory is full: a follower that is slower than its leader, and a
-    /// start that replays its log, have nobody to refuse.
+    /// Waits for a flush if memory is full. A slow follower, or a node replaying its log at startup, cannot
+    /// apply backpressure by rejecting clients.
     async fn make_room(&mut self) -> Result<(), io::Error> {
         if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait()) {
             self.freeze();
@@ -501,11 +503,11 @@ impl RaftStateMachine<Consensus> for RangeMachine {
     }
 }
 
-/// Waits until the engine covers a position: all that a log purge needs to be safe.
+/// Builds a snapshot by waiting until the engine has flushed up to a position, which makes a log purge safe.
 pub struct Builder {
     table: RangeTable,
     meta: SnapshotMeta,
-    /// For a negative control: it does not wait.
+    /// For a planted bug: skip the wait.
     unflushed: bool,
 }
 

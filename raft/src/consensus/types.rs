@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 use crate::consensus::runtime::QuorateRuntime;
 use crate::machine::Applied;
 
-/// Quorate's choice of openraft types: ids are numbers, terms have one leader, and commands are
-/// bytes that only the state machine opens.
+/// Quorate's openraft type configuration: numeric IDs, one leader per term, and commands as opaque bytes that
+/// the state machine decodes.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct Consensus;
 
-// By hand, since the macro for it cannot set the responder.
+// Implemented without openraft's macro, which cannot set the responder.
 impl RaftTypeConfig for Consensus {
     type D = CommandBytes;
     type R = Reply;
@@ -47,26 +47,26 @@ impl RaftTypeConfig for Consensus {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// Hands a result to the task that waits for it, if it still does.
+/// Sends a result to the waiting task, if it is still waiting.
 pub struct Waiting<T>(pub(crate) tokio::sync::oneshot::Sender<T>);
 
 impl<T: OptionalSend + 'static> Responder<Consensus, T> for Waiting<T> {
     fn on_complete(self, result: T) {
-        // The waiter may have run out of time.
+        // The waiter may have timed out.
         let _ = self.0.send(result);
     }
 }
 
-/// What a proposal comes to.
+/// The result of a proposal.
 pub(crate) type Written = openraft::raft::ClientWriteResult<Consensus>;
 
-/// First byte of a log payload: what the rest is.
+/// The first byte of a log payload identifies its type.
 const PAYLOAD_BLANK: u8 = 0;
 const PAYLOAD_COMMAND: u8 = 1;
 const PAYLOAD_MEMBERSHIP: u8 = 2;
 
-/// An encoded command with its payload byte in front: encoded once by the proposer, then only
-/// shared, on its way to the log, to peers, and to apply.
+/// An encoded command, prefixed with its payload type. The proposer encodes it once; the log, replication and
+/// apply share the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandBytes(Bytes);
 
@@ -86,7 +86,7 @@ impl CommandBytes {
         self.0.len()
     }
 
-    /// Opens it. Keys and values are slices of these bytes.
+    /// Decodes the command. Keys and values are slices of this buffer.
     pub fn decode(&self) -> Result<wire::Command, prost::DecodeError> {
         wire::Command::decode(self.0.slice(1..))
     }
@@ -98,10 +98,11 @@ impl fmt::Display for CommandBytes {
     }
 }
 
-/// What apply answers. Blank and membership entries have no answer.
+/// The result of applying an entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reply {
-    /// Never travels: it is handed to the proposer in the same process.
+    /// Never serialized: it goes to the proposer in the same process. `None` for blank and membership
+    /// entries.
     #[serde(skip)]
     pub applied: Option<Box<Applied>>,
 }
@@ -231,7 +232,7 @@ fn plain_membership_from_wire(wire: &wire::Membership) -> Membership {
     Membership::new_with_defaults(configuration, learners.map(|(id, _)| id))
 }
 
-/// The bytes of an entry as the log and the wire carry them.
+/// Encodes an entry's payload for the log and the wire.
 pub(crate) fn payload_of(entry: &Entry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[PAYLOAD_BLANK]),
