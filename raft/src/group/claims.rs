@@ -1,9 +1,9 @@
-//! Terms of unique indexes that writes under way are to bring into a range, as its leader knows them.
+//! Claims on unique index terms by in-flight writes, tracked by a range's leader.
 //!
-//! A writer shows its claims here first, and then looks at the claims and the keys of all ranges. So of two
-//! writers of one term at least one sees the other. Claims are in the leader's memory alone: the log takes
-//! the write only in that leader's term and up to a revision, and a claim stays until then, or until its
-//! write is applied.
+//! A writer first registers its claims here, then checks the claims and keys of all ranges. Of two writers of
+//! the same index term, at least one therefore sees the other. Claims exist only in the leader's memory. The
+//! state machine accepts the write only in that leader's Raft term and up to a deadline revision, and a claim
+//! is kept until then or until its write is applied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,30 +17,30 @@ use tokio::time::Instant;
 use super::{Group, ReadError};
 use crate::machine::transactions::Attempt;
 
-/// How long a check may take, with the way of its write into the log, among near nodes.
+/// Maximum time for a uniqueness check and the write that follows it, on a low-latency network.
 const CLAIM_LASTS: Duration = Duration::from_secs(2);
 
-/// A key that is to have a term.
+/// A key's claim on an index term.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
-    /// The index's id.
+    /// The index's ID.
     pub index: u64,
-    /// Encoded.
+    /// The encoded index term.
     pub term: Bytes,
-    /// Encoded.
+    /// The encoded key.
     pub key: Bytes,
 }
 
-/// Those of a range.
+/// The claims on one range.
 #[derive(Default)]
 pub(crate) struct Claims(Mutex<Shown>);
 
 #[derive(Default)]
 struct Shown {
     next: u64,
-    /// With the number of its write, and that one's transaction.
+    /// Maps a claim and its write's sequence number to the write's transaction, if any.
     claims: BTreeMap<(Claim, u64), Option<Attempt>>,
-    /// Writes that the log may still take, though nobody waits for them: term, until, claims.
+    /// Writes that may still commit although their caller is gone: Raft term, deadline, claims.
     abandoned: BTreeMap<u64, (u64, Revision, Vec<Claim>)>,
 }
 
@@ -52,7 +52,7 @@ impl Shown {
     }
 }
 
-/// The claims of one write, for as long as it is there.
+/// A guard that holds the claims of one write.
 pub struct Claimed<'a> {
     group: &'a Group,
     number: u64,
@@ -63,7 +63,7 @@ pub struct Claimed<'a> {
 }
 
 impl Claimed<'_> {
-    /// For how long a check holds that was made under these claims.
+    /// The Raft term and deadline within which a check made under these claims is valid.
     pub fn check(&self) -> UniqueCheck {
         UniqueCheck {
             term: self.term,
@@ -72,7 +72,7 @@ impl Claimed<'_> {
         }
     }
 
-    /// Says whether the log may still take the write. While it may, the claims outlast this value.
+    /// Sets whether the write may still commit. If so, the claims outlive this guard.
     pub fn set_in_flight(&mut self, is_in_flight: bool) {
         self.is_in_flight = is_in_flight;
     }
@@ -91,17 +91,18 @@ impl Drop for Claimed<'_> {
     }
 }
 
-/// What other writes may be about to bring into a range.
+/// Index terms that other writes may be about to add to a range.
 #[derive(Debug)]
 pub struct Pending {
-    /// For each claim that was asked about: another key claims its term.
+    /// For each queried claim, whether another key claims the same index term.
     pub is_claimed: Vec<bool>,
-    /// What transactions have reserved here.
+    /// The puts of transactions that are prepared in this range.
     pub reserved: Vec<Write>,
 }
 
 impl Group {
-    /// Shows claims of a write, or of a transaction's attempt; none: this replica does not lead.
+    /// Registers the claims of a write or transaction attempt. Returns `None` if this replica is not the
+    /// leader.
     pub fn claim(&self, claims: Vec<Claim>, attempt: Option<Attempt>) -> Option<Claimed<'_>> {
         let term = self.leads_in()?;
         let closed = self.shared.machine.lock().closed();
@@ -122,11 +123,11 @@ impl Group {
         })
     }
 
-    /// What others than an attempt had claimed or reserved here before the call. What is not among it is in
-    /// the table when this returns, or never will be.
+    /// Returns the claims and reservations made before this call, except those of the attempt `but`. Any
+    /// other earlier write is in the table when this returns, or never will be.
     ///
     /// # Errors
-    /// As [`Group::read_barrier`]; only a leader can say.
+    /// As [`Group::read_barrier`]. Only the leader can serve this.
     pub async fn pending(
         &self,
         wanted: &[Claim],
@@ -143,7 +144,7 @@ impl Group {
             return Err(ReadError::Stopped);
         }
         self.drop_abandoned(term, deadline).await?;
-        // In the order in which a term is handed on: claim, reservation, row.
+        // Check in the order in which an index term moves: claim, reservation, row.
         let shown = self.claims.0.lock();
         let is_claimed = |one: &Claim| {
             let key = Bytes::new();
@@ -160,7 +161,8 @@ impl Group {
         })
     }
 
-    /// Forgets the claims of writes that the log can no longer take, in a term that was just confirmed.
+    /// Drops the claims of writes that can no longer commit. Leadership in `term` must just have been
+    /// confirmed.
     async fn drop_abandoned(&self, term: u64, deadline: Instant) -> Result<(), ReadError> {
         let now = Revision(self.clock.now().0);
         let due = {
@@ -168,7 +170,7 @@ impl Group {
             let untils = shown.abandoned.values().map(|(_, until, _)| *until);
             untils.filter(|until| *until < now).max()
         };
-        // Where nothing else is written, nothing else passes their time.
+        // On an idle range, nothing else advances the closed timestamp past their deadline.
         if let Some(due) = due.filter(|due| self.shared.machine.lock().closed() < *due) {
             self.propose_ceiling(due, deadline).await?;
         }

@@ -1,5 +1,5 @@
-//! Closing revisions: the log promises that nothing is written at or below one any more, so that any replica
-//! that has come so far can serve reads at it.
+//! Closed timestamps. Once a revision is closed, no write will commit at or below it, so any replica that has
+//! applied that far can serve reads at it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,14 +15,13 @@ use tokio::time::Instant;
 use crate::group::{Group, ProposeError, ReadError, leader_calls};
 
 impl Group {
-    /// How far the clock behind this range's revisions may be ahead of this node's. Add it to an age
-    /// that is computed from a revision. At least [`CLOCK_OFFSET_MAX`].
+    /// How far the clock that assigns this range's revisions may be ahead of this node's clock. Add it to any
+    /// age computed from a revision. At least [`CLOCK_OFFSET_MAX`].
     pub fn clock_uncertainty(&self) -> Duration {
         self.clock.uncertainty(self.leader())
     }
 
-    /// Makes reads at `revision` complete here: waits until it is closed, and has the leader close
-    /// it where nothing else does.
+    /// Waits until `revision` is closed on this replica, asking the leader to close it if necessary.
     pub async fn close_at(&self, revision: Revision, deadline: Instant) -> Result<(), ReadError> {
         if self.closed() >= revision {
             return Ok(());
@@ -44,7 +43,8 @@ impl Group {
         closed.await.map(|_| ())
     }
 
-    /// The same without waiting, and within `near` among near nodes; not while the last such is under way.
+    /// Closes `revision` in the background, unless such a task is already running. `near` is the timeout on a
+    /// low-latency network.
     pub fn close_in_background(self: &Arc<Self>, revision: Revision, near: Duration) {
         if self.is_closing.swap(true, Ordering::Relaxed) {
             return;
@@ -53,7 +53,7 @@ impl Group {
         tokio::spawn(async move {
             let deadline = Instant::now() + group.time_for(near);
             if group.close_at(revision, deadline).await.is_err() {
-                // Whoever needs it finds out why; until then nobody asks again.
+                // A read that needs the revision will get the error itself. Do not retry before the deadline.
                 tokio::time::sleep_until(deadline).await;
             }
             group.is_closing.store(false, Ordering::Relaxed);
@@ -69,8 +69,8 @@ impl Group {
         if self.closed() >= revision {
             return Ok(());
         }
-        // All later revisions of the range are above it, and whoever asks may have a wrong clock: its
-        // time has not come.
+        // Refuse to close a future revision: the caller's clock may be wrong, and all later revisions of the
+        // range would have to exceed it.
         if revision.0 > self.clock.now().saturating_add(CLOCK_OFFSET_MAX).0 {
             return Err(ReadError::TimedOut);
         }

@@ -1,5 +1,5 @@
-//! What a range's log has committed of its keys, for the eventual store beside it: one key's causal state and
-//! how much of it is on this disk.
+//! Access to a range's committed state for the eventual store: the causal state of keys, and how much of it
+//! is durable on this node.
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
@@ -8,22 +8,22 @@ use quorate_types::causal::{Dots, KeyState};
 
 use crate::group::Group;
 
-/// One key as the log has committed it.
+/// The committed state of one key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CommittedView {
-    /// Its live values, and all dots that the log knows of it.
+    /// The key's live values, and all dots committed for it.
     pub state: KeyState,
-    /// As of this entry, or a later one.
+    /// The state reflects at least this log index.
     pub index: u64,
 }
 
 impl Group {
-    /// What the log has committed of a key, as far as this replica has applied it.
+    /// Returns a key's committed state, as applied on this replica.
     ///
     /// # Errors
-    /// [`EngineError`] where what is stored cannot be read.
+    /// [`EngineError`] if the stored data cannot be read.
     pub fn committed(&self, key: &[u8]) -> Result<CommittedView, EngineError> {
-        // With the machine held nothing is applied: value and clock are of one moment.
+        // Holding the lock blocks apply, so the value and the clock are consistent.
         let machine = self.shared.machine.lock();
         let table = &self.shared.table;
         let state = machine.key_state(key, table.get(key)?)?;
@@ -31,10 +31,10 @@ impl Group {
         Ok(CommittedView { state, index })
     }
 
-    /// A key's version as of now, and all dots that the log knows of the key.
+    /// Returns a key's current version, and all dots committed for the key.
     ///
     /// # Errors
-    /// [`EngineError`] where what is stored cannot be read.
+    /// [`EngineError`] if the stored data cannot be read.
     pub fn version_and_seen(&self, key: &[u8]) -> Result<(Option<Version>, Dots), EngineError> {
         let machine = self.shared.machine.lock();
         let version = self.shared.table.get(key)?;
@@ -42,8 +42,8 @@ impl Group {
         Ok((version, seen))
     }
 
-    /// Which of these dots the log has not taken in yet, as far as this replica has applied it: of
-    /// one key, or else of any key of the range.
+    /// Returns those of `dots` that the log has not absorbed, as applied on this replica: for `key`, or for
+    /// the whole range if `key` is `None`.
     pub fn uncommitted(&self, key: Option<&[u8]>, dots: &Dots) -> Dots {
         if dots.is_empty() {
             return Dots::new();
@@ -57,11 +57,11 @@ impl Group {
         }
     }
 
-    /// A page of the keys that the log's state shows as of now, in the order of the scan; what it
-    /// knew of every key before that; and where to go on.
+    /// Returns a page of committed keys in scan order, the dots that the log had seen for every key before
+    /// the scan, and the key at which to resume.
     ///
     /// # Errors
-    /// [`EngineError`] where what is stored cannot be read.
+    /// [`EngineError`] if the stored data cannot be read.
     pub fn committed_keys(
         &self,
         request: &ScanRequest,
@@ -75,8 +75,8 @@ impl Group {
         Ok((keys.collect(), base, page.resume))
     }
 
-    /// All dots that the log has taken in, closed starts among them, and the last entry applied
-    /// here then.
+    /// Returns all dots that the log has absorbed, including retired incarnations, and the applied index at
+    /// that moment.
     pub fn taken_in(&self) -> (Dots, u64) {
         let machine = self.shared.machine.lock();
         let applied = self.shared.table.applied();
@@ -85,12 +85,12 @@ impl Group {
         (clock.dots().clone(), index)
     }
 
-    /// The revision of the last entry that is part of what this replica says to be committed.
+    /// The revision of the last command in this replica's committed state.
     pub fn last_committed(&self) -> Revision {
         self.shared.machine.lock().last_revision()
     }
 
-    /// The last entry that this replica has applied, and the last whose effects are on its disk.
+    /// The last applied index, and the last index whose effects are flushed to disk.
     pub fn applied_and_durable(&self) -> (u64, u64) {
         let table = &self.shared.table;
         let durable = table.durable().map_or(0, |position| position.index);
@@ -98,7 +98,7 @@ impl Group {
         (applied.max(durable), durable)
     }
 
-    /// Brings what is applied to the disk, soon.
+    /// Requests a flush of the applied state, without waiting for it to finish.
     pub async fn flush(&self) {
         let frozen = self
             .raft

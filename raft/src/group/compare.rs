@@ -1,10 +1,9 @@
-//! Comparing the replicas of each range, all the time and at a slow pace. At equal positions of the
-//! log their states are equal: a difference means that a replica has lost or spoilt something, and
-//! nothing else would tell.
+//! A continuous, slow consistency check of each range's replicas. Replicas at the same log position have the
+//! same state, so a difference reveals data loss or corruption that would otherwise go unnoticed.
 //!
-//! The leader reads a slice of its keys as of a revision, and has the others hash theirs as of the
-//! same one. What changes meanwhile does not matter: until history is collected, a revision's state
-//! stays readable. Where no history is kept, only a range at rest can be compared.
+//! The leader hashes a slice of its keys at a revision and asks the other voters to hash the same slice.
+//! Concurrent writes do not matter, because MVCC keeps the revision readable until it is garbage collected. A
+//! range that keeps no history can be compared only while it is idle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,27 +21,27 @@ use crate::group::Group;
 use crate::node::Inner;
 use crate::node::alarms::Subject;
 
-/// One slice of one range is compared so often.
+/// Interval between comparisons. Each covers one slice of one range.
 const TURN: Duration = Duration::from_secs(1);
-/// A range whose whole pass is done rests for so long.
+/// Delay between full passes over a range.
 const REST: Duration = Duration::from_secs(10);
-/// A slice ends with the page that makes it so large.
+/// A slice ends with the page that brings it to this size.
 const SLICE_BYTES_MAX: usize = 1 << 20;
-/// Pages of a slice at the most, however little is in them.
+/// Maximum pages per slice, however small they are.
 const SLICE_PAGES_MAX: usize = 64;
 const PAGE_ROWS: usize = 250;
 const PAGE_BYTES: usize = 128 << 10;
-/// A replica that is further behind than this is not compared now.
+/// Maximum time for a replica to catch up to the revision. If it takes longer, it is skipped.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How far a range's comparison is.
+/// Progress of one pass over a range.
 #[derive(Debug)]
 struct Pass {
     next: Bytes,
-    /// Not before then.
+    /// The earliest time for the next slice.
     due: Instant,
-    /// The slice from `next` on has differed once: it is looked at again before anybody is told.
+    /// The slice at `next` differed once. It is compared again before an alarm is raised.
     is_suspected: bool,
     has_found: bool,
 }
@@ -58,8 +57,8 @@ impl Pass {
     }
 }
 
-/// Hashes a range's rows from `start` on, before `end`, as of a revision. Answers also where the
-/// next slice begins, if this one has become too large before its end.
+/// Hashes the rows in `start..end` at a revision. If the slice reaches its size limit first, also returns the
+/// start of the next slice.
 async fn hash(
     table: &RangeTable,
     (start, end): (Bytes, Bytes),
@@ -89,14 +88,14 @@ async fn hash(
         rows += page.rows.len() as u64;
         pages += 1;
         next = page.resume;
-        // Others on this thread come in between.
+        // Let other tasks on this thread run.
         tokio::task::yield_now().await;
     }
     Ok((Bytes::copy_from_slice(&hash.finish(rows)), next))
 }
 
 impl Inner {
-    /// Compares the ranges that are led here, one slice after the other, for ever.
+    /// Endlessly compares the ranges that this node leads, one slice at a time.
     pub(crate) async fn compare_replicas(self: Arc<Self>) {
         let mut passes: BTreeMap<RangeId, Pass> = BTreeMap::new();
         let mut last = RangeId(0);
@@ -104,7 +103,7 @@ impl Inner {
             tokio::time::sleep(TURN).await;
             let led = self.all_groups().into_iter().filter(|g| g.is_leader());
             let led: BTreeMap<RangeId, Arc<Group>> = led.map(|g| (g.range, g)).collect();
-            // Whoever leads a range now finds for itself what is wrong with it.
+            // Drop the state of ranges that are no longer led here. Their new leaders run their own checks.
             passes.retain(|range, _| led.contains_key(range));
             self.alarms.retain(|subject| match subject {
                 Subject::Differs(range) => led.contains_key(&range),
@@ -120,13 +119,13 @@ impl Inner {
             }
             let is_due = |(_, pass): &(&RangeId, &mut Pass)| pass.due <= now;
             let mut due: Vec<_> = passes.iter_mut().filter(is_due).collect();
-            // In turns: the first one behind the last, or the first of all.
+            // Round robin: the first range after `last`, wrapping around.
             due.sort_by_key(|(range, _)| (**range <= last, **range));
             let Some((range, pass)) = due.into_iter().next() else {
                 continue;
             };
             last = *range;
-            // A restore still adds to past revisions.
+            // A restore in progress still writes to past revisions.
             let view = self.catalog.borrow().clone();
             let is_closed = view
                 .range(*range)
@@ -140,11 +139,11 @@ impl Inner {
     }
 
     async fn compare_slice(&self, group: &Group, pass: &mut Pass) {
-        // Above what is closed, a transaction over ranges may have written on one replica and not yet on another.
+        // Above the closed timestamp, a cross-range transaction may have been applied on only some replicas.
         let at = group.applied_revision().min(group.closed());
         let bounds = (pass.next.clone(), Bytes::new());
         let Ok((own, resume)) = hash(group.table(), bounds, at, SLICE_BYTES_MAX).await else {
-            // Without history, and written just now.
+            // The range keeps no history and was just written.
             return;
         };
         let slice = wire::Slice {
@@ -182,7 +181,7 @@ impl Inner {
         }
     }
 
-    /// `None`: it does not answer, is behind, or does not know the question.
+    /// Returns `None` if the node does not respond, is lagging, or does not support the request.
     async fn ask_hash(&self, node: NodeId, slice: wire::Slice) -> Option<(NodeId, Bytes)> {
         let request = wire::StatusRequest {
             slice: Some(slice),
@@ -193,7 +192,7 @@ impl Inner {
         (!hash.is_empty()).then_some((node, hash))
     }
 
-    /// The hash of a slice here; empty: it cannot be told now.
+    /// Hashes a slice on this replica. Returns an empty hash if that is not possible now.
     pub(crate) async fn serve_hash(&self, slice: &wire::Slice) -> Bytes {
         let Some(group) = self.group(RangeId(slice.range)) else {
             return Bytes::new();
@@ -213,7 +212,7 @@ impl Inner {
     }
 }
 
-/// Who differs from whom, and who is alone against a majority.
+/// Describes which replicas differ, and names the minority if a majority agrees.
 fn describe(range: RangeId, hashes: Vec<(NodeId, Bytes)>) -> String {
     let count = hashes.len();
     let mut states: BTreeMap<Bytes, Vec<NodeId>> = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! What a follower asks of its leader. It waits only for as long as that one leads: a leader that is cut off
-//! says nothing, and the next one could answer.
+//! RPCs from a follower to its leader. The follower stops waiting when the leader changes: a partitioned
+//! leader never responds, but its successor can.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use quorate_types::{NodeId, RangeId};
 
 use crate::group::{RangeRaft, ReadError};
 
-/// The leader's consent to a question, within `patience`.
+/// Sends a request to the leader and waits up to `patience` for a successful response.
 ///
 /// # Errors
 ///
-/// [`ReadError::NotLeader`], with whom to ask next: it has refused, has not answered, or has been replaced.
+/// [`ReadError::NotLeader`], with a hint for the retry, if the leader rejected the request, did not respond,
+/// or was replaced.
 pub(super) async fn ask(
     (raft, calls, range): (&RangeRaft, &Calls, RangeId),
     leader: NodeId,
@@ -37,7 +38,7 @@ pub(super) async fn ask(
     Err(ReadError::NotLeader { hint })
 }
 
-/// Waits until this replica follows `leader` no more. Whom it follows then, if anybody.
+/// Waits until this replica no longer follows `leader`, and returns the new leader, if known.
 async fn successor(raft: &RangeRaft, leader: NodeId) -> Option<NodeId> {
     let mut metrics = raft.server_metrics();
     loop {

@@ -1,4 +1,4 @@
-//! Keep-alives of leases on their way into the log: those that wait go with one entry.
+//! Batches lease keep-alives, so that all waiting ones share a log entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 
-/// Keep-alives wait for others: nobody needs their answers at once.
+/// Time to collect keep-alives into a batch. They are not latency-sensitive.
 const GATHER: Duration = Duration::from_millis(10);
-/// An entry that is not committed by then is given up.
+/// Timeout for committing a batch.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Answer = Result<Vec<u64>, ProposeError>;
@@ -38,7 +38,7 @@ pub(crate) struct Renewals {
 }
 
 impl Renewals {
-    /// Takes what goes with the next entry; none: nobody waits, and the run is over.
+    /// Takes the keep-alives for the next entry. If there are none, marks the batching task as stopped.
     fn take(&self) -> Vec<Waiting> {
         let mut state = self.state.lock();
         let mut ids = 0;
@@ -47,7 +47,7 @@ impl Renewals {
             ids <= KEEP_ALIVES_MAX
         };
         let count = state.waiting.iter().take_while(|one| fits(one)).count();
-        // One that is too large for any entry would wait for ever.
+        // Always take at least one, or an oversized request would wait forever.
         let count = count.max(1).min(state.waiting.len());
         let taken = state.waiting.drain(..count).collect::<Vec<_>>();
         state.running = !taken.is_empty();
@@ -56,12 +56,12 @@ impl Renewals {
 }
 
 impl Group {
-    /// Gives leases their whole time again. Answers for each how long it lives from now on,
-    /// microseconds; 0: there is no such lease.
+    /// Renews leases to their full TTL. Returns the TTL of each in microseconds, or 0 if the lease does not
+    /// exist.
     ///
     /// # Errors
     ///
-    /// As [`Group::propose`]. A keep-alive that may have been committed can be sent again.
+    /// As [`Group::propose`]. A keep-alive with an unknown outcome is safe to retry.
     pub async fn keep_alive(
         self: &Arc<Self>,
         ids: Vec<LeaseId>,
@@ -122,7 +122,7 @@ fn answer_all(taken: Vec<Waiting>, committed: Answer) {
             Err(error) => Err(error.clone()),
         };
         at += count;
-        // Who ran out of time does not wait any more.
+        // The caller may have timed out.
         let _ = one.answer.send(answer);
     }
 }

@@ -1,9 +1,9 @@
-//! When leases end: measured by the leader of their range, with a clock that never jumps, and
-//! proposed; the log decides. Plain code: time is a parameter, the span since any fixed moment.
+//! Lease expiry. The range's leader times leases on a monotonic clock and proposes their expiry, which takes
+//! effect through the log. This is pure code: time is a parameter, measured from any fixed instant.
 //!
-//! A new leader begins with what its forerunner has left of each lease by the last checkpoint, or
-//! with all of it: a change of leaders makes a lease longer, never shorter. Whatever is renewed is
-//! measured from when this replica has applied the renewal, which is after its client sent it.
+//! A new leader starts each lease from the remaining time at its last checkpoint, or from the full TTL, so a
+//! leader change can extend a lease but never shorten it. A renewed lease is timed from when this replica
+//! applied the renewal, which is after the client sent it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,37 +14,37 @@ use quorate_types::{LeaseId, Revision};
 
 use crate::machine::leases::{LeaseName, Leases};
 
-/// Leases that one entry ends at the most.
+/// Maximum leases expired per entry.
 const EXPIRE_LEASES_MAX: usize = 1_000;
-/// Keys that one entry removes with leases, before the last one's.
+/// Maximum keys deleted per expiry entry, unless a single lease has more.
 const EXPIRE_KEYS_MAX: usize = 10_000;
-/// Leases that one entry checkpoints at the most.
+/// Maximum leases checkpointed per entry.
 const CHECKPOINT_LEASES_MAX: usize = 2_000;
-/// After that an expiry that was proposed, and not committed, is proposed again.
+/// Delay before an uncommitted expiry is proposed again.
 const EXPIRE_AGAIN: Duration = Duration::from_secs(1);
-/// The longest time between two checkpoints, and the shortest.
+/// Maximum and minimum intervals between checkpoints.
 const CHECKPOINT_STEP_MAX: Duration = Duration::from_secs(300);
 const CHECKPOINT_STEP_MIN: Duration = Duration::from_secs(1);
-/// So many leases more than there are may be measured before those that are gone are forgotten.
+/// Timers of deleted leases are dropped once timers outnumber leases by more than this.
 const FORGOTTEN_MAX: usize = 1_024;
 
-/// One lease under measurement.
+/// The timer of one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Running {
     renewed: Revision,
     ends: Duration,
-    /// When it is looked at next.
+    /// When to check the lease next.
     at: Duration,
 }
 
-/// What is to be proposed now.
+/// The commands to propose now.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Due {
     pub(crate) expire: Vec<LeaseExpire>,
     pub(crate) checkpoint: Vec<LeaseCheckpoint>,
 }
 
-/// The leases of one range, as the leader of one term measures them.
+/// The lease timers of one range's leader, for one term.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseTimer {
     term: Option<u64>,
@@ -54,14 +54,14 @@ pub(crate) struct LeaseTimer {
 }
 
 impl LeaseTimer {
-    /// This replica does not lead.
+    /// Clears the timers when this replica is not the leader.
     pub(crate) fn rest(&mut self) {
         if self.term.is_some() {
             *self = LeaseTimer::default();
         }
     }
 
-    /// What is left of a lease; `None`: it is not measured here.
+    /// A lease's remaining time, or `None` if it has no timer here.
     pub(crate) fn remaining(
         &self,
         id: LeaseId,
@@ -72,7 +72,7 @@ impl LeaseTimer {
         Some(running.ends.saturating_sub(now))
     }
 
-    /// As the leader of `term`: takes note of renewals, and says what is due.
+    /// Records renewals and returns the commands that are due. Called on the leader of `term`.
     pub(crate) fn look(&mut self, now: Duration, term: u64, leases: &Leases) -> Due {
         let is_new = self.term != Some(term);
         if is_new {
@@ -140,7 +140,7 @@ impl LeaseTimer {
     }
 }
 
-/// A lease that is renewed at a third of its time is never checkpointed.
+/// A lease that is renewed every third of its TTL is never checkpointed.
 fn first_checkpoint(ttl: Duration) -> Duration {
     (ttl / 2).min(CHECKPOINT_STEP_MAX)
 }
@@ -149,7 +149,7 @@ fn checkpoint_step(ttl: Duration) -> Duration {
     (ttl / 10).clamp(CHECKPOINT_STEP_MIN, CHECKPOINT_STEP_MAX)
 }
 
-/// What is due, cut into entries.
+/// Groups due expiries and checkpoints into entries.
 #[derive(Default)]
 struct Batches {
     due: Due,
@@ -253,7 +253,7 @@ mod tests {
             self.timer.look(self.now, self.term, self.machine.leases())
         }
 
-        /// The leader looks after a while, and all that it proposes is committed.
+        /// Advances time, runs the timer and commits everything that it proposes.
         fn pass(&mut self, time: Duration) {
             self.machine.validate().unwrap();
             self.now += time;
@@ -328,7 +328,7 @@ mod tests {
             range.apply(Operation::LeaseExpire(expire));
         }
         assert_eq!(range.keys(), [b"a"]);
-        // The renewal's whole time, from when this leader sees it.
+        // The full TTL runs from when this leader sees the renewal.
         range.pass(Duration::ZERO);
         range.pass(9 * SECOND);
         assert_eq!(range.keys(), [b"a"]);

@@ -1,8 +1,8 @@
-//! How much one replica is asked, and for which keys: a rate of requests, and a sample of their keys.
-//! What follows from it, a cut or a hot key's name, is decided elsewhere.
+//! Load tracking for one replica: the request rate and a sample of requested keys. Load-based splits and hot
+//! key reports are decided elsewhere.
 //!
-//! Counting a request costs one atomic addition. One of 16 also leaves its key, unless somebody looks at
-//! the sample just then.
+//! Counting a request costs one atomic addition. One request in 16 also records its key, unless the sample is
+//! locked at that moment.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,56 +18,57 @@ use tokio::time::Instant;
 
 use super::Group;
 
-/// One request of 2 to the power of this leaves its key.
+/// One request in `2^SAMPLED_BITS` is sampled.
 const SAMPLED_BITS: u32 = 4;
 const SAMPLE_KEYS: usize = 128;
-/// An older sample says nothing of now.
+/// Samples older than this are stale.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(30);
-/// What was asked so long ago counts for a third of what is asked now, seconds.
+/// Time constant of the rate's exponential moving average, in seconds.
 const RATE_SECONDS: f64 = 5.0;
-/// In a range with fewer requests a second no key is called hot.
+/// Minimum requests per second for a range to report a hot key.
 const HOT_REQUESTS_MIN: f64 = 200.0;
-/// Percent of a sample that one key has at least if it is hot.
+/// Minimum share of the sample for a key to be hot, in percent.
 const HOT_PERCENT: usize = 40;
-/// Percent of the load that the smaller half has at least: else a cut would help little.
+/// Minimum share of the load on the smaller side of a split, in percent. Below it, a split helps little.
 const HALF_PERCENT_MIN: usize = 25;
 
-/// What a replica has been asked.
+/// The request load of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     requests: AtomicU64,
     rate: Mutex<Rate>,
-    /// Keys and when they were asked for, oldest first.
+    /// Sampled keys with their request times, oldest first.
     sample: Mutex<VecDeque<(Bytes, Instant)>>,
 }
 
 #[derive(Debug, Default)]
 struct Rate {
     a_second: f64,
-    /// When it was worked out, and how many requests there had been.
+    /// Time and request count at the last update.
     looked: Option<(Instant, u64)>,
-    /// Since when it has been above the limit.
+    /// When the rate rose above the limit.
     busy: Option<Instant>,
 }
 
-/// A key that gets much of what its range is asked.
+/// A key that receives a large share of its range's requests.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HotKey {
-    /// As it is stored.
+    /// The encoded key.
     pub(crate) key: Bytes,
-    /// Of the range's requests, 0 to 1.
+    /// Share of the range's requests, from 0 to 1.
     pub(crate) share: f64,
 }
 
 impl Load {
-    /// Counts a request that no single key stands for.
+    /// Counts a request without sampling a key.
     fn count(&self) -> u64 {
         self.requests.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Counts a request for a key, which is made only where it is kept.
+    /// Counts a request for a key. `key` is called only if the request is sampled.
     fn count_key(&self, key: impl FnOnce() -> Bytes) {
-        // Clients that go round a few keys must not always leave the same one.
+        // Hash the counter, so that clients cycling through a few keys do not always get the same one
+        // sampled.
         let turn = self.count().wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let turn = (turn ^ (turn >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
         if turn >> (u64::BITS - SAMPLED_BITS) != 0 {
@@ -82,7 +83,7 @@ impl Load {
         sample.push_back((key(), Instant::now()));
     }
 
-    /// Works out the rate anew; `max`: the requests a second above which the range is busy.
+    /// Updates the rate. The range is busy above `max` requests per second.
     pub(crate) fn look(&self, max: u64) {
         let (now, requests) = (Instant::now(), self.requests.load(Ordering::Relaxed));
         let mut rate = self.rate.lock();
@@ -102,23 +103,23 @@ impl Load {
         let mut sample = self.sample.lock();
         let is_old = |(_, at): &(Bytes, Instant)| now.duration_since(*at) > SAMPLE_AGE_MAX;
         if sample.back().is_some_and(is_old) {
-            // Nobody asks any more: its memory goes.
+            // The range is idle: free the sample.
             *sample = VecDeque::new();
         }
     }
 
-    /// Requests a second, as of the last look.
+    /// Requests per second, as of the last update.
     pub(crate) fn rate(&self) -> f64 {
         self.rate.lock().a_second
     }
 
-    /// For how long there have been more than the limit.
+    /// How long the rate has been above the limit.
     pub(crate) fn busy_for(&self) -> Duration {
         let busy = self.rate.lock().busy;
         busy.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Forgets the sample, and since when the range is busy.
+    /// Clears the sample and the busy timer.
     pub(crate) fn begin_anew(&self) {
         self.sample.lock().clear();
         self.rate.lock().busy = None;
@@ -133,7 +134,7 @@ impl Load {
             .then(|| sample.iter().map(|(key, _)| key.clone()).collect())
     }
 
-    /// The key that gets much of a busy range's requests; none: there is no such key, or not enough is known.
+    /// Returns the hot key of a busy range, or `None` if there is none or the sample is insufficient.
     pub(crate) fn hot_key(&self) -> Option<HotKey> {
         if self.rate() < HOT_REQUESTS_MIN {
             return None;
@@ -141,8 +142,8 @@ impl Load {
         hottest(self.sampled()?)
     }
 
-    /// The first key of the right one of two halves with about the same load. None: not enough is known,
-    /// one key has most of the load, or the load moves on from key to key and would do so after a cut.
+    /// Returns a split key that divides the load about evenly. Returns `None` if the sample is insufficient,
+    /// one key is hot, or access is sequential so that a split would not help.
     pub(crate) fn middle(&self) -> Option<Bytes> {
         let keys = self.sampled()?;
         if hottest(keys.clone()).is_some() {
@@ -151,8 +152,8 @@ impl Load {
         middle(keys)
     }
 
-    /// Counts what a command asks for. What the log takes in from the eventual store was counted where it
-    /// was written.
+    /// Counts the requests in a command. Writes absorbed from the eventual store were already counted where
+    /// they were written.
     pub(crate) fn count_command(&self, operation: Option<&Operation>) {
         let count = |write: &Write| self.count_key(|| own(&write.key));
         match operation {
@@ -176,12 +177,12 @@ impl Load {
                 self.count();
             }
             Some(Operation::Etcd(command)) => self.count_etcd(command),
-            // Leases, and what nodes ask of themselves.
+            // Lease operations and internal commands are not counted.
             _ => {}
         }
     }
 
-    /// By the keys that it changes, or else by those that it looks at.
+    /// Counts the keys of the `then` operations, or the compared keys if there are no such operations.
     fn count_transaction(&self, part: &Transaction) {
         if part.then.is_empty() {
             let compared = part.compare.iter();
@@ -217,7 +218,7 @@ impl Load {
     }
 }
 
-/// Without the message that it came in.
+/// Copies a key, so that it does not pin the request's buffer.
 fn own(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(key)
 }
@@ -233,8 +234,8 @@ fn hottest(mut keys: Vec<Bytes>) -> Option<HotKey> {
     })
 }
 
-/// Where both the older and the newer part of a sample are halved best: of keys that begin with the time,
-/// all the newer ones lie behind the older ones, and no cut shares out what comes next.
+/// Finds the key that best halves both the older and the newer half of the sample. With time-prefixed keys,
+/// all newer keys sort after the older ones, and no split would divide future load.
 fn middle(mut keys: Vec<Bytes>) -> Option<Bytes> {
     let candidates = keys.clone();
     let half = keys.len() / 2;
@@ -254,8 +255,8 @@ fn middle(mut keys: Vec<Bytes>) -> Option<Bytes> {
 }
 
 impl Group {
-    /// Takes note of a request that this replica has served, and that is no command of its log; none: it
-    /// was for many keys. `key` is as it is stored.
+    /// Counts a request that this replica served without going through the log. `key` is the encoded key, or
+    /// `None` for a multi-key request.
     pub fn count_request(&self, key: Option<&[u8]>) {
         match key {
             Some(key) => self.load.count_key(|| own(key)),
@@ -270,7 +271,7 @@ impl Group {
 mod tests {
     use super::*;
 
-    /// A second of requests, looked at when it is over.
+    /// Simulates one second of requests, then updates the rate.
     async fn ask(load: &Load, requests: u64, key: impl Fn(u64) -> String) {
         for turn in 0..requests {
             load.count_key(|| key(turn).into());
@@ -307,7 +308,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn load_that_is_spread_is_halved() {
-        // Also where clients go round as many keys as there are requests to one of the sample.
+        // Includes clients that cycle through as many keys as the sampling period.
         for keys in [16, 100, 1_000] {
             let load = asked(3_000, |turn| format!("{:03}", turn % keys)).await;
             assert_eq!(load.hot_key(), None);

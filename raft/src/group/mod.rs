@@ -1,4 +1,4 @@
-//! One replica of one range, as the gateway sees it: propose, read, and how far it is.
+//! One replica of one range, as the gateway uses it: proposals, reads and apply progress.
 
 pub(crate) mod claims;
 mod closing;
@@ -70,39 +70,39 @@ use crate::node::spread_leaders::Writers;
 
 pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 
-/// Pause before a leader that has its quorum's ear, and yet refused twice, is asked again.
+/// Delay before retrying a proposal that the leader rejected twice although a quorum confirmed it.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// How often it is looked whether a leader that hands over has done so.
+/// Interval for polling whether a leadership transfer has finished.
 const MOVE_POLL: Duration = Duration::from_millis(10);
-/// Enough for a refusal, too little for a majority: [`Bug::AcknowledgeBeforeMajority`].
+/// For [`Bug::AcknowledgeBeforeMajority`]: long enough to get a rejection, too short to reach a majority.
 const FAULTY_PATIENCE: Duration = Duration::from_micros(50);
 
 const ENDED: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::Ended);
 const RESERVED: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::Reserved);
 
-/// A command that was committed, and what it did.
+/// A committed command and its result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposed {
-    /// What apply answered.
+    /// The result of applying the command.
     pub applied: Applied,
     /// Index of its entry.
     pub index: u64,
     /// The followers that had it on disk when it was applied here.
     pub followers: Vec<NodeId>,
-    /// From proposing to the answer.
+    /// Time from proposal to result.
     pub consensus: Duration,
 }
 
 /// Why a command was not committed, or is not known to be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This replica does not lead. No effect.
+    /// This replica is not the leader. No effect.
     #[error("this replica does not lead range")]
     NotLeader {
-        /// Who is thought to.
+        /// The presumed leader.
         hint: Option<NodeId>,
     },
-    /// It was handed to the log; whether it is committed is not known.
+    /// The command was proposed, and may or may not be committed.
     #[error("the outcome is not known")]
     Unknown,
     /// The leader cannot reach a majority. No effect.
@@ -111,40 +111,40 @@ pub enum ProposeError {
     /// The replica has stopped. No effect.
     #[error("the replica has stopped")]
     Stopped,
-    /// No message between nodes would hold its entry. No effect.
+    /// The entry is too large for a message between nodes. No effect.
     #[error(
         "it takes {bytes} bytes in the range's log, and an entry has at most {ENTRY_MAX_BYTES}; send less at a time"
     )]
     TooLarge {
-        /// Size of the entry.
+        /// Size of the entry, in bytes.
         bytes: usize,
     },
     /// Flushes do not keep up with writers, and memory is full. No effect.
     #[error("writes wait in memory for the disk, up to the limit of {limit_bytes} bytes")]
     Overloaded {
-        /// What may wait.
+        /// The limit on unflushed data, in bytes.
         limit_bytes: usize,
-        /// When to come again.
+        /// How long to wait before retrying.
         retry_after: Duration,
     },
-    /// A transaction over several ranges has reserved one of its keys, and is not over yet. No effect.
+    /// An unfinished cross-range transaction has reserved one of the command's keys. No effect.
     #[error("a transaction has reserved one of its keys, and its outcome is not known here yet")]
     Reserved,
 }
 
-/// Why a read point cannot be had. Reads have no effect.
+/// Why a read could not be confirmed. Reads have no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// This replica does not lead, and whoever does could not be asked.
+    /// This replica is not the leader and could not reach the leader.
     #[error("no leader of the range can be reached from this replica")]
     NotLeader {
-        /// Who is thought to lead.
+        /// The presumed leader.
         hint: Option<NodeId>,
     },
     /// The leader cannot reach a majority.
     #[error("no majority of the range answers")]
     NoMajority,
-    /// It took too long.
+    /// The deadline passed.
     #[error("timed out while confirming the read")]
     TimedOut,
     /// The replica has stopped.
@@ -155,9 +155,9 @@ pub enum ReadError {
 /// State that is at least as new as everything acknowledged before the read began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPoint {
-    /// Of the last command applied here.
+    /// Revision of the last command applied on this replica.
     pub revision: Revision,
-    /// Applied here at least up to it.
+    /// This replica has applied at least up to this index.
     pub index: u64,
 }
 
@@ -165,21 +165,21 @@ pub struct ReadPoint {
 pub struct Group {
     pub(crate) range: RangeId,
     pub(crate) node: NodeId,
-    /// This replica's number among the group's members.
+    /// This replica's Raft member ID.
     pub(crate) id: u64,
-    /// To whom the voters are being changed from here.
+    /// The target voters of a membership change that this replica is driving.
     pub(crate) new_voters: Mutex<Option<BTreeSet<u64>>>,
-    /// Members that get the log though they do not vote: they still hand over what they know.
+    /// Non-voting members that must keep receiving the log, such as those that still have data to hand off.
     pub(crate) kept_learners: Mutex<BTreeSet<u64>>,
-    /// How far a move of this range is, while this replica leads.
+    /// Progress of a replica move, while this replica is the leader.
     pub(crate) moving: MoveState,
-    /// How far its end is, while this replica leads.
+    /// Progress of a split, while this replica is the leader.
     pub(crate) splitting: SplitState,
     pub(crate) merging: MergeState,
     pub(crate) calm: Calm,
-    /// How large it was when that was looked at last.
+    /// The range's last measured size.
     pub(crate) measured: Measured,
-    /// How much this replica is asked, and for what.
+    /// Request rate and key sample.
     pub(crate) load: Load,
     pub(crate) raft: RangeRaft,
     pub(crate) shared: Shared,
@@ -191,11 +191,11 @@ pub struct Group {
     pub(crate) lease: OwnLease,
     /// Pauses of writes for scans of several ranges.
     pub(crate) gate: WriteGate,
-    /// A revision is being closed that no read waits for.
+    /// Whether a background task is closing a revision.
     pub(crate) is_closing: AtomicBool,
-    /// From where it is asked as the leader.
+    /// Where the leader's requests come from.
     pub(crate) writers: Writers,
-    /// Snapshots that it sends in its leader's place.
+    /// Snapshots that this replica sends on the leader's behalf.
     pub(crate) errands: Errands,
     pub(crate) acknowledged: Arc<Acknowledged>,
     pub(crate) leadership: Leadership,
@@ -203,23 +203,23 @@ pub struct Group {
     pub(crate) installing: tokio::sync::Mutex<()>,
     /// The term of the latest vote, including one that is still being synced.
     pub(crate) voted: Arc<AtomicU64>,
-    /// How much longer than its settings say everything takes here.
+    /// Scales the configured Raft timings to the network.
     pub(crate) pace: Arc<Pace>,
-    /// Ticks are off: nothing has happened for a while, and all replicas are equally far.
+    /// Whether the group is quiesced: ticks are off because it is idle and all replicas are caught up.
     pub(crate) quiet: AtomicBool,
-    /// The term in which they went off last. Held while they are switched.
+    /// The term in which the group last quiesced. Locked while ticks are switched on or off.
     pub(crate) quiet_term: Mutex<u64>,
-    /// When leases end, while this replica leads.
+    /// Lease expiry timers, while this replica is the leader.
     pub(crate) lease_timer: Mutex<LeaseTimer>,
     pub(crate) renewals: Renewals,
-    /// Writes that wait for what transactions have reserved.
+    /// Writes waiting for keys that transactions have reserved.
     pub(crate) queue: Queue,
-    /// Terms of unique indexes that writes under way are to bring.
+    /// Unique index terms claimed by in-flight writes.
     pub(crate) claims: Claims,
     pub(crate) backlog: Arc<Backlog>,
-    /// From when on the lease timer counts.
+    /// The lease timer's time origin.
     pub(crate) opened: Instant,
-    /// Counts uses; the node's upkeep compares it with what it saw last.
+    /// Activity counter. Node maintenance compares it with its previous value to detect idleness.
     pub(crate) uses: AtomicU64,
 }
 
@@ -232,21 +232,21 @@ impl std::fmt::Debug for Group {
 }
 
 impl Group {
-    /// The range.
+    /// The ID of this replica's range.
     pub fn range_id(&self) -> RangeId {
         self.range
     }
 
-    /// Checks what must always hold of what the log has come to here.
+    /// Checks the state machine's invariants.
     ///
     /// # Errors
-    /// The rule that is broken, in words.
+    /// A description of the violated invariant.
     #[doc(hidden)]
     pub fn validate(&self) -> Result<(), String> {
         self.shared.machine.lock().validate()
     }
 
-    /// The term in which this replica believes to lead, if it does.
+    /// The term in which this replica believes it is the leader, if any.
     pub fn leads_in(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -254,14 +254,14 @@ impl Group {
         leads.then_some(metrics.current_term)
     }
 
-    /// Whether this replica believes to lead. It may be wrong: reads and writes find out.
+    /// Whether this replica believes it is the leader. This may be stale; reads and writes verify it.
     pub fn is_leader(&self) -> bool {
         self.leader_id() == Some(self.id)
     }
 
-    /// Who is thought to lead.
+    /// The presumed leader.
     pub fn leader(&self) -> Option<NodeId> {
-        // This node's own replica of a disk that it has lost leads no more.
+        // A leader ID for this node's lost disk refers to a replica that no longer exists.
         let leader = self
             .leader_id()
             .filter(|id| *id == self.id || node_of(*id) != self.node);
@@ -276,13 +276,13 @@ impl Group {
         metrics.current_leader.filter(|_| is_current)
     }
 
-    /// The member of the group that a node has now.
+    /// The member ID of a node's current replica in this group.
     pub(crate) fn member_of(&self, node: NodeId) -> u64 {
         let mut voters = self.raft.voter_ids().filter(|id| node_of(*id) == node);
         voters.next().unwrap_or(node.0)
     }
 
-    /// The replica's keys.
+    /// The table with the replica's keys.
     pub fn table(&self) -> &RangeTable {
         &self.shared.table
     }
@@ -292,7 +292,7 @@ impl Group {
         *self.shared.applied.borrow()
     }
 
-    /// Whether the log has ended the range, as far as is applied here: others have its keys.
+    /// Whether this replica has applied a split or merge that moved the range's keys to its successors.
     pub fn has_ended(&self) -> bool {
         self.applied().has_ended
     }
@@ -302,37 +302,36 @@ impl Group {
         self.applied().revision
     }
 
-    /// Nothing is written any more at or below it: reads here at it are complete.
+    /// The closed timestamp: no further write commits at or below it, so reads at it are complete.
     pub fn closed(&self) -> Revision {
         self.applied().closed
     }
 
-    /// Tells when the replica applies more.
+    /// Subscribes to changes of the applied position.
     pub fn watch_applied(&self) -> watch::Receiver<AppliedAt> {
         self.shared.applied.subscribe()
     }
 
-    /// Follows what the log decides: from now on events are kept for a while in memory.
+    /// Subscribes to committed changes. From now on, recent events are kept in memory.
     pub fn subscribe(&self) -> Subscriber {
         if let Some(subscriber) = self.shared.feed.subscribe_kept() {
             return subscriber;
         }
-        // Under the lock, so that no batch is half told.
+        // Subscribe under the lock, so that the subscriber never sees part of a batch.
         let machine = self.shared.machine.lock();
         self.shared
             .feed
             .subscribe(machine.closed(), machine.complete())
     }
 
-    /// Whether somebody follows, or did until lately.
+    /// Whether the range has subscribers, or had some recently.
     pub(crate) fn is_followed(&self) -> bool {
         self.shared.feed.is_on()
     }
 
-    /// Puts a command into the range's log and waits until it is applied here.
+    /// Proposes a command and waits until it is applied on this replica, which must be the leader.
     ///
-    /// The command's `proposed` is filled in. Only a leader can do it. What a transaction has reserved
-    /// is waited for.
+    /// Sets the command's `proposed` field. Waits for keys that a transaction has reserved.
     pub fn propose(
         &self,
         command: Command,
@@ -341,7 +340,7 @@ impl Group {
         self.propose_or_wait(command, true, deadline)
     }
 
-    /// The same, but that it is refused where a key is reserved.
+    /// Like `propose`, but fails instead of waiting if a key is reserved.
     pub fn propose_at_once(
         &self,
         command: Command,
@@ -360,7 +359,7 @@ impl Group {
         self.wake();
         self.load.count_command(command.operation.as_ref());
         command.proposed = self.clock.tick().0;
-        // Here, so that whoever waits holds the bytes alone.
+        // Encode before creating the future, so that it holds only the encoded bytes.
         let bytes = CommandBytes::encode(&command);
         let is_held = self.range != RangeId::META && is_held(command.operation.as_ref());
         let is_queued = self.queue.is_before(command.operation.as_ref());
@@ -375,7 +374,8 @@ impl Group {
         self.decide(bytes, way, started, deadline)
     }
 
-    /// What all proposals pass: nothing is committed that cannot be replicated, or has no room.
+    /// The common path of all proposals. Rejects entries that are too large to replicate and applies
+    /// backpressure.
     async fn decide(
         &self,
         bytes: CommandBytes,
@@ -413,7 +413,7 @@ impl Group {
                     refusals += 1;
                 }
                 Err(Refused::Final(error)) => return Err(error),
-                // Behind the range's end nothing has an effect.
+                // Commands after the range's end have no effect.
                 Ok((applied, _)) if applied.outcome == ENDED => return Err(ProposeError::Stopped),
                 Ok((applied, _)) if applied.outcome == RESERVED => {
                     turn = Some(self.queued(&bytes, way, turn.take(), deadline).await?);
@@ -430,7 +430,7 @@ impl Group {
         }
     }
 
-    /// Waits until nobody has reserved, or waits for, the keys of a command.
+    /// Waits until the command's keys are neither reserved nor awaited by an earlier command.
     async fn queued<'a>(
         &'a self,
         bytes: &CommandBytes,
@@ -451,7 +451,7 @@ impl Group {
         bytes: CommandBytes,
         deadline: Instant,
     ) -> Result<(Applied, Option<LogId>), Refused> {
-        // Over oceans many are under way without any load.
+        // On high-latency links, many proposals are in flight even under light load.
         let sent = self.proposals.send(bytes, !self.pace.is_far()).await;
         let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
@@ -479,7 +479,7 @@ impl Group {
         }
     }
 
-    /// Until when an answer is waited for: the deadline, but in a negative control.
+    /// When to stop waiting for a result: at the deadline, unless a planted bug shortens it.
     fn patience(&self, deadline: Instant) -> Instant {
         if is_planted(Bug::AcknowledgeBeforeMajority) {
             return deadline.min(Instant::now() + FAULTY_PATIENCE);
@@ -487,8 +487,8 @@ impl Group {
         deadline
     }
 
-    /// A leader that was quiet, or cut off, refuses writes until a majority has answered again.
-    /// One round is enough, so only a leader that was refused before, after such a round, pauses.
+    /// A leader that was quiesced or partitioned rejects writes until a majority has responded again. One
+    /// confirmation round is normally enough, so this sleeps only after a repeated rejection.
     async fn renew(&self, refusals: u32, deadline: Instant) -> Result<(), ProposeError> {
         match tokio::time::timeout_at(deadline, self.rounds.join()).await {
             Ok(Ok(_)) if refusals == 0 => {}
@@ -504,15 +504,15 @@ impl Group {
         Ok(())
     }
 
-    /// A point at which this replica may serve linearizable reads: everything acknowledged before
-    /// the call is applied here when it returns. Calls that wait share a confirmation round, but
-    /// only one that starts after they came (ReadIndex; Ongaro's dissertation, 6.4).
+    /// Waits until this replica can serve a linearizable read: on return, it has applied every write
+    /// acknowledged before the call. Concurrent calls share a confirmation round, but only one that starts
+    /// after they arrived (ReadIndex; Ongaro's dissertation, 6.4).
     pub async fn read_barrier(&self, deadline: Instant) -> Result<ReadPoint, ReadError> {
         let at = self.confirmed(deadline).await?;
         self.settled(None, at, deadline).await
     }
 
-    /// The same for reads of one key.
+    /// The read barrier for a single key.
     ///
     /// # Errors
     /// As [`Group::read_barrier`].
@@ -525,7 +525,7 @@ impl Group {
         self.settled(Some(key), at, deadline).await
     }
 
-    /// Everything that the log had committed before the call is applied here.
+    /// Waits until this replica has applied every entry committed before the call.
     async fn confirmed(&self, deadline: Instant) -> Result<AppliedAt, ReadError> {
         self.wake();
         let barrier = match tokio::time::timeout_at(deadline, self.rounds.join()).await {
@@ -551,7 +551,7 @@ impl Group {
             .await
     }
 
-    /// Waits until something is so of what is applied here.
+    /// Waits until the applied position satisfies `is_so`.
     pub(crate) async fn applied_once(
         &self,
         is_so: impl FnMut(&AppliedAt) -> bool,
@@ -565,29 +565,29 @@ impl Group {
         }
     }
 
-    /// A lease that this range keeps, as far as is applied here, and what the leader has left of
-    /// it.
+    /// Returns a lease owned by this range, as applied on this replica, and its remaining time.
     pub fn lease(&self, id: LeaseId) -> Option<(Lease, Duration)> {
         let lease = *self.shared.machine.lock().leases().get(id)?;
         let now = self.opened.elapsed();
         let measured = self.lease_timer.lock().remaining(id, lease.renewed, now);
-        // The timer looks a moment after the entry was applied.
+        // The timer starts shortly after the entry is applied.
         let left = measured.unwrap_or(Duration::from_micros(lease.remaining));
         Some((lease, left))
     }
 
-    /// The keys of this range that are attached to a lease, as far as is applied here.
+    /// The keys of this range that are attached to a lease, as applied on this replica.
     pub fn lease_keys(&self, name: LeaseName) -> Vec<Bytes> {
         let machine = self.shared.machine.lock();
         machine.leases().keys_of(name).cloned().collect()
     }
 
-    /// Up to `limit` leases that this range keeps or has keys of, by id, from `from` on.
+    /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
     pub fn leases_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseName> {
         self.shared.machine.lock().leases().all_from(from, limit)
     }
 
-    /// Looks at the counter of an etcd keyspace. What is visible in the table is counted by then.
+    /// Calls `look` with the revision counter of an etcd keyspace. The counter covers every write that is
+    /// visible in the table.
     pub fn etcd<T>(&self, look: impl FnOnce(&Revisions) -> T) -> T {
         match self.shared.machine.lock().etcd() {
             Some(revisions) => look(revisions),
@@ -595,20 +595,19 @@ impl Group {
         }
     }
 
-    /// All leases that this range keeps, as far as is applied here.
+    /// All leases that this range owns, as applied on this replica.
     pub fn lease_ids(&self) -> Vec<LeaseId> {
         self.shared.machine.lock().leases().ids().collect()
     }
 
-    /// Up to `limit` leases that other ranges keep and that keys of this one are attached to, from
-    /// the first behind `after` on.
+    /// Up to `limit` leases after `after` that other ranges own and that keys of this range are attached to.
     pub fn foreign_leases(&self, after: Option<LeaseName>, limit: usize) -> Vec<LeaseName> {
         self.shared.machine.lock().leases().foreign(after, limit)
     }
 
-    /// What the lease timer has to propose now.
+    /// The lease commands to propose now.
     pub(crate) fn leases_due(&self) -> Due {
-        // First what is cheap: most ranges keep no leases.
+        // Fast path: most ranges own no leases.
         if self.shared.machine.lock().leases().is_empty() || !self.is_leader() {
             self.lease_timer.lock().rest();
             return Due::default();
@@ -619,28 +618,28 @@ impl Group {
         self.lease_timer.lock().look(now, term, machine.leases())
     }
 
-    /// How long something may take that goes to the leader, and from it to a majority, where `near`
-    /// is enough among near nodes.
+    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach the leader and for
+    /// the leader to reach a majority.
     pub fn time_for(&self, near: Duration) -> Duration {
         near + 2 * self.pace.patience()
     }
 
-    /// Whether the replica's ticks are off, since nobody uses the range.
+    /// Whether the replica is quiesced: its ticks are off because the range is idle.
     pub fn is_quiet(&self) -> bool {
         self.quiet.load(Ordering::Relaxed)
     }
 
-    /// Has another voter lead, and waits until this replica does not any more.
+    /// Transfers leadership to another voter, and waits until this replica is no longer the leader.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::Unknown`]: it leads still.
+    /// [`ProposeError::Unknown`] if it is still the leader at the deadline.
     pub async fn move_leader(&self, to: NodeId, deadline: Instant) -> Result<(), ProposeError> {
         self.wake();
         self.hand_to(self.member_of(to), deadline).await
     }
 
-    /// As [`Group::move_leader`], to a member of the group.
+    /// As [`Group::move_leader`], but takes a member ID.
     pub(crate) async fn hand_to(&self, member: u64, deadline: Instant) -> Result<(), ProposeError> {
         // openraft would stop serving for the rest of the term, and never campaign.
         if member == self.id {
@@ -660,8 +659,8 @@ impl Group {
         Ok(())
     }
 
-    /// Marks the group as used. Ticks that had stopped start again, but for a follower's: its
-    /// leader is woken by what the follower asks of it, and wakes the follower.
+    /// Marks the group as active and restarts its ticks, except on a follower: the follower's request wakes
+    /// the leader, which then wakes the follower.
     pub(crate) fn wake(&self) {
         self.uses.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
@@ -670,7 +669,7 @@ impl Group {
         }
     }
 
-    /// The leader, or a candidate, has spoken: the group is not quiet any more.
+    /// Unquiesces the group after a message from a leader or candidate.
     pub(crate) fn wake_by_leader(&self) {
         if self.is_quiet() {
             self.start_ticks();
@@ -693,20 +692,20 @@ impl Group {
     }
 }
 
-/// What a command has to pass on its way into the log.
+/// The conditions that a command waits for before it is proposed.
 #[derive(Clone, Copy)]
 struct Way {
-    /// It waits where memory is full.
+    /// Wait while memory is full.
     is_held: bool,
-    /// Others wait for one of its keys.
+    /// Earlier commands are waiting for one of its keys.
     is_queued: bool,
-    /// It waits while a scan pauses writes.
+    /// Wait while a scan pauses writes.
     is_gated: bool,
-    /// It waits for reserved keys, or else is refused.
+    /// Wait for reserved keys instead of failing.
     waits: bool,
 }
 
-/// Why one submission did not go through.
+/// Why one submission failed.
 enum Refused {
     LeaseExpired,
     Final(ProposeError),

@@ -1,15 +1,14 @@
-//! The pace of a group: openraft takes its times once, when it starts; what they mean here follows
-//! the round trips that are measured to the group's voters, so that the same settings serve nodes in
-//! one rack and on two continents.
+//! Adaptive Raft timing. openraft reads its timeouts once, at startup. This module scales them by the
+//! measured round-trip times (RTT) to the group's voters, so that the same settings work within a rack and
+//! across continents.
 //!
-//! Consensus runs on a clock whose durations stretch: a heartbeat's interval is never shorter than a
-//! round trip to the nearest majority, and leases, elections and pauses grow by the same factor.
-//! Answers to calls are waited for as long as the farthest voter needs on top of that.
+//! The heartbeat interval is stretched to at least the RTT to the nearest majority. Leases, election timeouts
+//! and sleeps grow by the same factor. RPC timeouts additionally allow for the RTT to the farthest voter.
 //!
-//! No promise rests on it. Replicas may go at different paces: reads are confirmed by a majority that
-//! answers after they came, and a vote is counted by its term, not by its time.
+//! Safety does not depend on this, and replicas may use different factors: a read is confirmed by a majority
+//! that responds after the read arrived, and votes are counted by term, not by time.
 //!
-//! Not here: taking the measurements (`dispatch`), and when a group's pace is set (`maintenance`).
+//! `dispatch` takes the measurements, and `maintenance` updates each group's pace.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -18,46 +17,45 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// From this round trip on, a majority is far.
+/// A majority counts as far at or above this RTT.
 const FAR: Duration = Duration::from_millis(15);
-/// Durations stretch by this much at the most: no network is worse, only a broken measurement.
+/// Maximum stretch factor. Anything higher indicates a bad measurement.
 const STRETCH_MAX: f64 = 50.0;
-/// Answers are waited for this many round trips longer than openraft would: one for the answer, one
-/// for a segment that TCP sends again.
+/// RTTs added to openraft's RPC timeouts: one for the response, one for a TCP retransmission.
 const PATIENCE_ROUND_TRIPS: u32 = 2;
-/// The same before anything is measured: the first election may be among far nodes.
+/// The added timeout before any RTT is measured: the first election may be among distant nodes.
 const UNMEASURED_PATIENCE_MICROSECONDS: u64 = 500_000;
-/// A leader that nobody uses is slower by this: its followers wait for eleven heartbeats, and the last
-/// answer to one is never older than the lease, without which no write is taken.
+/// Stretch factor for an idle leader. Its followers wait for eleven heartbeats, and the last acknowledgement
+/// stays within the leader lease, without which the leader rejects writes.
 const IDLE_STRETCH: f64 = 4.0;
-/// Each so many groups that are awake on a node make all of them slower by one, up to [`IDLE_STRETCH`].
+/// The stretch factor is at least the node's active groups divided by this, up to [`IDLE_STRETCH`].
 const GROUPS_A_STRETCH: f64 = 25.0;
-/// Round trips to one peer that are remembered: those of the last few seconds.
+/// RTT samples kept per peer, covering the last few seconds.
 const SAMPLES_MAX: usize = 31;
-/// Beats that come closer together than this were held up on their way, and tell nothing of it.
+/// Node heartbeats that arrive closer together than this were queued in transit, and are not sampled.
 const SAMPLE_GAP_MIN: Duration = Duration::from_millis(20);
-/// A pause grows by this at the most. Its end is fixed when it begins, and a slow pace may last a
-/// moment only: a leader would leave a follower without entries for most of a minute.
+/// Maximum time added to a sleep. A sleep's end is fixed when it starts, so a brief spike in the factor could
+/// otherwise leave a follower without entries for most of a minute.
 const PAUSE_ADDED_MAX: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    /// Of the group that a task of openraft works for.
+    /// The pace of the group that the current openraft task belongs to.
     static PACE: Arc<Pace>;
-    /// Its factor, the same throughout one poll: openraft takes a duration from two moments and adds it
-    /// to a third, and by two factors a tick would be off by a part of the whole uptime.
+    /// The stretch factor, constant during one poll. openraft subtracts two instants and adds the result to a
+    /// third. With two different factors, a tick would be off by a fraction of the uptime.
     static STRETCH: f64;
 }
 
-/// How much longer than its settings say everything takes in one group, on one node.
+/// The scaling of configured timings for one group on one node.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    /// Bits of the factor.
+    /// The stretch factor, as `f64` bits.
     stretch: AtomicU64,
-    /// Microseconds to the nearest majority and back.
+    /// RTT to the nearest majority, in microseconds.
     majority: AtomicU64,
-    /// Microseconds that are added to what an answer may take.
+    /// Time added to RPC timeouts, in microseconds.
     patience: AtomicU64,
-    /// Nobody uses the group: its leader speaks up more rarely.
+    /// The group is idle, so its leader sends heartbeats less often.
     is_idle: AtomicBool,
     /// See [`Pace::set_crowd`].
     crowd: AtomicUsize,
@@ -76,8 +74,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Follows the round trips to the voters: to the nearest of them that make a majority with this
-    /// node, and to the farthest. `heartbeat` is the interval that is set.
+    /// Updates the pace from the RTTs to the nearest majority (including this node) and to the farthest
+    /// voter. `heartbeat` is the configured heartbeat interval.
     pub(crate) fn follow(&self, majority: Duration, farthest: Duration, heartbeat: Duration) {
         let stretch = majority.as_secs_f64() / heartbeat.as_secs_f64().max(0.001);
         let stretch = stretch.clamp(1.0, STRETCH_MAX);
@@ -90,31 +88,32 @@ impl Pace {
         store(&self.patience, farthest * PATIENCE_ROUND_TRIPS);
     }
 
-    /// The round trip to the nearest voters that make a majority with this node.
+    /// The RTT to the nearest voters that form a majority with this node.
     pub(crate) fn majority(&self) -> Duration {
         Duration::from_micros(self.majority.load(Ordering::Relaxed))
     }
 
-    /// Whether that majority is so far away that nothing should wait for what was sent to it before.
+    /// Whether the majority is so far away that requests should not wait for earlier ones to complete.
     pub(crate) fn is_far(&self) -> bool {
         self.majority() >= FAR
     }
 
-    /// Slows a leader down that nobody uses. Its followers stay as they are: they wait for longer
-    /// than [`IDLE_STRETCH`] heartbeats before they ask for votes.
+    /// Slows down an idle leader. Followers are unaffected: their election timeout is longer than
+    /// [`IDLE_STRETCH`] heartbeats.
     pub(crate) fn set_idle(&self, is_idle: bool) {
         if self.is_idle.load(Ordering::Relaxed) != is_idle {
             self.is_idle.store(is_idle, Ordering::Relaxed);
         }
     }
 
-    /// Slows ticks and heartbeats down where so many groups are awake that these would keep the node busy. For
-    /// as long as beats say that the leader's process lives: with 0, elections come as soon as ever.
+    /// Slows ticks and heartbeats when the node has so many active groups that they would keep it busy. This
+    /// applies while node heartbeats show that the leader's process is alive. Passing 0 restores the normal
+    /// election timeout.
     pub(crate) fn set_crowd(&self, groups: usize) {
         self.crowd.store(groups, Ordering::Relaxed);
     }
 
-    /// The factor of openraft's own times.
+    /// The factor applied to openraft's own timers.
     fn stretch_in_crowd(&self) -> f64 {
         let crowd = self.crowd.load(Ordering::Relaxed) as f64 / GROUPS_A_STRETCH;
         self.stretch().max(crowd.min(IDLE_STRETCH))
@@ -129,18 +128,18 @@ impl Pace {
         }
     }
 
-    /// How long a duration of the settings is here.
+    /// Scales a configured duration.
     pub(crate) fn stretched(&self, duration: Duration) -> Duration {
         times(duration, self.stretch())
     }
 
-    /// What the way to the farthest voter adds to the time of one answer.
+    /// The time added to an RPC timeout for the farthest voter.
     pub(crate) fn patience(&self) -> Duration {
         Duration::from_micros(self.patience.load(Ordering::Relaxed))
     }
 }
 
-/// Has a future, and all that openraft spawns in it, go at a pace.
+/// Runs a future, and all tasks that openraft spawns from it, at the given pace.
 pub(crate) fn at_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Output = F::Output> {
     let mut future = Box::pin(future);
     let polled = std::future::poll_fn(move |task| {
@@ -151,7 +150,7 @@ pub(crate) fn at_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Outp
 }
 
 fn times(duration: Duration, stretch: f64) -> Duration {
-    // Far beyond all settings there is nothing to be exact about, and much to overflow.
+    // Leave huge durations unscaled to avoid overflow.
     if stretch > 1.0 && duration < Duration::from_secs(1 << 32) {
         duration.mul_f64(stretch)
     } else {
@@ -163,28 +162,28 @@ fn stretch_of_task() -> f64 {
     STRETCH.try_with(|stretch| *stretch).unwrap_or(1.0)
 }
 
-/// The pace of the present task, for one that it spawns.
+/// The current task's pace, for a spawned task to inherit.
 pub(crate) fn of_task() -> Arc<Pace> {
     PACE.try_with(Arc::clone).unwrap_or_default()
 }
 
-/// How long a duration of openraft's is in the present task.
+/// Scales an openraft duration for the current task.
 fn stretched(duration: Duration) -> Duration {
     times(duration, stretch_of_task())
 }
 
-/// How long a pause of openraft's is in the present task.
+/// Scales an openraft sleep for the current task.
 pub(crate) fn pause(duration: Duration) -> Duration {
     stretched(duration).min(duration.saturating_add(PAUSE_ADDED_MAX))
 }
 
-/// How long an answer is waited for in the present task, where openraft would wait for `duration`.
+/// Scales and extends an openraft RPC timeout for the current task.
 pub(crate) fn patient(duration: Duration) -> Duration {
     PACE.try_with(|pace| pace.stretched(duration) + pace.patience())
         .unwrap_or(duration)
 }
 
-/// A moment as openraft counts: what it adds to one is stretched by the pace of its task.
+/// openraft's instant type. Durations added to it are scaled by the current task's pace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PacedInstant(pub(crate) tokio::time::Instant);
 
@@ -236,17 +235,17 @@ impl Sub for PacedInstant {
     }
 }
 
-/// The last round trips to one peer.
+/// Recent RTT samples for one peer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoundTrips {
     samples: VecDeque<Duration>,
-    /// Which beat of this node the last one was taken of, and when.
+    /// The local heartbeat that the last sample echoed, and when it was taken.
     last: Option<(u64, tokio::time::Instant)>,
 }
 
 impl RoundTrips {
-    /// Takes in that of the beat `echo`. What has queued up behind a partition arrives all at once, or
-    /// answers one beat many times, and counts as one.
+    /// Records the RTT of heartbeat `echo`. Messages queued during a partition arrive in a burst, or echo the
+    /// same heartbeat many times, and count as one sample.
     pub(crate) fn take(&mut self, round_trip: Duration, echo: u64) {
         if self
             .last
@@ -261,7 +260,7 @@ impl RoundTrips {
         self.samples.push_back(round_trip);
     }
 
-    /// The middle one: a pause of either process, and a segment that was lost, count for little.
+    /// The median, which is insensitive to process pauses and packet loss.
     pub(crate) fn usual(&self) -> Option<Duration> {
         let mut sorted: Vec<_> = self.samples.iter().copied().collect();
         sorted.sort_unstable();
@@ -269,11 +268,11 @@ impl RoundTrips {
     }
 }
 
-/// Of round trips to the other voters: the one by which a majority has answered, this node included.
+/// Given the RTTs to the other voters, returns the time to hear from a majority, including this node.
 pub(crate) fn nearest_majority(mut others: Vec<Duration>) -> Duration {
     others.sort_unstable();
     let voters = others.len() + 1;
-    // A majority needs so many of the others.
+    // The number of other voters needed for a majority.
     let needed = voters / 2;
     let last = needed.checked_sub(1).and_then(|at| others.get(at));
     last.copied().unwrap_or_default()

@@ -1,8 +1,9 @@
-//! Proposals on their way into a leader's log: at once while few are under way, else in batches.
+//! Proposal batching on the leader. Proposals go to the log immediately while few are in flight, and in
+//! batches otherwise.
 //!
-//! Under load, what comes while a batch is being committed goes with the next one. Followers would get
-//! it no sooner (`append_batching`), and the leader syncs its log once for a batch instead of once for
-//! every few entries. No promise rests on it: a proposal that waits here is one that is slow to arrive.
+//! Under load, proposals that arrive while a batch is being committed join the next batch. Followers would
+//! not receive them any sooner (`append_batching`), and the leader syncs its log once per batch instead of
+//! every few entries. Safety does not depend on this: a held proposal is the same as one that arrives late.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +14,11 @@ use tokio::sync::{Notify, oneshot};
 use crate::consensus::types::{CommandBytes, Waiting, Written};
 use crate::group::RangeRaft;
 
-/// With fewer under way than this, a proposal waits for nothing.
+/// Proposals are not batched while fewer than this are in flight.
 const BUSY: usize = 32;
-/// So many wait for nothing either: a larger batch saves little, and processors would stand idle.
+/// A batch of this size is sent immediately. A larger one would save little and leave CPUs idle.
 const BATCH_FULL: usize = 128;
-/// The longest wait for those before.
+/// Maximum time that a batch waits for earlier proposals.
 const HOLD: Duration = Duration::from_millis(5);
 
 type Proposal = (CommandBytes, Waiting<Written>);
@@ -35,10 +36,10 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    /// Proposals that somebody waits for, those in `batch` among them.
+    /// Proposals with a waiting caller, including those in `batch`.
     awaited: usize,
     batch: Vec<Proposal>,
-    /// A task is there to send `batch` off.
+    /// Whether a task is running that will send `batch`.
     is_gathering: bool,
 }
 
@@ -48,7 +49,7 @@ impl State {
     }
 }
 
-/// A proposal that counts as under way until this is dropped.
+/// Counts a proposal as in flight until dropped.
 pub(crate) struct Awaited<'a>(&'a Inner);
 
 impl Drop for Awaited<'_> {
@@ -69,8 +70,9 @@ impl Proposals {
         }
     }
 
-    /// Sends a command on its way; without `may_wait` it begins no batch. None: the replica has stopped,
-    /// and the command has no effect. If it stops later, the answer is dropped.
+    /// Submits a command. It starts a new batch only if `may_wait` is set. Returns `None` if the replica has
+    /// stopped, in which case the command has no effect. If the replica stops later, the response channel is
+    /// closed.
     pub(crate) async fn send(
         &self,
         command: CommandBytes,
@@ -85,7 +87,7 @@ impl Proposals {
         Some((answer, awaited))
     }
 
-    /// Counts a proposal, and puts it into the batch. One that is to go at once comes back.
+    /// Counts a proposal and adds it to the batch, or returns it if it should be sent immediately.
     fn admit(&self, proposal: Proposal, may_wait: bool) -> (Option<Proposal>, Awaited<'_>) {
         let mut state = self.inner.state.lock();
         let waits = state.is_gathering || may_wait && state.awaited >= BUSY;
@@ -108,7 +110,7 @@ impl Proposals {
 }
 
 impl Inner {
-    /// Sends batches off, each when it is due, until none is gathered.
+    /// Sends each batch when it is due, until none is left.
     async fn run(self: Arc<Self>) {
         loop {
             let due = async {
@@ -116,7 +118,7 @@ impl Inner {
                     self.due.notified().await;
                 }
             };
-            // Those before may never be answered.
+            // Earlier proposals may never complete.
             let _ = tokio::time::timeout(HOLD, due).await;
             let batch = std::mem::take(&mut self.state.lock().batch);
             for (command, waiting) in batch {

@@ -1,7 +1,7 @@
-//! Confirmation rounds for linearizable reads, shared by the reads that wait.
+//! ReadIndex: leadership confirmation rounds for linearizable reads, shared by all waiting reads.
 //!
-//! A read joins only a round that starts after it came: a round that was under way may have been
-//! confirmed before the last write that the read must see was acknowledged.
+//! A read only joins a round that starts after it arrived. A round already in flight may have been confirmed
+//! before the acknowledgement of a write that the read must see.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,40 +31,40 @@ use crate::group::pace::Pace;
 use crate::group::wrong_leases::WrongLeases;
 use crate::group::{RangeRaft, ReadError, leader_calls};
 
-/// A round that has no answer by then has none, among near nodes.
+/// Timeout of a round on a low-latency network.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// A voter that has not answered by then is asked again, among near nodes.
+/// Time before a request to a voter is resent, on a low-latency network.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// Where a majority is far, a round does not wait for the one before it, and so many begin in one
-/// round trip: else a read would take two.
+/// If the majority is far, rounds overlap, and this many start per round trip. Otherwise a read would take
+/// two round trips.
 const FAR_ROUNDS: u32 = 8;
 
 type Waiter = oneshot::Sender<Result<Barrier, ReadError>>;
 
-/// What a replica must have applied before it may serve a read.
+/// The log position that a replica must apply before it serves a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Barrier {
-    /// The term of the leader that was confirmed; 0: not known.
+    /// The term of the confirmed leader, or 0 if unknown.
     pub(crate) term: u64,
-    /// Index of the last entry that it had committed, or of its first one.
+    /// The read index: the leader's commit index, or the index of the first entry of its term.
     pub(crate) index: u64,
 }
 
 impl Barrier {
-    /// Whether a read may be served at a position. An entry of a later leader is as good as the
-    /// index: it has all before it that was committed until then. And the index may never come: the
-    /// confirmed leader's first entry is lost with that leader if no majority had it.
+    /// Whether a read may be served at `at`. An applied entry from a later term also suffices, because it
+    /// follows everything committed before it. The read index itself may never be reached: the confirmed
+    /// leader's first entry can be lost if no majority stored it.
     pub(crate) fn is_passed(&self, at: &AppliedAt) -> bool {
         at.index >= self.index || self.term != 0 && at.term > self.term
     }
 }
 
-/// By which vote a node leads, and whom.
+/// A leader's vote and its voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Led {
     vote: Vote,
-    /// Two sets while voters are being changed: a majority of each decides.
+    /// Two sets during joint consensus, when a majority of each is required.
     voters: Vec<BTreeSet<u64>>,
 }
 
@@ -86,12 +86,12 @@ struct Inner {
     raft: RangeRaft,
     calls: Arc<Calls>,
     range: RangeId,
-    /// This replica's number among the group's members.
+    /// This replica's Raft member ID.
     id: u64,
     pace: Arc<Pace>,
     acknowledged: Arc<Acknowledged>,
     state: Mutex<State>,
-    /// The term in which this leader has asked another one to lead; 0: it has not.
+    /// The term in which this leader started a leadership transfer, or 0.
     handed_over: AtomicU64,
     wrong_leases: WrongLeases,
 }
@@ -127,16 +127,16 @@ impl Rounds {
         }
     }
 
-    /// To be called before another member is asked to lead: this leader confirms nothing any more.
+    /// Stops confirming reads in this term. Call it before a leadership transfer.
     ///
-    /// From then on it takes no writes either, until its term is over. If the other one is gone, that
-    /// ends when the others have not heard of it for long enough; a round would let them hear of it.
+    /// The leader also rejects writes for the rest of its term. If the transfer target is down, the term ends
+    /// when the followers' election timers expire, and a confirmation round would reset them.
     pub(crate) fn end_with_term(&self) {
         let term = self.inner.raft.metrics().borrow_watched().current_term;
         self.inner.handed_over.store(term, Ordering::Relaxed);
     }
 
-    /// Waits for the next round. Answers what a read must see applied.
+    /// Waits for the next round, and returns the position that the read must see applied.
     pub(crate) async fn join(&self) -> Result<Barrier, ReadError> {
         let (sender, receiver) = oneshot::channel();
         let start = {
@@ -152,7 +152,8 @@ impl Rounds {
 }
 
 impl Rounds {
-    /// The same for a follower that asks this node as the leader: it is not asked on.
+    /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
+    /// leader.
     pub(crate) async fn join_as_leader(&self) -> Result<Barrier, ReadError> {
         let leader = self
             .inner
@@ -170,7 +171,7 @@ impl Rounds {
 }
 
 impl Inner {
-    /// Rounds, one after the other or overlapping, until nobody waits.
+    /// Runs rounds, sequentially or overlapping, until no read is waiting.
     async fn run(self: Arc<Self>) {
         loop {
             let waiting = {
@@ -191,14 +192,14 @@ impl Inner {
         }
     }
 
-    /// One round, for reads that came before it.
+    /// Runs one round for reads that arrived before it.
     async fn serve(&self, mut waiting: Vec<Waiter>) {
         let result = self.confirm().await;
         if is_planted(Bug::JoinRunningRound) {
             waiting.append(&mut self.state.lock().waiting);
         }
         for waiter in waiting {
-            // Who ran out of time does not wait any more.
+            // The caller may have timed out.
             let _ = waiter.send(result.clone());
         }
     }
@@ -211,11 +212,11 @@ impl Inner {
         }
     }
 
-    /// The leader's round: a majority confirms that nobody else has led since.
+    /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
-    /// The round is our own. openraft's counts an answer to an append from before the read where a
-    /// later append ends at the same entry: two answers that were held up would confirm a leader that
-    /// has long been replaced.
+    /// openraft's own round is not sufficient. It counts the response to an AppendEntries sent before the
+    /// read if a later request ends at the same entry, so two delayed responses could confirm a leader that
+    /// was deposed long ago.
     async fn confirm_here(&self) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(self.patience(), self.round());
@@ -228,7 +229,7 @@ impl Inner {
         }
     }
 
-    /// Asks until a majority has answered, for as long as this node leads.
+    /// Retries until a majority has responded, as long as this node is the leader.
     async fn round(&self) -> Result<Barrier, ReadError> {
         loop {
             let led = self.led();
@@ -239,7 +240,7 @@ impl Inner {
                 }
             });
             let barrier = barrier?;
-            // Voters may have changed while they were asked, and with them what a majority is.
+            // The membership, and with it the quorum, may have changed during the round.
             if is_confirmed && self.led() == led {
                 return Ok(barrier);
             }
@@ -251,7 +252,7 @@ impl Inner {
         ROUND_TIMEOUT + 2 * self.pace.patience()
     }
 
-    /// What this node leads by, if it does.
+    /// The current vote and voters, if this node is the leader and is not transferring leadership.
     fn led(&self) -> Option<Led> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -264,7 +265,7 @@ impl Inner {
         })
     }
 
-    /// What is committed, or the leader's first entry.
+    /// The read index: the commit index, or the index of the leader's first entry.
     async fn index(&self) -> Result<Barrier, ReadError> {
         let mut read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
         if let Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) = read {
@@ -285,8 +286,8 @@ impl Inner {
         }
     }
 
-    /// Sends each voter an append without entries. Who takes it knows of no higher term, so with a
-    /// majority of them nobody else had led when this was called (Ongaro's dissertation, 6.4).
+    /// Sends each voter an empty AppendEntries. A voter that accepts it has seen no higher term, so a
+    /// majority proves that no newer leader existed when this was called (Ongaro's dissertation, 6.4).
     async fn is_confirmed(&self, led: &Led) -> bool {
         // These appends would keep followers from electing another leader.
         if self.acknowledged.is_muted.load(Ordering::Relaxed) {
@@ -323,7 +324,7 @@ impl Inner {
         true
     }
 
-    /// A follower's round: the leader does one, and tells what came of it.
+    /// A follower's round: asks the leader to run a round and return the read index.
     async fn ask(&self, leader: NodeId) -> Result<Barrier, ReadError> {
         if self.acknowledged.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
             return Err(ReadError::NotLeader { hint: None });

@@ -1,7 +1,8 @@
-//! A leader that serves linearizable reads by a lease in its log, without a round trip.
+//! Lease reads: a leader that holds a read lease in its log serves linearizable reads without a round trip.
 //!
-//! It renews the lease in the background while reads come, and gives it up before it hands over. Why that
-//! is safe, as long as no two clocks are farther apart than the keyspace says: `machine::read_lease`.
+//! The leader renews the lease in the background while reads arrive, and releases it before a leadership
+//! transfer. `machine::read_lease` explains why this is safe while clock skew stays within the keyspace's
+//! bound.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use tokio::time::Instant;
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError, ReadPoint};
 
-/// Twice within a second, where a majority is up to 400 ms away.
+/// Allows two renewals within a second if the majority is up to 400 ms away.
 const RENEW_AFTER: Duration = Duration::from_millis(300);
-/// A lease that no read has wanted for so long is not renewed.
+/// Renewal stops once no read has needed the lease for this long.
 const UNUSED_MAX: Duration = Duration::from_secs(10);
 
-/// What a replica remembers of its own lease. Nothing of it outlives the process.
+/// A replica's in-memory state of its own read lease. It does not survive a restart.
 pub(crate) struct OwnLease {
     lasts: Duration,
     state: Mutex<State>,
@@ -39,9 +40,9 @@ impl OwnLease {
 #[derive(Default)]
 struct State {
     held: Option<Held>,
-    /// When a read last wanted one, and for which bound; none: nobody renews it.
+    /// The time and skew bound of the last read that needed a lease. `None` if no renewal task runs.
     wanted: Option<(Instant, Duration)>,
-    /// In this term it holds none any more.
+    /// The term in which the lease was released. It is not acquired again in that term.
     given_up_in: u64,
 }
 
@@ -49,7 +50,7 @@ struct State {
 struct Held {
     term: u64,
     bound: Duration,
-    /// By both clocks: one may be set back, and the other stands still while a machine sleeps.
+    /// Expiry on both clocks: the wall clock can be set back, and the monotonic clock stops during suspend.
     until: (Instant, Timestamp),
 }
 
@@ -61,9 +62,9 @@ fn command_of(lease: ReadLease) -> Command {
 }
 
 impl Group {
-    /// As [`Group::read_barrier_of`] a key, or of the range, by this leader's lease: right if no two clocks
-    /// are more than `bound` apart. None: it holds none now, or a replica's clock is known to be past the
-    /// bound.
+    /// Like [`Group::read_barrier_of`], for a key or the whole range, but uses this leader's read lease. It
+    /// is correct if clock skew is at most `bound`. Returns `None` if this replica holds no lease, or if a
+    /// replica's clock is known to exceed the bound.
     pub async fn read_by_lease(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -85,7 +86,7 @@ impl Group {
             held.bound == bound && now < held.until.0 && self.clock.own() < held.until.1
         })?;
         self.wake();
-        // A follower may have applied what it was told before this replica has.
+        // A follower may apply a committed entry before the leader does.
         let index = self.acknowledged.told_committed();
         Some(
             match self
@@ -105,7 +106,7 @@ impl Group {
         membership.nodes().map(|(id, _)| node_of(*id)).collect()
     }
 
-    /// Renews it for as long as this replica leads and reads come.
+    /// Renews the lease while this replica is the leader and reads keep arriving.
     async fn keep_lease(self: Arc<Self>) {
         loop {
             let (began, leads) = (
@@ -140,7 +141,7 @@ impl Group {
         }
     }
 
-    /// Serves by no lease any more in this term, and has the log say so: the next leader need not wait.
+    /// Stops lease reads for this term and logs the release, so that the next leader need not wait.
     pub(super) async fn give_up_lease(&self, deadline: Instant) {
         let Some(term) = self.leads_in() else {
             return;
@@ -155,7 +156,7 @@ impl Group {
                 term,
                 ..ReadLease::default()
             };
-            // Without it the next leader waits the lease out.
+            // If this fails, the next leader waits for the lease to expire.
             let _ = self.propose(command_of(given_up), deadline).await;
         }
     }

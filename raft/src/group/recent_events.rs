@@ -1,12 +1,11 @@
-//! What a range's log has committed lately, for those who subscribe to it: one window in memory, shared by
-//! all of them, however many they are.
+//! An in-memory window of a range's recently committed events, shared by all subscribers.
 //!
-//! Apply adds to it, and never waits: what does not fit leaves at the old end. Who has fallen
-//! behind the window reads the range's history, and comes back to it. The window is kept only
-//! while it has subscribers, and a little longer, so that who is on the way back finds it.
+//! Apply appends to the window and never waits for subscribers: the oldest events are evicted when it is
+//! full. A subscriber that falls behind reads the range's MVCC history until it catches up. The window exists
+//! only while it has subscribers, plus a grace period for those that are about to return.
 //!
-//! Events of a range have one order: by revision, and those of one revision by key. A place in it
-//! is therefore a revision and, within one, a key. Not here: waiting, and reading history.
+//! Events are ordered by revision, then by key, so a position is a revision and an optional key. Waiting for
+//! events and reading history are implemented elsewhere.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -20,37 +19,36 @@ use quorate_storage::engine::Version;
 use quorate_types::{Author, KeyInterval, Revision};
 use tokio::time::Instant;
 
-/// Most events in the window of one range, unless chosen otherwise.
+/// Default maximum number of events in one range's window.
 pub(crate) const WINDOW_EVENTS_MAX_DEFAULT: usize = 8_192;
-/// Most bytes of keys and values in the window of one range, but that one event always fits.
+/// Maximum bytes of keys and values in one range's window. A single event always fits.
 const WINDOW_BYTES_MAX: usize = 2 << 20;
-/// The same where the windows of a node have become large together.
+/// The byte limit per window when the node is over its total budget.
 const WINDOW_BYTES_SCARCE: usize = 64 << 10;
-/// Bytes of all windows of a node, from which on each is to be small.
+/// The node's total byte budget, above which each window shrinks.
 const WINDOWS_BYTES_MAX: usize = 64 << 20;
-/// What an event costs beside its bytes. An estimate.
+/// Estimated memory overhead per event.
 const EVENT_OVERHEAD_BYTES: usize = 160;
-/// Keys and values up to this size are copied, so that they do not keep the message alive that
-/// they arrived in.
+/// Keys and values up to this size are copied, so that they do not pin the buffer that they arrived in.
 const COPY_BYTES_MAX: usize = 1024;
 /// How long a window is kept that has no subscriber.
 const LINGER: Duration = Duration::from_secs(30);
-/// A backup comes seldom, and what it misses costs a walk over the whole range. So its window lingers so
-/// many times as long, and is as much larger while the node has room.
+/// Backups poll rarely, and a missed event costs them a full range scan. A window used by a backup therefore
+/// lingers this many times longer, and is this many times larger while the node has memory to spare.
 const WIDE_TIMES: u8 = 6;
-/// Events looked at for one reader while apply may be waiting.
+/// Maximum events examined per read, which bounds how long apply is blocked.
 const LOOKED_AT_MAX: usize = 2_048;
 
-/// A put or a delete of a key that the log has committed.
+/// A committed put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The encoded key.
     pub key: Bytes,
-    /// Of the log entry that did it.
+    /// The revision of the change.
     pub revision: Revision,
-    /// What was put; none: the key was deleted.
+    /// The new version, or `None` for a delete.
     pub version: Option<Version>,
-    /// Who did it.
+    /// The author of the change.
     pub author: Author,
 }
 
@@ -62,7 +60,7 @@ impl Event {
         self.key.len() + version.map_or(0, |v| v.value.len()) + causal.map_or(0, Bytes::len)
     }
 
-    /// Its own place.
+    /// The position just after this event.
     pub fn place(&self) -> EventPosition {
         EventPosition {
             revision: self.revision,
@@ -71,18 +69,17 @@ impl Event {
     }
 }
 
-/// A place in the order of a range's events: behind those of a revision up to a key, or behind all
-/// of the revision.
+/// A position in a range's event order: after a key within a revision, or after the whole revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventPosition {
-    /// The revision.
+    /// The last revision covered, fully or in part.
     pub revision: Revision,
-    /// Up to which key of it; none: all.
+    /// The last key covered in that revision, or `None` for all keys.
     pub key: Option<Bytes>,
 }
 
 impl EventPosition {
-    /// Behind all events of a revision.
+    /// The position after all events of a revision.
     pub const fn behind(revision: Revision) -> EventPosition {
         EventPosition {
             revision,
@@ -90,7 +87,7 @@ impl EventPosition {
         }
     }
 
-    /// Whether an event lies behind this place.
+    /// Whether the given event comes after this position.
     pub fn is_before(&self, revision: Revision, key: &[u8]) -> bool {
         match revision.cmp(&self.revision) {
             Ordering::Less => false,
@@ -99,7 +96,7 @@ impl EventPosition {
         }
     }
 
-    /// All events up to this revision lie before this place.
+    /// The highest revision whose events all come before this position.
     pub fn whole(&self) -> Revision {
         match self.key {
             None => self.revision,
@@ -108,30 +105,30 @@ impl EventPosition {
     }
 }
 
-/// What a reader found.
+/// The result of reading the window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// The window begins behind the reader's place: only history knows what lies between.
+    /// The window starts after the reader's position. The gap must be read from history.
     Behind,
-    /// The next events, and the place behind them.
+    /// The next events, and the position after them.
     Events {
-        /// In order.
+        /// Events by revision, then by key.
         events: Vec<Event>,
-        /// Where to go on.
+        /// The position to resume from.
         place: EventPosition,
-        /// Whether more is there already.
+        /// Whether more events are already available.
         more: bool,
     },
 }
 
-/// What a reader wants of the window.
+/// The filter and limits of a read.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
-    /// Encoded keys.
+    /// The interval of encoded keys to include.
     pub interval: &'a KeyInterval,
-    /// Most events.
+    /// Maximum number of events.
     pub events_max: usize,
-    /// The event that makes keys and values reach this is the last one.
+    /// The read ends with the event that brings keys and values to this size.
     pub bytes_max: usize,
     /// Leave out puts.
     pub no_puts: bool,
@@ -140,7 +137,7 @@ pub struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
-    /// Whether it is of interest.
+    /// Whether an event passes the filter.
     pub fn takes(&self, key: &[u8], is_delete: bool) -> bool {
         let kind = if is_delete {
             self.no_deletes
@@ -151,21 +148,22 @@ impl Wanted<'_> {
     }
 }
 
-/// The window of one range. Plain code over values.
+/// The window of one range. A pure data structure.
 #[derive(Debug, Default)]
 struct Window {
     is_on: bool,
-    /// A backup reads it.
+    /// Whether a backup reads this window.
     is_wide: bool,
     subscribers: usize,
     /// When the last subscriber left.
     left_at: Option<Instant>,
-    /// All events above it, up to `end`, are here.
+    /// The window has all events above this revision, up to `end`.
     start: Revision,
     end: Revision,
     events: VecDeque<Event>,
     bytes: usize,
-    /// Events behind `end`, in order: a transaction that is decided elsewhere may still write below.
+    /// Events after `end`, in order. They are withheld because a prepared transaction may still commit at a
+    /// lower revision.
     held: Vec<Event>,
 }
 
@@ -186,7 +184,7 @@ impl Window {
         }
     }
 
-    /// Begins behind all that was applied. Of that, what follows `complete` is not to be told yet.
+    /// Restarts the window after everything applied so far. Events above `complete` are not yet delivered.
     fn restart(&mut self, closed: Revision, complete: Revision) {
         self.events.clear();
         self.held.clear();
@@ -194,7 +192,7 @@ impl Window {
         (self.start, self.end) = (closed, complete);
     }
 
-    /// Ends a window that had no subscriber for long.
+    /// Frees the window if it has had no subscriber for the linger time.
     fn tend(&mut self, now: Instant) {
         let linger = if self.is_wide {
             LINGER * WIDE_TIMES.into()
@@ -229,7 +227,7 @@ impl Window {
         }
     }
 
-    /// Events up to `end` that can be told now, in order; later ones are held.
+    /// Returns the events up to `end` in order, and withholds later ones.
     fn in_order(&mut self, events: Vec<Event>, end: Revision, held_max: usize) -> Vec<Event> {
         let mut last = self.events.back().map_or(self.start, |one| one.revision);
         let rises = |event: &Event| {
@@ -239,7 +237,7 @@ impl Window {
         if self.held.is_empty() && events.iter().all(rises) {
             return events;
         }
-        // What a transaction has written below the window's beginning is in history.
+        // A transaction's writes below the window's start are read from history.
         let new = events.into_iter().filter(|one| one.revision > self.start);
         self.held.extend(new);
         self.held
@@ -292,15 +290,15 @@ impl Window {
     }
 }
 
-/// The window of one range, as apply and its readers share it.
+/// A range's window, shared between apply and readers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     window: Arc<Mutex<Window>>,
-    /// Of all windows of the node, together.
+    /// The budget shared by all windows of the node.
     room: Room,
 }
 
-/// What windows of a node may hold, and bytes that all of them hold now.
+/// The per-window event limit, and the total bytes in all of a node's windows.
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     events_max: usize,
@@ -314,7 +312,7 @@ impl Default for Room {
 }
 
 impl Room {
-    /// Room for so many events of each range.
+    /// Creates a budget with `events_max` events per range.
     pub(crate) fn new(events_max: usize) -> Room {
         Room {
             events_max,
@@ -324,13 +322,13 @@ impl Room {
 }
 
 impl Feed {
-    /// Counts with the node's other windows.
+    /// Makes this window count against the node's budget.
     pub(crate) fn share(&mut self, room: &Room) {
         self.room = room.clone();
     }
 
-    /// Whether events are wanted. Asked before a batch, under the machine's lock, like
-    /// [`Feed::push`] after it: nobody subscribes between the two.
+    /// Whether events are needed. Called before a batch under the state machine's lock, which is still held
+    /// for [`Feed::push`], so no subscription can start between the two.
     pub(crate) fn is_on(&self) -> bool {
         self.window.lock().is_on
     }
@@ -364,29 +362,29 @@ impl Feed {
         });
     }
 
-    /// Another state has taken the place of the range's: what led to it is not known.
+    /// Clears the window after the range's state was replaced, since the events that led to it are unknown.
     pub(crate) fn restart(&self, closed: Revision, complete: Revision) {
         self.counted(|window| window.restart(closed, complete));
     }
 
-    /// Gives back the memory of a window that has no subscriber.
+    /// Frees the memory of a window that has no subscriber.
     pub(crate) fn tend(&self, now: Instant) {
         self.counted(|window| window.tend(now));
     }
 
-    /// Follows a window that is kept already: nothing has to be in step with apply then.
+    /// Subscribes if the window is already active, which needs no synchronization with apply.
     pub(crate) fn subscribe_kept(&self) -> Option<Subscriber> {
         let mut window = self.window.lock();
         if !window.is_on {
             return None;
         }
-        // Where it begins stays as it is.
+        // The window keeps its start, so the arguments are unused.
         window.join(Revision::ZERO, Revision::ZERO);
         drop(window);
         Some(Subscriber { feed: self.clone() })
     }
 
-    /// Follows. Both are the machine's, which the caller has locked.
+    /// Subscribes. Both revisions come from the state machine, which the caller must have locked.
     pub(crate) fn subscribe(&self, closed: Revision, complete: Revision) -> Subscriber {
         self.window.lock().join(closed, complete);
         Subscriber { feed: self.clone() }
@@ -398,31 +396,31 @@ impl Feed {
         change(&mut window);
         let after = window.bytes;
         drop(window);
-        // Wraps round to the right sum.
+        // Wrapping arithmetic also handles a decrease.
         self.room
             .bytes
             .fetch_add(after.wrapping_sub(before), Memory::Relaxed);
     }
 }
 
-/// A subscription to a range: while there is one, the window is kept.
+/// A subscription to a range. It keeps the window active.
 #[derive(Debug)]
 pub struct Subscriber {
     feed: Feed,
 }
 
 impl Subscriber {
-    /// The next events behind a place. Holds up apply for a bounded time.
+    /// Reads the next events after a position. Blocks apply for a bounded time.
     pub fn read(&self, from: &EventPosition, wanted: Wanted<'_>) -> Found {
         self.feed.window.lock().read(from, wanted)
     }
 
-    /// Has the window kept for a backup.
+    /// Enlarges the window and extends its linger time, for a backup.
     pub(crate) fn widen(&self) {
         self.feed.window.lock().is_wide = true;
     }
 
-    /// How many subscribe to the range here, this one included.
+    /// The number of subscribers on this replica, including this one.
     pub fn company(&self) -> usize {
         self.feed.window.lock().subscribers
     }
@@ -434,7 +432,7 @@ impl Drop for Subscriber {
     }
 }
 
-/// The same bytes, alone in their allocation where they are small.
+/// Copies small values into their own allocation.
 fn own(bytes: Bytes) -> Bytes {
     if bytes.len() > COPY_BYTES_MAX {
         return bytes;
@@ -442,9 +440,8 @@ fn own(bytes: Bytes) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// The events of one entry, in order, from its changes in theirs: of several changes of a key the
-/// last. `existed` says whether a key was there before the entry; it is asked only of keys that
-/// were put and deleted by it.
+/// Appends one entry's events in key order, keeping only the last change of each key. `existed` reports
+/// whether a key existed before the entry. It is called only for keys that the entry both put and deleted.
 pub(crate) fn of_entry<E>(
     changes: impl IntoIterator<Item = Event>,
     mut existed: impl FnMut(&Bytes) -> Result<bool, E>,
@@ -529,7 +526,7 @@ mod tests {
         }
     }
 
-    /// Reads on, page by page, to the end.
+    /// Reads page by page to the end.
     fn all(
         window: &Window,
         mut from: EventPosition,
@@ -565,7 +562,7 @@ mod tests {
             assert_eq!(from(at(11, Some("b"))).0, ["11c", "13b"]);
             assert_eq!(from(at(11, None)).0, ["13b"]);
             assert_eq!(from(at(13, Some("b"))), (vec![], at(15, None)));
-            // Ahead of the window: nothing yet, and the place stays.
+            // Ahead of the window: no events yet, and the position is unchanged.
             assert_eq!(from(at(99, None)), (vec![], at(99, None)));
         }
         assert_eq!(all(&window, at(9, None), wanted(9)), None);
@@ -599,12 +596,12 @@ mod tests {
         let mut window = window(vec![event(11, "a"), event(11, "b"), event(12, "a")], 12);
         let one = event(1, "a").bytes() + EVENT_OVERHEAD_BYTES;
         window.push(vec![event(13, "a")], Revision(13), (9, 3 * one));
-        // One event of revision 11 is left, and its place is not served: the other is gone.
+        // One event of revision 11 remains, but the other was evicted, so the revision cannot be served.
         assert_eq!(all(&window, at(10, None), wanted(9)), None);
         assert_eq!(all(&window, at(11, Some("a")), wanted(9)), None);
         let (names, _) = all(&window, at(11, None), wanted(9)).unwrap();
         assert_eq!(names, ["12a", "13a"]);
-        // One always fits, however large.
+        // One event always fits, however large.
         window.push(vec![event(14, "a")], Revision(14), (9, 0));
         let (names, _) = all(&window, at(13, None), wanted(9)).unwrap();
         assert_eq!(names, ["14a"]);
@@ -627,7 +624,7 @@ mod tests {
         window.tend(start + 2 * LINGER);
         assert_eq!((window.is_on, window.bytes), (false, 0));
         window.push(vec![event(12, "a")], Revision(12), MAX);
-        // Begun anew, it knows nothing of before.
+        // A restarted window has no earlier events.
         window.join(Revision(12), Revision(12));
         assert_eq!(all(&window, at(11, None), wanted(9)), None);
         assert_eq!(
@@ -640,14 +637,14 @@ mod tests {
     fn what_a_transaction_writes_below_later_events_is_told_before_them() {
         let mut window = window(vec![event(11, "a")], 11);
         let from = || at(10, None);
-        // Something is reserved since 12.
+        // A transaction has been prepared since revision 12.
         window.push(vec![event(13, "b"), event(15, "a")], Revision(11), MAX);
         assert_eq!(all(&window, from(), wanted(9)).unwrap().0, ["11a"]);
         window.push(vec![event(14, "c"), event(17, "d")], Revision(17), MAX);
         let told = all(&window, from(), wanted(2)).unwrap();
         assert_eq!(told.0, ["11a", "13b", "14c", "15a", "17d"]);
         assert_eq!(told.1, at(17, None));
-        // All in one batch, and a window that begins while something is reserved.
+        // All in one batch, then a window that starts while a transaction is prepared.
         window.push(vec![event(20, "a"), event(19, "b")], Revision(20), MAX);
         assert_eq!(
             all(&window, at(17, None), wanted(9)).unwrap().0,
@@ -662,7 +659,7 @@ mod tests {
             "history tells it"
         );
         assert_eq!(all(&late, at(30, None), wanted(9)).unwrap().0, ["31b"]);
-        // More than a window has room for is left to history.
+        // Withheld events that exceed the window's capacity must be read from history.
         let many = (40..50).map(|revision| event(revision, "a")).collect();
         late.push(many, Revision(35), (5, WINDOW_BYTES_MAX));
         late.push(vec![event(36, "c")], Revision(50), MAX);

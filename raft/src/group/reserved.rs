@@ -1,6 +1,5 @@
-//! Keys that transactions over several ranges have reserved, as a replica's callers meet them: who
-//! writes comes again once they are free, and who reads waits where the transaction may be decided
-//! already.
+//! Waiting for keys that cross-range transactions have reserved (locked) in two-phase commit. Writers retry
+//! once the keys are free. Readers wait if the transaction may already be committed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,14 +17,14 @@ use super::{Group, ProposeError, ReadError, ReadPoint};
 use crate::consensus::state_machine::AppliedAt;
 use crate::machine::transactions::{Attempt, Verdict, claims};
 
-/// How often one that waits looks whether others before it have given up.
+/// Interval at which a waiter checks whether earlier waiters have given up.
 const QUEUE_LOOK: Duration = Duration::from_millis(50);
 
-/// Who waits at a leader for reserved keys: first come, first served. Without it, reservations that
-/// only read could follow each other for ever, and a lock would never end.
+/// The leader's FIFO queue for reserved keys. Without it, a series of read-only reservations could keep a key
+/// locked forever.
 #[derive(Default)]
 pub(crate) struct Queue {
-    /// Read before any other write is proposed.
+    /// Checked before each new proposal.
     length: AtomicUsize,
     waiting: Mutex<Waiting>,
 }
@@ -33,11 +32,11 @@ pub(crate) struct Queue {
 #[derive(Default)]
 struct Waiting {
     next: u64,
-    /// The keys that each waits for, with whether it writes to them.
+    /// The keys that each waiter needs, and whether it writes them.
     claims: BTreeMap<u64, Vec<(Bytes, bool)>>,
 }
 
-/// A place in the queue, until it is dropped.
+/// Holds a position in the queue until dropped.
 pub(super) struct Turn<'a> {
     queue: &'a Queue,
     ticket: u64,
@@ -66,7 +65,7 @@ impl Queue {
         }
     }
 
-    /// Whether others that came before `ticket` wait for one of its keys.
+    /// Whether a waiter ahead of `ticket` conflicts with the operation.
     fn is_behind(&self, operation: &Operation, ticket: u64) -> bool {
         let wanted = claims(operation);
         let waiting = self.waiting.lock();
@@ -77,27 +76,26 @@ impl Queue {
         })
     }
 
-    /// Whether an operation that has just come must wait for others.
+    /// Whether a new operation must queue after existing waiters.
     pub(super) fn is_before(&self, operation: Option<&Operation>) -> bool {
         self.length.load(Ordering::Relaxed) > 0
             && operation.is_some_and(|operation| self.is_behind(operation, u64::MAX))
     }
 }
 
-/// What one attempt has reserved here.
+/// A transaction attempt's reservation in this range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reserved {
-    /// Whose it is.
+    /// The attempt that holds the reservation.
     pub attempt: Attempt,
-    /// The encoded key whose range decides.
+    /// An encoded key of the home range, which decides the outcome.
     pub home: Bytes,
-    /// When it was reserved.
+    /// The revision at which the keys were reserved.
     pub since: Revision,
 }
 
 impl Group {
-    /// Waits for its turn: until nothing is reserved that an operation touches, and nobody who came
-    /// before it waits for the same.
+    /// Waits until the operation conflicts with no reservation and no earlier waiter.
     pub(super) async fn await_turn<'a>(
         &'a self,
         operation: Option<&Operation>,
@@ -110,7 +108,7 @@ impl Group {
             && (self.queue.is_behind(operation, turn.ticket)
                 || self.shared.machine.lock().is_reserved(operation))
         {
-            // Whoever gives up its turn changes nothing here.
+            // Poll, because a waiter that gives up does not trigger the watch.
             let look = deadline.min(Instant::now() + QUEUE_LOOK);
             match tokio::time::timeout_at(look, watch.changed()).await {
                 Ok(Ok(())) => {}
@@ -122,8 +120,8 @@ impl Group {
         Ok(turn)
     }
 
-    /// Has a confirmed read of one key, or of the whole range, wait for the transactions that may be
-    /// decided already, and not done here.
+    /// Makes a confirmed read of one key, or of the whole range, wait for transactions that may be committed
+    /// but are not yet applied here.
     pub(super) async fn settled(
         &self,
         key: Option<&[u8]>,
@@ -145,7 +143,7 @@ impl Group {
                 !awaited.iter().any(|attempt| taken.has_reserved(*attempt))
             };
             at = self.applied_once(is_done, deadline).await?;
-            // Another range's part of what is done now may be seen as well: nothing below is missing.
+            // The read may also see these transactions in other ranges, so no lower revision may be missing.
             if key.is_none() {
                 let wanted = at.revision;
                 let is_complete = |at: &AppliedAt| at.closed >= wanted;
@@ -153,7 +151,7 @@ impl Group {
                 at.has_ended = complete.has_ended;
             }
         }
-        // Others may have written since.
+        // The successor ranges may have accepted writes since.
         if at.has_ended {
             return Err(ReadError::Stopped);
         }
@@ -163,24 +161,24 @@ impl Group {
         })
     }
 
-    /// What has been applied here is complete up to this revision.
+    /// The revision up to which this replica's applied state is complete.
     pub fn complete(&self) -> Revision {
         self.shared.machine.lock().complete()
     }
 
-    /// Whether anything is reserved here, or decided for others.
+    /// Whether this range has reservations, or keeps decisions for other ranges.
     pub fn has_transactions(&self) -> bool {
         let machine = self.shared.machine.lock();
         let transactions = machine.transactions();
         !transactions.is_free() || transactions.decided().next().is_some()
     }
 
-    /// Whether a transaction has reserved a key here, as far as is applied.
+    /// Whether a transaction has reserved the key, as applied on this replica.
     pub fn is_reserved(&self, key: &[u8]) -> bool {
         self.shared.machine.lock().is_key_reserved(key)
     }
 
-    /// What transactions have reserved here, as far as is applied.
+    /// All reservations, as applied on this replica.
     pub fn reserved(&self) -> Vec<Reserved> {
         let machine = self.shared.machine.lock();
         let reserved = machine.transactions().reserved();
@@ -192,8 +190,8 @@ impl Group {
         reserved.collect()
     }
 
-    /// Up to `limit` transactions that this range has decided for others, and not forgotten, though the
-    /// time of their attempts was over before `now`.
+    /// Up to `limit` decisions that this range still keeps for other ranges, of attempts whose deadline was
+    /// before `now`.
     pub fn decided_before(&self, now: Revision, limit: usize) -> Vec<(Attempt, Decision)> {
         let machine = self.shared.machine.lock();
         let decided = machine.transactions().decided();
@@ -203,7 +201,7 @@ impl Group {
             .collect()
     }
 
-    /// What the log of this range, the home of an attempt, has decided of it. Only its leader can say.
+    /// Returns the outcome of an attempt whose home is this range. Requires confirmation by the leader.
     ///
     /// # Errors
     /// As [`Group::read_barrier`].
@@ -213,7 +211,7 @@ impl Group {
         if verdict != Verdict::Open || self.clock.now().0 <= attempt.until.0 {
             return Ok(verdict);
         }
-        // Nothing else may have happened here since: then nobody has closed the attempt's time.
+        // On an idle range, the closed timestamp may not have passed the attempt's deadline yet.
         self.propose_ceiling(attempt.until, deadline).await?;
         Ok(self.shared.machine.lock().verdict(attempt))
     }

@@ -1,5 +1,5 @@
-//! Pages of a replica for a backup, by the cheapest way that knows what has changed: the window of recent
-//! events, the history, or else all versions with a list of the keys that are as they were.
+//! Reads pages of a replica for a backup, from the cheapest source that covers the changes: the window of
+//! recent events, the MVCC history, or else all versions plus a list of unchanged keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,23 +16,23 @@ use super::recent_events::{Event, EventPosition, Found, Wanted};
 use crate::consensus::state_machine::Shared;
 use crate::machine::live_values;
 
-/// A page has no more, but that one row always fits.
+/// Maximum page size. A single row always fits.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// What a row takes beside its key and values.
+/// Overhead per row, in addition to its key and values.
 const ROW_BYTES: usize = 48;
-/// Keys that are looked at before others may use the thread.
+/// Maximum keys scanned before yielding to other tasks.
 const STEP_KEYS_MAX: usize = 128;
-/// A page ends after so long, however little was found.
+/// Maximum time spent on one page, however few rows were found.
 const WALK_MAX: Duration = Duration::from_millis(250);
 
-/// What a page is to have.
+/// The parameters of a page read.
 #[derive(Clone, Copy, Debug)]
 pub struct PageWanted<'a> {
-    /// Which revisions, and from where.
+    /// The revisions to read, and the cursor to resume from.
     pub request: &'a ReadRowsRequest,
     /// The request's keys that lie in this range, encoded.
     pub keys: &'a KeyInterval,
-    /// Of the keyspace.
+    /// The keyspace's partitioning.
     pub partitioning: Partitioning,
 }
 
@@ -47,12 +47,12 @@ impl PageWanted<'_> {
     }
 }
 
-/// The first versions by key and revision that fit a page.
+/// The first versions, by key and revision, that fit in a page.
 #[derive(Default)]
 struct Gathered {
     events: BTreeMap<(Bytes, u64), Event>,
     bytes: usize,
-    /// The first that did not fit.
+    /// The first version that did not fit.
     next: Option<(Bytes, u64)>,
 }
 
@@ -104,7 +104,7 @@ impl Gathered {
             }
             let Some(next) = next else { return Ok(found) };
             start = next;
-            // What is read beyond the page's end is read in vain.
+            // Size the next step to avoid reading past the end of the page.
             let fitting =
                 step * PAGE_BYTES_MAX.saturating_sub(found.bytes) / (found.bytes - before).max(1);
             step = (fitting + 1).min(4 * step).min(STEP_KEYS_MAX);
@@ -115,7 +115,7 @@ impl Gathered {
     }
 }
 
-/// Where the sweeps of two pages meet: a key belongs to the page that has its first version.
+/// The boundary between the sweeps of two pages. A key belongs to the page with its first version.
 fn border(key: &Bytes, revision: u64) -> Bytes {
     match revision {
         0 => position_of(key),
@@ -124,7 +124,7 @@ fn border(key: &Bytes, revision: u64) -> Bytes {
 }
 
 impl Shared {
-    /// A page from the table.
+    /// Reads a page from the table.
     pub(crate) async fn stored_page(
         &self,
         wanted: PageWanted<'_>,
@@ -166,7 +166,7 @@ impl Shared {
         })
     }
 
-    /// Rows of events, with what the machine knows beside them.
+    /// Converts events to rows, and adds the leases and etcd revision from the state machine.
     fn page_of(
         &self,
         events: Vec<Event>,
@@ -209,10 +209,11 @@ impl Shared {
 }
 
 impl Group {
-    /// A page for a backup. The request's `through` must be closed here.
+    /// Reads a page for a backup. The request's `through` revision must be closed on this replica.
     ///
     /// # Errors
-    /// [`EngineError::BelowFloor`]: the state at `through` is collected. Or the table cannot be read.
+    /// [`EngineError::BelowFloor`] if the state at `through` was garbage collected, or another error if the
+    /// table cannot be read.
     pub async fn saved_page(&self, wanted: PageWanted<'_>) -> Result<SavedPage, EngineError> {
         match self.recent(wanted) {
             Some(events) => self.shared.page_of(events, wanted),
@@ -220,7 +221,8 @@ impl Group {
         }
     }
 
-    /// All that is wanted, if memory knows it. To ask keeps the window for the next time.
+    /// Returns all requested events if the window has them. The call also keeps the window alive for the next
+    /// one.
     fn recent(&self, wanted: PageWanted<'_>) -> Option<Vec<Event>> {
         let subscriber = self.subscribe();
         subscriber.widen();

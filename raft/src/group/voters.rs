@@ -1,8 +1,8 @@
-//! Voters of a range are changed by its leader: a new replica is filled first, and only then votes.
+//! Membership changes. The leader adds a new replica as a learner, and promotes it once it has caught up.
 //!
-//! Each step is an entry of the range's log, so a majority of the present voters decides it, and
-//! whoever leads goes on where another one has stopped. Voters follow the disks by themselves:
-//! where a node has another disk than the one that votes, the new replica takes the old one's place.
+//! Each step is a log entry, so a majority of the current voters commits it, and a new leader continues where
+//! the old one stopped. Disk replacement is automatic: if a node's disk differs from the voter's, the replica
+//! on the new disk replaces the old one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ use crate::consensus::types::{Consensus, log_id_term};
 use crate::group::Group;
 use crate::node::Inner;
 
-/// Between two looks at all ranges.
+/// Interval between checks of all ranges.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const FILL_POLL: Duration = Duration::from_millis(20);
-/// Entries that a replica may lack and still lead soon.
+/// Maximum number of entries by which a replica may lag and still be a candidate for leadership.
 pub(crate) const NEARLY_ENTRIES: u64 = 1_000;
-/// A new replica that cannot be reached for so long is not waited for.
+/// Maximum time to wait for an unreachable new replica.
 const AWAY_MAX: Duration = Duration::from_secs(10);
 
 impl Inner {
-    /// Looks at the voters of ranges led here, and begins what is to be done: of those that move at once,
-    /// of all others from time to time.
+    /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
+    /// every call, the others periodically.
     pub(crate) fn renew_voters(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
         let moving = view.moving().iter().filter_map(|range| self.group(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
-        // Nobody may use the range otherwise, and then nobody may lead it.
+        // Wake the groups: an idle range may have no leader.
         groups.iter().for_each(|group| group.wake_by_leader());
         if looked.elapsed() >= LOOK_INTERVAL {
             *looked = Instant::now();
@@ -43,7 +43,7 @@ impl Inner {
         }
         for group in groups.iter().filter(|g| g.is_leader()) {
             let (voters, is_halfway) = group.next_voters();
-            // A copy of the catalog may be older than the log: numbers only rise.
+            // The catalog copy may be older than the log, so disk numbers are only ever raised.
             let newest = |id: &u64| {
                 let disk = view.disk_of(node_of(*id));
                 on_disk(*id, disk.map_or(0, |disk| disk.added))
@@ -67,7 +67,7 @@ impl Inner {
 }
 
 impl Group {
-    /// Changes the voters in the background. A change to others that is under way is given up.
+    /// Changes the voters in the background. A change in progress to a different set is abandoned.
     pub(crate) fn begin_change(self: &Arc<Self>, wanted: BTreeSet<u64>) {
         let before = self.new_voters.lock().replace(wanted);
         if before.is_some() {
@@ -82,7 +82,7 @@ impl Group {
                     Ok(()) => tracing::info!(%range, ?wanted, "voters were changed"),
                     Err(problem) => tracing::warn!(%range, problem, "voters were not changed"),
                 }
-                // Unless others are wanted by now.
+                // Finish, unless the target has changed meanwhile.
                 let mut new = group.new_voters.lock();
                 if *new == Some(wanted) {
                     *new = None;
@@ -91,26 +91,26 @@ impl Group {
         });
     }
 
-    /// Members that the catalog has go on getting the log, though they do not vote: they are about to, or
-    /// hand over what they know.
+    /// Keeps replicating to non-voters that the catalog lists: they are about to be promoted, or are still
+    /// handing off data.
     fn keep_learners(&self, is_known: impl Fn(u64) -> bool) {
         let members = self.raft.voter_ids().chain(self.raft.learner_ids());
         *self.kept_learners.lock() = members.filter(|id| is_known(*id)).collect();
     }
 
-    /// Learners that nobody wants any more.
+    /// Learners that are no longer needed.
     fn strays(&self) -> BTreeSet<u64> {
         let kept = self.kept_learners.lock();
         let learners = self.raft.learner_ids();
         learners.filter(|id| !kept.contains(id)).collect()
     }
 
-    /// Whether there are such, and no change under way that would see to them.
+    /// Whether there are unneeded learners, and no change in progress that would remove them.
     fn has_strays(&self) -> bool {
         !self.strays().is_empty() && self.new_voters.lock().is_none()
     }
 
-    /// Whether a member neither votes nor is about to.
+    /// Whether a member is not a voter, and no membership change is in progress.
     pub(crate) fn has_nothing_of(&self, id: u64) -> bool {
         let (voters, is_halfway) = self.next_voters();
         !is_halfway && !voters.contains(&id) && self.new_voters.lock().is_none()
@@ -120,7 +120,7 @@ impl Group {
         self.new_voters.lock().clone()
     }
 
-    /// Who votes, or will once the change that the log has begun is through; and whether it has one.
+    /// Returns the voters, and whether the group is in joint consensus. If it is, the voters are the new set.
     pub(crate) fn next_voters(&self) -> (BTreeSet<u64>, bool) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -128,7 +128,7 @@ impl Group {
         (sets.last().cloned().unwrap_or_default(), sets.len() > 1)
     }
 
-    /// Whether exactly these vote, as a majority has committed.
+    /// Whether exactly these voters form the committed configuration.
     pub(crate) fn has_voters(&self, wanted: &BTreeSet<u64>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -140,10 +140,11 @@ impl Group {
             && voters == *wanted
     }
 
-    /// Waits until a majority has an entry of this leader's own term, and names the leader by it.
+    /// Waits until this leader has committed an entry in its own term, and returns a precondition on that
+    /// term.
     ///
-    /// Before that, a change that an earlier leader has begun may be committed elsewhere, and openraft
-    /// does not look: two leaders could have two majorities that do not meet.
+    /// Until then, a change started by an earlier leader may be committed elsewhere. openraft does not check
+    /// this, so two leaders could end up with disjoint majorities.
     async fn await_own_entry(&self) -> Result<Precondition<Consensus>, String> {
         let mut metrics = self.raft.metrics();
         let own = metrics.wait_until(|now| {
@@ -151,7 +152,7 @@ impl Group {
             now.current_leader != Some(self.id)
                 || applied.is_some_and(|id| log_id_term(id) >= now.current_term)
         });
-        // The metrics end with the replica.
+        // The metrics channel closes when the replica stops.
         let _ = tokio::time::timeout(AWAY_MAX, own).await;
         let now = metrics.borrow_watched();
         let applied = now.last_applied.as_ref();
@@ -172,13 +173,13 @@ impl Group {
             added.map_err(|error| error.to_string())?;
         }
         self.fill(&new, wanted).await?;
-        // Who votes no more gets the log as long as it has something to hand over.
+        // A removed voter stays a learner while it has data to hand off.
         let keeps = !self.kept_learners.lock().is_subset(wanted);
         let change = self
             .raft
             .change_membership_if(wanted.clone(), keeps, [as_leader]);
         change.await.map_err(|error| error.to_string())?;
-        // Replicas of changes that were given up are among them.
+        // This includes learners left over from abandoned changes.
         let left = self.strays();
         if left.is_empty() {
             return Ok(());
@@ -188,7 +189,7 @@ impl Group {
         changed.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Waits until replicas have all that the log had when this was called.
+    /// Waits until the new replicas have every entry that the log had at the time of the call.
     async fn fill(&self, new: &[u64], wanted: &BTreeSet<u64>) -> Result<(), String> {
         let (_, target) = self.filled_of(None);
         let mut heard = Instant::now();
@@ -212,20 +213,20 @@ impl Group {
         Ok(())
     }
 
-    /// Whether consensus runs here no more. What was known of the leader stays as it was then.
+    /// Whether Raft has stopped on this replica. Its leader information is then frozen.
     fn has_stopped(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.running_state.is_err()
     }
 
-    /// Whether a node's replica could lead at once.
+    /// Whether a node's replica is caught up enough to take over leadership.
     pub(crate) fn has_nearly_all(&self, node: NodeId) -> bool {
         let (has, all) = self.filled_of(Some(self.member_of(node)));
         has > 0 && all.saturating_sub(has) <= NEARLY_ENTRIES
     }
 
-    /// The last entry that a replica is known to have, and the last of the log.
+    /// Returns a replica's match index and the leader's last log index.
     pub(crate) fn filled_of(&self, id: Option<u64>) -> (u64, u64) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

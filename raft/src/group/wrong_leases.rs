@@ -1,6 +1,6 @@
-//! Planted bugs of leaders that serve reads without asking a majority: tests must notice them.
+//! Planted bugs in which a leader serves reads without confirming with a majority. Tests must detect them.
 //!
-//! Not here: how reads are confirmed (`read_index`).
+//! See `read_index` for the correct protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use crate::group::read_index::Barrier;
 use crate::group::{RangeRaft, ReadError};
 
-/// Longer than any follower waits.
+/// Longer than any election timeout.
 const STALE_LEASE: Duration = Duration::from_secs(5);
-/// Far less than any follower waits, or takes to start again.
+/// Far shorter than any election timeout or follower restart.
 const WALL_CLOCK_LEASE_MICROSECONDS: u64 = 40_000;
 
-/// What a leader that makes such a mistake remembers of its last confirmation.
+/// A faulty leader's record of its last confirmation.
 #[derive(Debug)]
 pub(super) struct WrongLeases {
     clock: Arc<NodeClock>,
@@ -37,14 +37,14 @@ impl WrongLeases {
         }
     }
 
-    /// Whether any of them is to be made.
+    /// Whether any of these bugs is enabled.
     pub(super) fn are_planted() -> bool {
         is_planted(Bug::UnconfirmedReads)
             || is_planted(Bug::StaleLease)
             || is_planted(Bug::LeaseByWallClock)
     }
 
-    /// Leaves a round out where the node thinks that it need not ask, or remembers its success.
+    /// Skips the round if the faulty leader trusts its lease. Otherwise runs it and records its success.
     pub(super) async fn around(
         &self,
         raft: &RangeRaft,
@@ -57,7 +57,7 @@ impl WrongLeases {
             let index = applied.map_or(0, |id| id.index);
             return Ok(Barrier { term: 0, index });
         }
-        // What the round waits for is counted: it is over long before any follower votes.
+        // The lease starts before the round, so it expires long before any follower votes.
         let asked = self.clock.own();
         let barrier = round.await?;
         *self.confirmed.lock() = Some(Instant::now());
