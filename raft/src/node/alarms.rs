@@ -1,19 +1,19 @@
-//! What a node complains of although it serves: told once in its log, shown in its status for as
-//! long as it holds, and counted by kind in its metrics.
+//! Alarms: problems on a node that is still serving. Each is logged once, shown in the node's status while it
+//! lasts, and counted by kind in the metrics.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use quorate_types::RangeId;
 
-/// What an alarm is about. Each has one text at a time.
+/// The subject of an alarm. Each subject has at most one message at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
-    /// This node's clock is far from others'.
+    /// This node's clock is far from its peers' clocks.
     Clock,
-    /// Replicas of a range that is led here differ.
+    /// The replicas of a range that this node leads have diverged.
     Differs(RangeId),
-    /// The replica here has stopped, since its log cannot be right.
+    /// The local replica has stopped because its log conflicts with the leader's.
     Stopped(RangeId),
     /// WAL syncs do not return.
     DiskStalled,
@@ -50,7 +50,7 @@ impl Subject {
 pub(crate) struct Alarms(Mutex<BTreeMap<Subject, String>>);
 
 impl Alarms {
-    /// Raises an alarm, or changes what it says.
+    /// Raises an alarm, or updates its message.
     pub(crate) fn raise(&self, subject: Subject, text: String) {
         let mut alarms = self.0.lock();
         if alarms.get(&subject) != Some(&text) {
@@ -70,12 +70,12 @@ impl Alarms {
         }
     }
 
-    /// Ends an alarm, if there is one.
+    /// Clears the alarm, if it is raised.
     pub(crate) fn clear(&self, subject: Subject) {
         self.retain(|other| other != subject);
     }
 
-    /// Ends those that are not to stay.
+    /// Clears the alarms for which `stays` returns false.
     pub(crate) fn retain(&self, stays: impl Fn(Subject) -> bool) {
         let mut alarms = self.0.lock();
         let before = alarms.len();
@@ -91,19 +91,19 @@ impl Alarms {
         }
     }
 
-    /// Whether there is one about a subject.
+    /// Whether an alarm is raised for the subject.
     pub(crate) fn is_raised(&self, subject: Subject) -> bool {
         self.0.lock().contains_key(&subject)
     }
 
-    /// The kinds of those that are raised, each once.
+    /// The distinct kinds of the raised alarms.
     pub(crate) fn kinds(&self) -> Vec<String> {
         let mut kinds: Vec<&str> = self.0.lock().keys().map(|subject| subject.kind()).collect();
         kinds.dedup();
         kinds.into_iter().map(str::to_owned).collect()
     }
 
-    /// All that are raised, as one text; empty: none.
+    /// The messages of all raised alarms, joined. Empty if there are none.
     pub(crate) fn text(&self) -> String {
         let alarms = self.0.lock();
         let texts: Vec<&str> = alarms.values().map(String::as_str).collect();

@@ -1,8 +1,8 @@
-//! Neighbouring ranges that have become small, and are hardly asked for, are joined, in keyspaces that
-//! want that. Whoever looks has to have replicas of both: it is the first node in reach that has. Two that
-//! are on different nodes altogether stay apart.
+//! Automatically merges adjacent ranges that are small and nearly idle, in keyspaces that enable it. The
+//! first reachable node with replicas of both ranges does the check. Ranges with no node in common are not
+//! merged.
 //!
-//! What a range takes is measured once it has been calm for long enough, which reads all of it.
+//! Measuring a range requires a full scan, so it is done only after the range has been calm for long enough.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,13 +20,13 @@ use crate::node::Inner;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// A range with more entries a second than this is not calm.
+/// Maximum log entries per second for a range to count as calm.
 const ENTRIES_A_SECOND_MAX: f64 = 50.0;
-/// Two ranges are joined if they take so much less than one that is cut in two: else they would be cut
-/// again soon.
+/// Two ranges merge if their total size is at most the split threshold divided by this. Otherwise they would
+/// soon split again.
 const SMALL_SHARE: u64 = 4;
 
-/// Since when a range has been calm, and what it has taken since.
+/// How long a range has been calm, and its size as measured since then.
 #[derive(Debug, Default)]
 pub(crate) struct Calm(Mutex<Option<Since>>);
 
@@ -35,11 +35,11 @@ struct Since {
     calm: Instant,
     looked: Instant,
     applied: u64,
-    /// Measured once it had been calm for long enough.
+    /// The range's size, measured once it has been calm for long enough.
     bytes: Option<u64>,
 }
 
-/// What is known of a range that may be joined.
+/// The state of a merge candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Busy,
@@ -70,7 +70,7 @@ impl Calm {
         }
     }
 
-    /// It is not calm, whatever was seen so far.
+    /// Restarts the calm period.
     fn begin_anew(&self) {
         *self.0.lock() = None;
     }
@@ -83,7 +83,7 @@ impl Calm {
 }
 
 impl Inner {
-    /// Looks for neighbours here that could be one, and begins to join the first two.
+    /// Looks for adjacent local ranges that can be merged, and starts merging the first pair.
     pub(crate) fn merge_small_ranges(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
         if looked.elapsed() < LOOK_INTERVAL || view.cluster_version() < MERGES_VERSION {
             return;
@@ -95,7 +95,7 @@ impl Inner {
         let after = self.options.merge_after;
         let small = self.options.range_max_bytes / SMALL_SHARE;
         let keyspaces = view.keyspaces().iter();
-        // Any node may have named eventual writes, and has to be asked.
+        // Any node may have assigned dots to eventual writes, so every node must be reachable.
         let mut nodes = view.nodes().iter().filter(|node| !node.removed);
         let joins_mixed = view.cluster_version() >= MIXED_MERGES_VERSION
             && nodes.all(|node| self.reaches(node.id));
@@ -110,7 +110,7 @@ impl Inner {
                 let Some(groups) = self.neighbours(left, right) else {
                     continue;
                 };
-                // Both are looked at each time, so that neither seems calm since longer than it is.
+                // Always check both, so that neither appears to have been calm for longer than it has.
                 let found = groups
                     .each_ref()
                     .map(|group| group.calm.look(group.applied().index, after));
@@ -130,7 +130,8 @@ impl Inner {
         }
     }
 
-    /// The replicas here of two neighbours, if it is this node that looks after them, and both rest.
+    /// Returns the local replicas of two adjacent ranges, if this node is responsible for the pair and
+    /// neither has a background step in progress.
     fn neighbours(&self, left: &RangeView, right: &RangeView) -> Option<[Arc<Group>; 2]> {
         let both = left.replicas.iter().copied();
         let mut both = both.filter(|node| right.replicas.contains(node) && self.reaches(*node));
@@ -167,7 +168,7 @@ impl Inner {
         self.step(&left, move |inner, group| async move {
             let range = group.range;
             if !inner.may_be_one(&name, [&group, &neighbour]).await {
-                // It would be cut again soon: it is looked at again after as long a time.
+                // The merged range would soon split again. Retry after another calm period.
                 group.calm.begin_anew();
                 return;
             }

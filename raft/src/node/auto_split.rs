@@ -1,8 +1,9 @@
-//! Ranges that have grown too large are cut in their middle, in keyspaces that want that: each by its
-//! leader, which alone looks how large they are.
+//! Size-based splits, in keyspaces that enable them. Each leader measures its own ranges and splits those
+//! that are too large at their midpoint.
 //!
-//! Measuring reads all of a range. So it is done where what was flushed since the last time could have
-//! made it too large, and is at least half of that; of one range at a time, with rests in between.
+//! Measuring requires a full scan. A range is measured again only if the bytes flushed since the last
+//! measurement could have taken it over the limit and amount to at least half of the limit. Ranges are
+//! measured one at a time, with pauses in between.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -23,15 +24,15 @@ use crate::node::Inner;
 use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// Rest after a range was measured, in times of how long that took.
+/// Pause after a measurement, as a multiple of its duration.
 const REST: u32 = 9;
-/// The longest rest. Ranges grow meanwhile, and would take longer to measure with each time.
+/// Maximum pause. Ranges keep growing, so each measurement would otherwise take longer than the last.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// Ranges of a cluster that split at the same time by themselves. Each is in the catalog with two heirs.
+/// Maximum concurrent automatic splits per cluster. Each lists a range and its two successors in the catalog.
 const SPLITS_MAX: usize = 4;
 const RANGES_PER_SPLIT: usize = 3;
 
-/// How large a range was, and what had been flushed by then; nothing: not known yet.
+/// A range's last measured size and its flushed byte count at that time, if it has been measured.
 #[derive(Debug, Default)]
 pub(crate) struct Measured(Mutex<Option<Size>>);
 
@@ -39,27 +40,27 @@ pub(crate) struct Measured(Mutex<Option<Size>>);
 struct Size {
     bytes: u64,
     flushed: u64,
-    /// It was too large, and a cut was tried.
+    /// Whether a split was attempted after this measurement.
     is_tried: bool,
 }
 
-/// Growth of a range after which its size is measured anew for whoever asks: a part of it, and bytes.
+/// Growth after which a requested size is measured again: a divisor of the size, and a minimum in bytes.
 const GROWN_SHARE: u64 = 10;
 const GROWN_MIN_BYTES: u64 = 64 << 10;
 
 impl Measured {
-    /// Bytes that the range takes at most, by now; none: it was never measured.
+    /// An upper bound on the range's current size in bytes, or `None` if it was never measured.
     pub(crate) fn bytes(&self, flushed: u64) -> Option<u64> {
         let size = (*self.0.lock())?;
         Some(size.bytes + flushed.saturating_sub(size.flushed))
     }
 
-    /// Bytes that the range took when it was last measured.
+    /// The last measured size, in bytes.
     pub(crate) fn last_bytes(&self) -> Option<u64> {
         self.0.lock().map(|size| size.bytes)
     }
 
-    /// Whether it was never measured, or may have grown by much since.
+    /// Whether the range was never measured, or may have grown significantly since.
     pub(crate) fn has_changed(&self, flushed: u64) -> bool {
         self.0.lock().is_none_or(|size| {
             let grown = flushed.saturating_sub(size.flushed);
@@ -67,20 +68,20 @@ impl Measured {
         })
     }
 
-    /// How large a range may have grown since it was measured; none: not so large that it is due.
+    /// The range's largest possible size if it is due to be measured, otherwise `None`.
     fn suspected(&self, flushed: u64, max: u64) -> Option<u64> {
         let Some(size) = *self.0.lock() else {
             return Some(u64::MAX);
         };
         let grown = flushed.saturating_sub(size.flushed);
         let bytes = size.bytes + grown;
-        // Others measure too, and cut nothing.
+        // Measurements made for other purposes do not trigger a split.
         let waits = size.bytes >= max && !size.is_tried;
         (waits || bytes >= max && grown >= max / 2).then_some(bytes)
     }
 }
 
-/// When a range may be measured next; none: one is being measured.
+/// The earliest time for the next measurement, or `None` while one is running.
 #[derive(Debug)]
 pub(crate) struct NextMeasure(Mutex<Option<Instant>>);
 
@@ -91,7 +92,7 @@ impl Default for NextMeasure {
 }
 
 impl Inner {
-    /// Looks for ranges led here that have grown too large, and begins to cut the largest.
+    /// Measures the largest split candidate that this node leads, and splits it if it is too large.
     pub(crate) fn split_large_ranges(self: &Arc<Self>, view: &CatalogView) {
         let mut next = self.next_measure.0.lock();
         if next.is_none_or(|next| Instant::now() < next) {
@@ -105,7 +106,7 @@ impl Inner {
                 .suspected(group.table().flushed_bytes(), max)?;
             Some((bytes, group))
         });
-        // Of those that nobody has measured, the oldest.
+        // Unmeasured ranges come first, the oldest among them.
         let Some((_, group)) = suspected.min_by_key(|(bytes, _)| Reverse(*bytes)) else {
             return;
         };
@@ -121,7 +122,7 @@ impl Inner {
         });
     }
 
-    /// The ranges led here that may be cut now, by what their keyspaces want.
+    /// The ranges that this node leads and that are currently eligible for an automatic split.
     pub(crate) fn ranges_to_split(&self, view: &CatalogView) -> Vec<Arc<Group>> {
         if view.splitting().len() >= SPLITS_MAX * RANGES_PER_SPLIT {
             return Vec::new();
@@ -138,14 +139,14 @@ impl Inner {
             .collect()
     }
 
-    /// Has the catalog cut a range at a key as it is stored: the first one of the right half. Keys that stay
-    /// together move the cut to their border.
+    /// Starts a split in the catalog. `at` is the first encoded key of the right half. If it falls among
+    /// colocated keys, the split point moves to their boundary.
     pub(crate) async fn split_at(&self, range: RangeId, at: &[u8]) -> Result<(), UpdateError> {
         let view = self.catalog.borrow().clone();
         let near = view
             .range(range)
             .and_then(|(keyspace, range)| cut_near(&keyspace.together, &range.interval, at));
-        // Where there is no such border the catalog says why.
+        // If there is no such boundary, the catalog rejects the split with a reason.
         let at = near.as_deref().unwrap_or(at);
         let change = |base: &wire::Catalog| with_split(base, range, at);
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
@@ -178,7 +179,7 @@ impl Inner {
         tracing::info!(%range, bytes, "a range has grown large, and is cut in two");
         if let Err(error) = self.split_at(range, &middle).await {
             tracing::debug!(%range, %error, "a large range stays whole for now");
-            // What the catalog refuses now is asked again when the range has grown further.
+            // A split that the catalog rejects is retried once the range has grown further.
             if matches!(error, UpdateError::TimedOut) {
                 *group.measured.0.lock() = None;
             }
@@ -204,11 +205,11 @@ mod tests {
         set(100, 5_000);
         assert_eq!(measured.suspected(5_600, 800), None);
         assert_eq!(measured.suspected(5_700, 800), Some(800));
-        // Many small changes of a range that is nearly too large.
+        // Many small changes to a range that is just under the limit.
         set(799, 5_000);
         assert_eq!(measured.suspected(5_399, 800), None);
         assert_eq!(measured.suspected(5_400, 800), Some(1_199));
-        // Somebody who looked at sizes has found it too large.
+        // A measurement for a size request found it too large.
         set(900, 5_000);
         assert_eq!(measured.suspected(5_000, 800), Some(900));
     }

@@ -1,10 +1,10 @@
-//! Holds writers back while the engine's flushes do not keep up with them: what is applied waits in
-//! memory, and stands in the log that a start replays.
+//! Write backpressure for when the engine's flushes fall behind. Unflushed writes occupy memory, and must be
+//! replayed from the log after a restart.
 //!
-//! Writers are paced first: the fuller the memory is, the slower they go, down from twice as fast as
-//! flushes give memory back. Once it is full they are refused, with a delay. Proposals come here, and
-//! writes of the eventual store at their coordinator; what is committed is applied (see `state_machine` for
-//! how that waits).
+//! Writers are throttled first: starting at twice the flush rate, the allowed rate falls as memory fills.
+//! Once memory is full, writes are rejected with a retry delay. This applies to proposals, and to eventual
+//! writes at their coordinator. Committed entries are always applied (`state_machine` describes how apply
+//! waits).
 
 use std::time::Duration;
 
@@ -13,43 +13,43 @@ use quorate_proto::internal::command::Operation;
 use quorate_storage::engine::Engine;
 use tokio::time::Instant;
 
-/// Writes wait in memory for the disk, and there is no room for more. Without effect.
+/// The memory for unflushed writes is full. The write had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryFull {
-    /// What may wait, in bytes.
+    /// The limit on unflushed data, in bytes.
     pub limit_bytes: usize,
-    /// When to come again.
+    /// How long to wait before retrying.
     pub retry_after: Duration,
 }
 
-/// Writers are paced once this part of the memory is used: flushes begin at a half.
+/// Fraction of memory in use at which throttling starts. Flushes start at one half.
 const PACED_FROM: f64 = 0.6;
-/// Writers may be ahead of the pace by so much: timers tell no shorter times.
+/// Delays up to this length are skipped, because timers are not precise enough.
 const AHEAD_MAX: Duration = Duration::from_millis(5);
-/// Nobody is held longer than this; who would be is refused.
+/// Maximum delay. A write that would wait longer is rejected.
 const HELD_MAX: Duration = Duration::from_millis(500);
-/// Followers with full memory count as full to this part.
+/// Cap on the memory usage that followers contribute to throttling, as a fraction.
 const FOLLOWERS_MAX: f64 = 0.95;
-/// When to come again where memory is full.
+/// The retry delay when memory is full.
 const FULL_RETRY_AFTER: Duration = Duration::from_millis(200);
-/// Flushes are taken to be no slower than this, in bytes of memory a second: a node that has just
-/// begun to flush knows no better.
+/// Lower bound on the estimated flush rate, in bytes of memory per second. A node that has just started
+/// flushing has no better estimate.
 const FLUSH_RATE_MIN: f64 = (4 << 20) as f64;
-/// What a write takes in memory beside its entry's size, in bytes.
+/// Memory overhead per write, in bytes.
 const AROUND_BYTES: usize = 128;
 
-/// The writers' common pace.
+/// The rate limiter shared by all writers.
 pub(crate) struct Backlog {
     engine: Engine,
     pace: Mutex<Pace>,
 }
 
 struct Pace {
-    /// When the next write may go on.
+    /// When the next write may proceed.
     next: Instant,
-    /// Memory that flushes give back, in bytes a second.
+    /// The rate at which flushes free memory, in bytes per second.
     rate: f64,
-    /// The last time that they were seen to have given some back, and how much there was in all.
+    /// When flush progress was last observed, and the total bytes flushed by then.
     seen: (Instant, u64),
 }
 
@@ -66,7 +66,7 @@ impl Backlog {
         }
     }
 
-    /// Bytes that may wait in memory.
+    /// The limit on unflushed data, in bytes.
     pub(crate) fn limit_bytes(&self) -> usize {
         self.engine.memory_bytes_max()
     }
@@ -76,12 +76,12 @@ impl Backlog {
         used as f64 / max.max(1) as f64
     }
 
-    /// How full the memory is, in percent, for the leaders of ranges that are followed here.
+    /// Memory usage in percent, which followers report to their leaders.
     pub(crate) fn memory_percent(&self) -> u32 {
         (self.memory_used() * 100.0) as u32
     }
 
-    /// Has a write of that many bytes wait until it may go on, `deadline` at the latest.
+    /// Throttles a write of `bytes` bytes, at most until `deadline`.
     ///
     /// # Errors
     /// Memory is full.
@@ -105,11 +105,11 @@ impl Backlog {
         }
     }
 
-    /// Until when a write of that many bytes is to wait. None: it need not. `followers_percent`:
-    /// how full the memory of a majority is at most, beside this node's.
+    /// Returns when a write of `bytes` bytes may proceed, or `None` if it need not wait. `followers_percent`
+    /// is the highest memory usage among the followers needed for a majority.
     ///
     /// # Errors
-    /// It is refused, and may come again after this time.
+    /// The write is rejected, and may be retried after the returned delay.
     fn admit(&self, bytes: usize, followers_percent: u32) -> Result<Option<Instant>, Duration> {
         let followers = f64::from(followers_percent) / 100.0;
         let used = self.memory_used();
@@ -119,7 +119,7 @@ impl Backlog {
         if used >= 1.0 {
             return Err(FULL_RETRY_AFTER);
         }
-        // Followers wait for their disks by themselves: they slow writers down, and refuse none.
+        // Followers wait for their own disks, so they slow writers down but do not count as full.
         let used = used.max(followers.min(FOLLOWERS_MAX));
         let now = Instant::now();
         let mut pace = self.pace.lock();
@@ -129,7 +129,7 @@ impl Backlog {
         if held > HELD_MAX {
             return Err(held);
         }
-        // Twice as fast as flushes at first, not at all at the end.
+        // The rate falls linearly from twice the flush rate to zero.
         let rate = pace.rate * 2.0 * (1.0 - used) / (1.0 - PACED_FROM);
         let takes = (bytes + AROUND_BYTES) as f64 / rate;
         pace.next = begins + Duration::from_secs_f64(takes.min(HELD_MAX.as_secs_f64()));
@@ -138,7 +138,7 @@ impl Backlog {
 }
 
 impl Pace {
-    /// Flushes give memory back in large pieces: between two of them nothing new is known.
+    /// Flushes free memory in large steps, so the estimate is updated only after a step.
     fn measure(&mut self, now: Instant, flushed: u64) {
         let (since, before) = self.seen;
         if flushed == before {
@@ -151,8 +151,8 @@ impl Pace {
     }
 }
 
-/// Whether an operation can be made to wait: those that clients and the eventual path fill memory
-/// with. What ends leases, collects old versions or closes requests must go on, and is small.
+/// Whether an operation is subject to backpressure: true for client and eventual store writes, which fill
+/// memory. Lease expiry, garbage collection and closing requests are small and must not be delayed.
 pub(crate) fn is_held(operation: Option<&Operation>) -> bool {
     match operation {
         Some(
@@ -207,10 +207,10 @@ mod tests {
     use super::*;
 
     const MEMORY_BYTES: usize = 1 << 20;
-    /// More than are let through at any pace.
+    /// More writes than any throttled rate admits.
     const MANY: u32 = 1_000_000;
 
-    /// Writes until this part of the memory is used.
+    /// Writes until `percent` of the memory is used.
     fn fill(table: &RangeTable, index: &mut u64, percent: usize) {
         while table.backlog_bytes() * 100 < MEMORY_BYTES * percent {
             *index += 1;
@@ -236,7 +236,7 @@ mod tests {
         }
     }
 
-    /// How many writes one after the other go on within a second.
+    /// How many sequential writes are admitted in one second.
     async fn in_a_second(backlog: &Backlog, followers: u32) -> u32 {
         let end = Instant::now() + Duration::from_secs(1);
         let mut count = 0;
@@ -271,7 +271,7 @@ mod tests {
         // The disk has caught up.
         table.flush_all(vec![]).await.unwrap();
         assert_eq!(in_a_second(&backlog, 50).await, MANY);
-        // Here, and at the followers that a majority needs.
+        // The followers needed for a majority also throttle writes.
         let held = in_a_second(&backlog, 100).await;
         assert!(held > 0 && held < passed[2], "{held} of {passed:?}");
     }

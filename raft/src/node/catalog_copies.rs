@@ -1,4 +1,5 @@
-//! How fresh the nodes' copies of the catalog are, by what their beats say. Not here: fetching a newer one.
+//! Tracks the freshness of each node's catalog copy, using node heartbeats. Newer copies are fetched
+//! elsewhere.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use tokio::time::Instant;
 
 use crate::node::RaftNode;
 
-/// Between two looks at what the peers have told.
+/// Interval for polling the catalog epochs that peers report.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RaftNode {
-    /// How long ago a majority of the catalog's range last knew of no newer catalog than this node's. If
-    /// it never did, the time since this node's start.
+    /// Time since a majority of the meta range last reported no catalog newer than this node's. If that has
+    /// never happened, the node's uptime.
     pub fn catalog_age(&self) -> Duration {
         let (inner, catalog) = (&self.inner, self.catalog());
         let uptime = inner.started_at.elapsed();
@@ -31,12 +32,13 @@ impl RaftNode {
         ages.get(ages.len() / 2).copied().unwrap_or(uptime)
     }
 
-    /// The epoch of the catalog on this node's disk: no later start knows an older one.
+    /// The epoch of the catalog on this node's disk. A restart never goes back to an older one.
     pub fn saved_catalog_epoch(&self) -> u64 {
         *self.inner.saved_epoch.lock()
     }
 
-    /// The catalog with all changes that were answered before this call; none: its range does not answer.
+    /// Returns a catalog with all changes acknowledged before this call, or `None` if the meta range does not
+    /// respond.
     pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
         let newest = self.inner.newest_catalog(None, 0, deadline).await?;
         if newest.epoch > self.catalog().epoch() {
@@ -45,7 +47,7 @@ impl RaftNode {
         Some(self.catalog())
     }
 
-    /// Waits until all nodes in reach have the catalog of this epoch, or until the deadline.
+    /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.
     pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
         let inner = &self.inner;
         let is_behind = |node: NodeId| {

@@ -19,7 +19,7 @@ use crate::node::{Inner, RaftNode};
 
 /// A disk is slow once the WAL has completed no write for this long while writes were waiting.
 const SLOW_AFTER: Duration = Duration::from_millis(700);
-/// The same for a stalled disk.
+/// The corresponding threshold for a stalled disk.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// A slow disk counts as healthy again after this long without a slow write.
 const RECOVERED_AFTER: Duration = Duration::from_secs(2);

@@ -1,11 +1,10 @@
-//! Disks as nodes know each other's: a node whose data is gone, or older than what it has told
-//! before, must not vote, since it may have acknowledged what it does not know any more.
+//! Disk identity checks. A node whose data is lost or rolled back must not vote, because it may have
+//! acknowledged entries that it no longer has.
 //!
-//! Each data folder has an id of its own, drawn when it is made. Nodes tell it with their beats,
-//! with how far the folder's log is, and keep what they have heard: a folder that is another one
-//! than was met under a node's id, or has fallen behind what was met, is found out by both sides.
-//! The catalog names the disk that counts for each node, in its `settings`, which all programs
-//! preserve. What a node does before it belongs to a cluster is in `settle`.
+//! Each data directory gets a random ID when it is created. Heartbeats carry this ID and the WAL position,
+//! and peers persist both. The node and its peers can therefore detect a directory that was replaced or
+//! rolled back. The catalog records each node's current disk in its `settings`, which every release
+//! preserves. See `settle` for how a node bootstraps or joins a cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,46 +25,46 @@ use tokio::time::Instant;
 
 use crate::node::{Inner, RaftNode, StartError, sealed_file};
 
-/// The log group that keeps the disk's id, as a vote: the id is its term, how many disks the node's
-/// id had before its node; it is committed once the node belongs to a cluster.
+/// The log group that stores the disk ID, encoded as a vote: `term` is the ID, `node` is the number of
+/// earlier disks of this node ID, and `committed` is set once the node belongs to a cluster.
 const DISK_GROUP: u64 = 1 << 63 | 1;
 const MET_FILE: &str = "disks.met";
 const KEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two looks whether a majority is there.
+/// Interval between checks for an available majority.
 const BEGIN_PAUSE: Duration = Duration::from_secs(1);
-/// How old what is kept of others' progress may be, while no disk changes.
+/// Maximum age of the persisted peer WAL positions while no disk changes.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
-/// A peer is refused at once, and named once it has gone on for so long. Beats of a process that was killed
-/// may arrive behind those of the next one, and look like an old copy's until that beats again.
+/// A peer that looks like an old copy is rejected immediately, but logged only after this long. A killed
+/// process's heartbeats may arrive after its successor's, and look like an old copy until the next heartbeat.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
-/// Why a node's folder must not take part.
+/// Why a node's data directory must not participate in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskFault {
-    /// The folder is another one than the cluster knows.
+    /// The directory is not the one that the cluster knows for this node.
     #[error("its folder is new, or another one than the cluster knows under its id")]
     Other,
-    /// The node has lost this disk, and got another one since.
+    /// The node has since replaced this disk with another.
     #[error("its folder was given up: the node has got another disk since")]
     GivenUp,
-    /// The folder is an old copy: it lacks what it has acknowledged.
+    /// The directory is an old copy that lacks acknowledged writes.
     #[error(
         "its folder is an old copy: its log ends at batch {found}, but it had reached {reached}"
     )]
     OldCopy {
         /// The last batch of the log when the node started.
         found: u64,
-        /// What it had told others to have on disk.
+        /// The last batch that the node had reported to its peers as durable.
         reached: u64,
     },
-    /// The folder has data, and is of another cluster than its peers.
+    /// The directory holds data of a different cluster than its peers.
     #[error("its folder is not the one that its peers know: it is of another cluster of this name")]
     OtherCluster,
 }
 
-/// What is wrong with a disk, as its process has found it, by what was met of it before.
+/// Compares a disk as its process found it (`told`) with the earlier record of it (`met`).
 pub(crate) fn fault_of(told: &Disk, met: &Disk) -> Option<DiskFault> {
-    // Programs that tell nothing are not judged.
+    // Older releases report no disk ID and are not checked.
     if told.id == 0 || met.id == 0 || told.added > met.added {
         return None;
     }
@@ -76,24 +75,24 @@ pub(crate) fn fault_of(told: &Disk, met: &Disk) -> Option<DiskFault> {
         return Some(DiskFault::Other);
     }
     let (found, reached) = (told.reached, met.reached);
-    // In one life what was found stays, while more is reached.
+    // Within one incarnation, the startup position stays fixed while the recorded position advances.
     let is_behind = told.started != met.started && found < reached;
     is_behind.then_some(DiskFault::OldCopy { found, reached })
 }
 
-/// Whether a node takes part.
+/// Whether a node participates in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// It belongs to its cluster.
     Member,
-    /// It is new, and waits for a cluster, or to found one.
+    /// The node is new, and is waiting to join or bootstrap a cluster.
     New(String),
-    /// Its folder must not take part: why.
+    /// The node's data directory is barred, for the given reason.
     Barred(DiskFault),
 }
 
 impl Standing {
-    /// Why a node does not take part, and what mends it.
+    /// Explains why a node does not participate, and how to fix it.
     pub(crate) fn trouble(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
         let fault = match self {
             Standing::Member => return None,
@@ -120,13 +119,13 @@ impl Standing {
     }
 }
 
-/// What is known of disks on this node.
+/// This node's knowledge of its own disk and its peers' disks.
 pub(crate) struct Disks {
     own: Mutex<Disk>,
     is_member: AtomicBool,
-    /// The folder has belonged to a cluster, and so has data.
+    /// Whether the directory has ever belonged to a cluster, and so holds data.
     has_belonged: AtomicBool,
-    /// Some peer must not take part: mostly none is, and nobody asks which.
+    /// Whether any peer is barred. This avoids locking in the common case that none is.
     any_barred: AtomicBool,
     pub(crate) standing: watch::Sender<Standing>,
     met: Mutex<Met>,
@@ -135,18 +134,18 @@ pub(crate) struct Disks {
 #[derive(Default)]
 struct Met {
     disks: BTreeMap<NodeId, Disk>,
-    /// Peers whose disk must not take part.
+    /// Peers whose disks are barred.
     barred: BTreeMap<NodeId, Barred>,
-    /// A disk is another one than the file says, or in another life.
+    /// A peer's disk or incarnation differs from the persisted record.
     has_changed: bool,
     saved: Option<Instant>,
     has_progress: bool,
 }
 
-/// Why a peer is refused.
+/// Why a peer is barred.
 struct Barred {
     fault: DiskFault,
-    /// Since when it is; none: the log has said so.
+    /// When the peer was barred, or `None` once that has been logged.
     untold_since: Option<Instant>,
 }
 
@@ -162,22 +161,22 @@ impl Disks {
         }
     }
 
-    /// This node's, as this process has found it.
+    /// This node's disk, as found at startup.
     pub(crate) fn own(&self) -> Disk {
         *self.own.lock()
     }
 
-    /// The catalog says how many disks this node's id had before.
+    /// Sets the number of earlier disks of this node ID, as recorded in the catalog.
     pub(crate) fn set_added(&self, added: u32) {
         self.own.lock().added = added;
     }
 
-    /// A peer's disk, as it was met last.
+    /// The last known record of a peer's disk.
     pub(crate) fn met(&self, peer: NodeId) -> Option<Disk> {
         self.met.lock().disks.get(&peer).copied()
     }
 
-    /// What is wrong with a peer's disk.
+    /// Why a peer's disk is barred, if it is.
     pub(crate) fn fault_of_peer(&self, peer: NodeId) -> Option<DiskFault> {
         if !self.any_barred.load(Ordering::Relaxed) {
             return None;
@@ -185,7 +184,7 @@ impl Disks {
         self.met.lock().barred.get(&peer).map(|it| it.fault)
     }
 
-    /// A peer must not take part.
+    /// Bars a peer from participating.
     fn bar_peer(&self, peer: NodeId, fault: DiskFault) {
         let anew = || Barred {
             fault,
@@ -205,14 +204,14 @@ impl Disks {
         }
     }
 
-    /// How many peers are of another cluster.
+    /// The number of peers that belong to another cluster.
     fn foreign_peers(&self) -> usize {
         let met = self.met.lock();
         let foreign = |it: &&Barred| it.fault == DiskFault::OtherCluster;
         met.barred.values().filter(foreign).count()
     }
 
-    /// Takes a member's disk for the one that counts.
+    /// Records a member's disk as its current one.
     pub(crate) fn meet(&self, peer: NodeId, disk: Disk) {
         let mut met = self.met.lock();
         let before = met.disks.insert(peer, disk);
@@ -221,7 +220,7 @@ impl Disks {
         met.has_progress |= before != Some(disk);
     }
 
-    /// Judges what a peer tells of its disk, and remembers it if it is sound. Whether it is.
+    /// Validates the disk that a peer reports, records it if it is valid, and returns whether it is.
     fn hear(&self, peer: NodeId, told: Disk, reached: u64, member: bool) -> bool {
         let known = self.met(peer);
         if let Some(fault) = known.and_then(|known| fault_of(&told, &known)) {
@@ -242,7 +241,7 @@ impl Disks {
         true
     }
 
-    /// What is to be written down, if it is time.
+    /// Returns the peer disk records if they are due to be persisted.
     fn due(&self) -> Option<wire::MetDisks> {
         let mut met = self.met.lock();
         let is_old = met.saved.is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
@@ -259,18 +258,18 @@ impl Disks {
     }
 }
 
-/// Whether two clusters are known to be two.
+/// Whether two cluster IDs are both known and differ.
 pub(crate) fn is_other_cluster(one: u64, other: u64) -> bool {
     one != 0 && other != 0 && one != other
 }
 
 impl Inner {
-    /// Reads the disk's id, or gives it one; and what was met of others' before.
+    /// Loads or creates the disk ID, and loads the records of peer disks.
     pub(crate) async fn know_disks(&self) -> Result<(), StartError> {
         let found = self.log.stats().found;
         let known = self.log.group(DISK_GROUP).vote().filter(|v| v.term != 0);
         let is_new = known.is_none();
-        // A folder with data is from before folders had ids.
+        // A directory with data but no ID predates disk IDs.
         let has_data = !self.log.groups().is_empty();
         let vote = known.unwrap_or_else(|| Vote {
             term: self.seams.randomness.next().max(1),
@@ -291,7 +290,7 @@ impl Inner {
         }
         let path = self.options.dir.join(MET_FILE);
         let read = sealed_file::read::<wire::MetDisks>(&*self.seams.disk, &path);
-        // Of a damaged one the next beats tell most again.
+        // If the file is corrupt, the next heartbeats restore most of its contents.
         if let Some(known) = read.map_err(StartError::MetDisks)? {
             let disks = known.disks.into_iter();
             self.disks.met.lock().disks = disks.map(|(id, d)| (NodeId(id), d)).collect();
@@ -299,7 +298,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Keeps this disk's id, and whether it belongs to a cluster. Returns when that is synced.
+    /// Persists the disk ID and whether the node belongs to a cluster. Returns after the sync.
     pub(crate) async fn save_disk(&self, member: bool) -> Result<(), StartError> {
         let own = self.disks.own();
         let vote = Vote {
@@ -320,7 +319,7 @@ impl Inner {
         }
     }
 
-    /// Whether this node belongs to its cluster, and may take part.
+    /// Whether this node belongs to its cluster and may participate.
     pub(crate) fn is_member(&self) -> bool {
         self.disks.is_member.load(Ordering::Relaxed)
     }
@@ -337,14 +336,14 @@ impl Inner {
         });
     }
 
-    /// The number of this node's replica of a range. By the catalog that the caller acts by, which is on
-    /// disk: there may be a newer one by now.
+    /// The member ID of this node's replica of a range, according to `view`: the persisted catalog that the
+    /// caller acts on, which may not be the latest.
     pub(crate) fn replica_id(&self, view: &CatalogView, range: RangeId) -> u64 {
         let brought = view.brought(range, self.node);
         replica_id(self.node, self.disks.own().added, brought)
     }
 
-    /// What this node tells a peer of itself.
+    /// Builds this node's heartbeat for a peer.
     pub(crate) fn beat_for(&self, peer: NodeId) -> wire::NodeBeat {
         let catalog = self.catalog.borrow().clone();
         wire::NodeBeat {
@@ -363,7 +362,7 @@ impl Inner {
         }
     }
 
-    /// The first catalog says which disks have founded the cluster.
+    /// Records the disks of the initial members in the first catalog.
     pub(crate) fn name_founders(&self, first: &mut wire::Catalog) {
         let nodes: Vec<u64> = first.nodes.iter().map(|node| node.id).collect();
         for node in nodes.into_iter().map(NodeId) {
@@ -379,7 +378,7 @@ impl Inner {
         name_first(first, self.seams.randomness.next());
     }
 
-    /// Takes what a peer's beat says of its disk, and of this node's.
+    /// Processes the disk information in a peer's heartbeat, about both the peer and this node.
     pub(crate) fn take_disks(&self, from: NodeId, beat: &wire::NodeBeat) {
         if is_planted(Bug::TrustAnyDisk) {
             return;
@@ -399,18 +398,18 @@ impl Inner {
         };
         let own = self.disks.own();
         let fault = beat.met.and_then(|met| fault_of(&own, &met));
-        // One whose own disk is wrong has nothing to say about others'.
+        // Ignore reports from a peer whose own disk is invalid.
         if let Some(fault) = fault.filter(|_| is_sound) {
             self.bar(fault);
         }
     }
 
-    /// This node's folder must not take part: its replicas neither vote nor serve from now on.
+    /// Bars this node's data directory: its replicas stop voting and serving.
     pub(crate) fn bar(&self, fault: DiskFault) {
         let fault = match (fault, self.disks.has_belonged.load(Ordering::Relaxed)) {
-            // It has data, of which nobody here knows anything.
+            // The directory holds data that this cluster does not know.
             (DiskFault::Other, true) => DiskFault::OtherCluster,
-            // It is only new: nothing was given up with it.
+            // The directory is merely new, so it cannot have been replaced.
             (DiskFault::GivenUp, false) => DiskFault::Other,
             (fault, _) => fault,
         };
@@ -429,7 +428,7 @@ impl Inner {
         }
     }
 
-    /// Writes down what was met of disks, from time to time.
+    /// Periodically persists the records of peer disks.
     pub(crate) async fn keep_met_disks(self: std::sync::Arc<Self>) {
         loop {
             tokio::time::sleep(KEEP_INTERVAL).await;
@@ -452,13 +451,13 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// Whether this node takes part, and if not, why.
+    /// Whether this node participates in its cluster, and if not, why.
     pub fn standing(&self) -> Standing {
         self.inner.disks.standing.borrow().clone()
     }
 
-    /// Returns once this node's folder has turned out to be an old copy, while a majority of the
-    /// others is there to fill an empty one: the node is to stop, and to begin with that.
+    /// Returns once this node's data directory has turned out to be an old copy and a majority of the others
+    /// is available to refill it. The node should then stop and restart with an empty directory.
     pub async fn is_to_begin_anew(&self) {
         let mut standing = self.inner.disks.standing.subscribe();
         loop {
@@ -472,7 +471,7 @@ impl RaftNode {
         }
     }
 
-    /// How many disks this node had before its present one. `None`: it does not take part.
+    /// How many disks this node had before its current one, or `None` if it does not participate.
     pub fn former_disks(&self) -> Option<u32> {
         let is_member = self.inner.is_member();
         is_member.then(|| self.inner.disks.own().added)
@@ -499,7 +498,7 @@ mod tests {
         };
         assert_eq!(fault_of(&again(100), &MET), None);
         assert_eq!(fault_of(&again(101), &MET), None);
-        // The same life: it has found less than it has reached since.
+        // In the same incarnation, the startup position may be below the recorded one.
         let same_life = Disk { reached: 3, ..MET };
         assert_eq!(fault_of(&same_life, &MET), None);
     }
@@ -568,7 +567,7 @@ mod tests {
             assert!(disks.fault_of_peer(peer).is_some() && !is_told());
             tokio::time::sleep(TELL_AFTER).await;
         }
-        // One that goes on is no late one: a machine that was put back as it ran.
+        // If the heartbeats continue, they are not merely late: a running machine was rolled back.
         assert!(!disks.hear(peer, killed, 101, true));
         assert!(is_told());
     }

@@ -1,4 +1,4 @@
-//! What peers ask of this node: every kind of envelope, and who answers it.
+//! Dispatches incoming peer messages to their handlers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,25 +34,25 @@ use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
 
-/// A follower's request to the leader is given up after this.
+/// Timeout for serving a follower's request on the leader.
 const ASKED_TIMEOUT: Duration = Duration::from_secs(2);
-/// For so long after a peer has started, others may still take it for the leader that it was.
+/// For this long after a peer restarts, other nodes may still consider it the leader of its former ranges.
 const RESTARTED_LATELY: Duration = Duration::from_secs(5);
 
 /// Executes requests that other gateways forward.
 #[async_trait::async_trait]
 pub trait ForwardHandler: Send + Sync {
-    /// Executes one; errors are part of the answer.
+    /// Executes a request. Errors are returned in the response.
     async fn handle(&self, from: NodeId, forward: wire::Forward) -> wire::ForwardResponse;
 
     /// Reads, or waits for, the events of a range.
     async fn events(&self, range: RangeId, request: wire::EventsRequest) -> wire::EventsResponse;
     /// Serves a call to an etcd keyspace.
     async fn etcd(&self, range: RangeId, call: wire::EtcdCall) -> wire::EtcdAnswer;
-    /// Takes a step of a backup or a restore.
+    /// Executes one step of a backup or restore.
     async fn backup(&self, range: RangeId, call: wire::BackupCall) -> wire::BackupAnswer;
 
-    /// Takes a step of a transaction over several ranges.
+    /// Executes one step of a cross-range transaction.
     async fn transaction(
         &self,
         range: RangeId,
@@ -60,16 +60,16 @@ pub trait ForwardHandler: Send + Sync {
     ) -> wire::TransactionAnswer;
 }
 
-/// Sends an answer to a request of the eventual path. Does not block.
+/// Sends the response to an eventual store request. Does not block.
 pub type EventualAnswer = Box<dyn FnOnce(wire::EventualResponse) + Send>;
 
-/// A request of the eventual path on its way to its handler.
+/// An eventual store request queued for its handler.
 type EventualAsked = (RangeId, u64, wire::EventualRequest);
 
-/// Answers what the eventual path of another node asks.
+/// Serves eventual store requests from other nodes.
 pub trait EventualHandler: Send + Sync {
-    /// Answers one request about a range; refusals are part of the answer. Called one after the
-    /// other for each peer: what takes long must go on elsewhere.
+    /// Serves one request for a range. Errors are returned in the response. Calls are sequential per peer, so
+    /// slow work must run elsewhere.
     fn handle(
         &self,
         from: NodeId,
@@ -78,79 +78,79 @@ pub trait EventualHandler: Send + Sync {
         answer: EventualAnswer,
     );
 
-    /// What this node holds of a range in the eventual store. Reads all of it.
+    /// Reports this node's eventual store data for a range. Scans the whole range.
     fn report(&self, range: RangeId) -> Option<EventualStatus>;
 
-    /// Whether this node has all of a range that it is to hold in the eventual store.
+    /// Whether this node has received all eventual store data of a range assigned to it.
     fn is_filled(&self, range: RangeId) -> bool;
 
-    /// Whether the replica here has taken over what this node held of the ranges before it.
+    /// Whether the local replica has taken over this node's data from the range's ancestors.
     fn has_inherited(&self, range: RangeId) -> bool;
 
-    /// Whether so little waits here for the log of a range that it may end.
+    /// Whether few enough local writes await absorption for the range to split or merge.
     fn is_drained(&self, range: RangeId) -> bool;
 
-    /// Whether those who hold a range that has moved away from here have all that this node knew.
+    /// Whether the new replicas of a range that moved away have received all of this node's data.
     fn has_handed_over(&self, range: RangeId) -> bool;
 
     /// How many hints this node keeps, and their bytes.
     fn hints(&self) -> (u64, u64);
 
-    /// For how long a replica here has not been found equal with another primary's, at the most.
+    /// The longest time since a local replica was last found equal to another primary.
     fn repair_lag(&self) -> Duration;
 }
 
-/// An append on its way to its group.
+/// An AppendEntries request queued for its group.
 struct Append {
     group: Arc<Group>,
     id: u64,
     request: wire::AppendRequest,
 }
 
-/// What is known of a peer.
+/// A peer's state, from its last heartbeat.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerState {
-    /// The peer's process start; a change is a restart.
+    /// The peer's incarnation. A change means that it restarted.
     pub(crate) started: u64,
-    /// When that start was first heard of.
+    /// When that incarnation was first seen.
     known_since: Instant,
-    /// The newest version of a cluster that its program knows.
+    /// The highest cluster version that the peer's binary supports.
     pub(crate) version: ClusterVersion,
     pub(crate) catalog_epoch: u64,
-    /// When it last told of no newer catalog than this node's.
+    /// When the peer last reported a catalog no newer than this node's.
     pub(crate) agreed: Option<Instant>,
-    /// Its disk; id 0: it does not tell.
+    /// The peer's disk. The ID is 0 if the peer does not report one.
     pub(crate) disk: wire::Disk,
-    /// It belongs to a cluster.
+    /// Whether the peer belongs to a cluster.
     pub(crate) member: bool,
-    /// Ranges that it leads.
+    /// The number of ranges that the peer leads.
     pub(crate) leads: u32,
-    /// This node's disk, as the peer has met it.
+    /// The peer's record of this node's disk.
     pub(crate) met: Option<wire::Disk>,
-    /// What its last beat said of when it was sent.
+    /// The send timestamp of the peer's last heartbeat.
     sent: u64,
-    /// When that beat came.
+    /// When that heartbeat arrived.
     came: Instant,
 }
 
 /// State of the receiving side.
 pub(crate) struct Inbound {
-    /// Times of the failure detector count from here.
+    /// The failure detector's time origin.
     origin: Instant,
     liveness: Mutex<Liveness>,
     pub(crate) reports: PeerReports,
     lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Append>>>,
-    /// Requests of the eventual path: they may read the disk, and consensus does not wait for it.
+    /// Separate queues for eventual store requests, which may read the disk and must not block Raft.
     eventual_lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<EventualAsked>>>,
     pub(crate) peers: Mutex<BTreeMap<NodeId, PeerState>>,
     round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
-    /// To the farthest peer and back, microseconds.
+    /// Round-trip time to the farthest peer, in microseconds.
     pub(crate) farthest: AtomicU64,
     pub(crate) snapshots: Mutex<BTreeMap<(RangeId, NodeId), Incoming>>,
 }
 
 impl Inbound {
-    /// Nothing was heard yet. A peer whose phi is above `phi_max` counts as away.
+    /// Creates the initial state. A peer whose phi exceeds `phi_max` counts as unreachable.
     pub(crate) fn new(phi_max: f64) -> Inbound {
         Inbound {
             origin: Instant::now(),
@@ -165,42 +165,42 @@ impl Inbound {
         }
     }
 
-    /// Returns whether the peer was away before.
+    /// Records a heartbeat. Returns whether the peer was unreachable before.
     fn take_beat_of(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().beat(node, now)
     }
 
-    /// Whether a peer is taken to live.
+    /// Whether the failure detector considers a peer alive.
     pub(crate) fn heard_lately(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().is_reachable(node, now)
     }
 
-    /// Whether it is, and has not started again lately: then it leads what it has led.
+    /// Whether a peer is alive and has not restarted recently, so that it still leads its ranges.
     pub(crate) fn runs_on(&self, node: NodeId) -> bool {
         let since = self.peers.lock().get(&node).map(|peer| peer.known_since);
         since.is_some_and(|since| since.elapsed() >= RESTARTED_LATELY) && self.heard_lately(node)
     }
 
-    /// Whether it is, and does not come and go.
+    /// Whether a peer is alive and not flapping.
     pub(crate) fn is_steady(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().is_steady(node, now)
     }
 
-    /// Whether it is, and has not just come back.
+    /// Whether a peer is alive and has not just reconnected.
     pub(crate) fn has_stayed(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().has_stayed(node, now)
     }
 
-    /// The usual round trip to a peer; none: it was not measured.
+    /// The median round-trip time to a peer, or `None` if it has not been measured.
     pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.round_trips.lock().get(&node)?.usual()
     }
 
-    /// What is known of a peer's life.
+    /// The failure detector's view of a peer.
     pub(crate) fn look_at(&self, node: NodeId) -> PeerLiveness {
         let now = self.origin.elapsed();
         self.liveness.lock().look(node, now)
@@ -211,7 +211,7 @@ impl PeerHandler for Inner {
     fn receive(&self, from: NodeId, envelopes: Vec<wire::Envelope>) {
         for envelope in envelopes {
             let range = RangeId(envelope.group);
-            // Whoever has begun an heir first asks for votes at once, and leads with those of a majority.
+            // The first node to open a successor range campaigns at once, maybe before it is open here.
             let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
                 && self.group(range).is_none()
                 && self.expects_heir(range);
@@ -238,7 +238,7 @@ impl PeerHandler for Inner {
     }
 }
 
-/// Whether it is said by a replica, or for one.
+/// Whether the message is sent by or to a replica.
 fn is_of_replicas(body: &Body) -> bool {
     is_for_one(body)
         || matches!(
@@ -257,7 +257,8 @@ fn is_of_replicas(body: &Body) -> bool {
         )
 }
 
-/// Whether it is meant for one replica of a range, not for whichever its node has.
+/// Whether the message is addressed to one specific replica, rather than to any replica of the range on the
+/// node.
 fn is_for_one(body: &Body) -> bool {
     matches!(
         body,
@@ -279,7 +280,7 @@ impl Inner {
             None
         };
         match (barred, envelope.response) {
-            // Its word counts for nothing: neither a vote nor that it has stored something.
+            // A barred peer's responses count neither as votes nor as acknowledgements.
             (Some(fault), true) => {
                 let body = failure(&fault.to_string());
                 self.calls.complete(from, envelope.id, body);
@@ -300,7 +301,7 @@ impl Inner {
         }
     }
 
-    /// Whether the replica here is the one that a sender means, by what tells it from former ones.
+    /// Whether the local replica is the one that the sender addressed, and not a later one on the same node.
     fn is_meant(&self, range: RangeId, added: u32) -> bool {
         let group = self.groups.read().get(&range).map(|group| group.id);
         group.is_none_or(|id| added_of(id) == added)
@@ -360,7 +361,7 @@ impl Inner {
             .answer(from, Class::Consensus, range.0, id, failure);
     }
 
-    /// Appends of one peer go through one lane, in order: openraft takes them pipelined.
+    /// Each peer's AppendEntries requests go through one queue, in order, because openraft pipelines them.
     fn take_append(&self, from: NodeId, range: RangeId, id: u64, request: wire::AppendRequest) {
         let Some(group) = self.group(range) else {
             return self.refuse(from, range, id, "no replica of the range here");
@@ -370,8 +371,8 @@ impl Inner {
             self.stop_replica(range, contradiction);
             return self.refuse(from, range, id, &contradiction.to_string());
         }
-        // openraft can pair an old vote with what a later leader has committed, and would then take this
-        // replica's own last entries for committed.
+        // openraft can pair an old vote with a later leader's commit index, and would then treat this
+        // replica's own last entries as committed.
         let term_of = |id: Option<wire::LogId>| id.map_or(0, |id| id.term);
         if term_of(request.committed) > request.vote.unwrap_or_default().term {
             return self.refuse(
@@ -389,8 +390,7 @@ impl Inner {
         let _ = lane.send(append);
     }
 
-    /// The queue is unbounded here because its sender bounds it: each leader has a window of
-    /// appends under way.
+    /// The queue can be unbounded because each sending leader limits its requests in flight.
     fn start_lane(&self, from: NodeId) -> mpsc::UnboundedSender<Append> {
         let (sender, mut receiver) = mpsc::unbounded_channel::<Append>();
         let calls = self.calls.clone();
@@ -403,8 +403,8 @@ impl Inner {
                         calls.answer(from, Class::Consensus, range, id, body);
                     }
                     append = receiver.recv() => match append {
-                        // A future that joins is polled first in the order of joining, and hands
-                        // its request to openraft when it is: order holds.
+                        // Futures are first polled in push order, and submit their request to openraft on
+                        // that first poll, so order is preserved.
                         Some(append) => under_way.push(serve_append(append)),
                         None => return,
                     },
@@ -420,8 +420,7 @@ impl Inner {
             return self.refuse(from, range, id, "no replica of the range here");
         };
         if matches!(body, Body::Vote(_)) {
-            // Whoever comes to lead knows the clocks of a majority by then. If it is lost, so is the
-            // vote.
+            // Ensures that a new leader knows the clocks of a majority. If this is lost, so is the vote.
             let beat = Body::Beat(self.beat_for(from));
             let _ = self.calls.tell(from, Class::Consensus, 0, beat);
             self.wake_for_candidate(&group, from);
@@ -467,8 +466,7 @@ impl Inner {
         let _ = lane.send((range, id, request));
     }
 
-    /// The queue is unbounded here because its senders bound it: each has a limit on the requests
-    /// that it has in work.
+    /// The queue can be unbounded because each sender limits its requests in flight.
     fn start_eventual_lane(
         &self,
         from: NodeId,
@@ -484,7 +482,7 @@ impl Inner {
                     calls.answer(from, class, range.0, id, body);
                 };
                 handler.handle(from, range, request, Box::new(answer));
-                // Many may wait: others on this thread come in between.
+                // The queue may be long, so let other tasks on this thread run.
                 tokio::task::consume_budget().await;
             }
         });
@@ -526,14 +524,14 @@ impl Inner {
         }
     }
 
-    /// How long something may take that goes to another node, and from it to more of them, where
-    /// `near` is enough among near nodes.
+    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach another node and for
+    /// that node to reach others.
     pub(crate) fn time_for(&self, near: Duration) -> Duration {
         let farthest = self.inbound.farthest.load(Ordering::Relaxed);
         near + 4 * Duration::from_micros(farthest)
     }
 
-    /// What a beat to a peer says of the time.
+    /// The timing fields of a heartbeat to a peer.
     pub(crate) fn stamp(&self, to: NodeId) -> wire::NodeBeat {
         let (echo, held) = match self.inbound.peers.lock().get(&to) {
             Some(peer) if peer.sent > 0 => (peer.sent, peer.came.elapsed()),
@@ -549,8 +547,8 @@ impl Inner {
         }
     }
 
-    /// Microseconds since this process started, from a beginning that no other process had: an echo
-    /// of what an earlier one sent is known by it.
+    /// Microseconds since this process started, plus a random per-process offset, so that an echo of an
+    /// earlier process's heartbeat can be recognized.
     fn beat_time(&self) -> u64 {
         let passed = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.started.wrapping_add(passed)
@@ -623,7 +621,7 @@ impl Inner {
             let request = wire::CatalogRequest {
                 epoch: self.catalog.borrow().epoch(),
             };
-            // The next beat asks again if this one is lost.
+            // If this request is lost, the next heartbeat triggers another.
             let _ = self
                 .calls
                 .tell(from, Class::Bulk, 0, Body::CatalogRequest(request));
@@ -633,7 +631,7 @@ impl Inner {
     pub(crate) fn give_catalog(&self, to: NodeId, request: &wire::CatalogRequest) {
         let catalog = self.catalog.borrow().clone();
         if catalog.epoch() > request.epoch {
-            // It asks again if this is lost.
+            // If this is lost, the peer asks again.
             let _ = self
                 .calls
                 .tell(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
@@ -694,7 +692,7 @@ async fn serve_vote(group: &Group, request: &wire::VoteRequest) -> Body {
     let response = if request.pre_vote {
         let (rival, last) = (request.vote.unwrap_or_default(), vote.last_log_id);
         group.raft.pre_vote(vote).await.inspect(|own| {
-            // The longer log goes first, then the lower number.
+            // The more up-to-date log has priority, then the lower member ID.
             if own.vote_granted && (last > own.last_log_id || rival.node < group.id) {
                 let rivals = &group.acknowledged.rivals;
                 rivals.give_way(rival.term, group.pace.patience());

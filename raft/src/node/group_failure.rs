@@ -1,8 +1,8 @@
-//! Groups that have ended by themselves. openraft ends a group's core where its storage fails, also
-//! where no more than one read of the log did; nothing starts it again but the node's own start, and
-//! till then the replica is lost to its range. So the node is to end, as it does where a sync fails.
+//! Detects groups that have stopped on a fatal error. openraft stops a group's core on any storage error,
+//! even a single failed log read. Only a node restart brings the replica back, so the node must exit, as it
+//! does after a failed sync.
 //!
-//! Failures of the log and the engine themselves are told by those.
+//! The log and the engine report their own failures.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use tokio::sync::watch;
 
 use crate::node::{Inner, RaftNode};
 
-/// A replica has ended, and serves nothing until its node has been started again.
+/// A replica has failed, and serves nothing until its node restarts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the replica of range {range} has ended: {problem}")]
 pub struct GroupFailed {
-    /// The range.
+    /// The range of the failed replica.
     pub range: RangeId,
-    /// What consensus says of it.
+    /// The error reported by openraft.
     pub problem: String,
     /// Whether its Raft core panicked, as opposed to reporting a storage error.
     pub has_panicked: bool,
@@ -39,7 +39,7 @@ impl Inner {
             let state = metrics.borrow_watched().running_state.clone();
             let fatal = match state {
                 Ok(()) if is_closed => Fatal::Panicked,
-                // One that is told to end does.
+                // A requested shutdown is not a failure.
                 Ok(()) | Err(Fatal::Stopped) => continue,
                 Err(fatal) => fatal,
             };
@@ -56,12 +56,12 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// The first group that has ended by itself, if one has.
+    /// The first group that failed, if any.
     pub fn failed(&self) -> Option<Arc<GroupFailed>> {
         self.inner.failed.borrow().clone()
     }
 
-    /// Tells when a group has ended by itself: the node must end, and may start again.
+    /// Notifies when a group fails. The node must then exit, and may be restarted.
     pub fn on_failure(&self) -> watch::Receiver<Option<Arc<GroupFailed>>> {
         self.inner.failed.subscribe()
     }

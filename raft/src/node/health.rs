@@ -1,5 +1,5 @@
-//! Alarms that rest on observed progress: ranges that do not advance although a quorum is available,
-//! and background tasks that keep failing.
+//! Alarms based on observed progress: ranges that do not advance although a quorum is available, and
+//! background tasks that keep failing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

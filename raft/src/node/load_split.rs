@@ -1,5 +1,5 @@
-//! Ranges that are asked too much are cut where their load halves, in keyspaces that want that: each by its
-//! leader. One that is busy because of a single key stays whole, since a cut would not help it.
+//! Load-based splits, in keyspaces that enable them. The leader splits a busy range at the key that halves
+//! its load. A range that is busy because of a single key is not split, since that would not help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use crate::node::status::of_no_replica;
 use crate::node::{Inner, RaftNode};
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// A range is cut once it has been busy for so long.
+/// A range is split once it has been busy for this long.
 const BUSY_MIN: Duration = Duration::from_secs(10);
-/// Two ranges are joined only if together they are asked for no more than this part of what has one cut.
+/// Two ranges merge only if their total request rate is at most the split threshold divided by this.
 const JOINED_PART: u64 = 2;
-/// Hot keys that a node tells of, those with the most requests.
+/// Maximum hot keys that a node reports. Those with the most requests are kept.
 const HOT_KEYS_MAX: usize = 64;
 
 impl Inner {
-    /// Works out how much each replica here is asked, and begins to cut the busiest range that is led here.
+    /// Updates the request rate of every local replica, and starts splitting the busiest range that this node
+    /// leads.
     pub(crate) fn split_busy_ranges(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
         if looked.elapsed() < LOOK_INTERVAL {
             return;
@@ -51,11 +52,11 @@ impl Inner {
         if let Err(error) = self.split_at(range, middle).await {
             tracing::debug!(%range, %error, "a busy range stays whole for now");
         }
-        // What is refused now is asked again when the range has been busy for as long once more.
+        // A rejected split is retried after another full busy period.
         group.load.begin_anew();
     }
 
-    /// Whether two neighbours are asked for so little that they may be one, as their leaders say.
+    /// Whether two adjacent ranges have little enough load to merge, according to their leaders.
     pub(crate) async fn may_be_one(&self, keyspace: &str, ranges: [&Group; 2]) -> bool {
         let mut requests = 0;
         for group in ranges {
@@ -77,7 +78,7 @@ impl Inner {
         requests <= self.options.range_max_requests / JOINED_PART
     }
 
-    /// The hot keys of ranges that are led here, those with the most requests first.
+    /// The hot keys of ranges that this node leads, busiest first.
     pub(crate) fn hot_keys(&self, view: &CatalogView) -> Vec<v1::HotKey> {
         let groups = self.all_groups().into_iter();
         let hot = groups
@@ -101,13 +102,13 @@ impl Inner {
     }
 }
 
-/// A second.
+/// The hot key's requests per second.
 fn requests_for(hot: &v1::HotKey) -> f64 {
     hot.share * hot.range_requests_per_second as f64
 }
 
 impl RaftNode {
-    /// The hot keys of ranges that a node leads; empty also where it does not answer.
+    /// The hot keys of ranges that a node leads. Empty if the node does not respond.
     pub async fn hot_keys_of(&self, node: NodeId) -> Vec<v1::HotKey> {
         let report = self.inner.ask_report(node, of_no_replica()).await;
         report.map_or_else(Vec::new, |report| report.hot_keys)

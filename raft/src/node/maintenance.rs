@@ -1,5 +1,5 @@
-//! What runs in the background on every node: beats between nodes, flushes, log purges, expiry,
-//! collection of old versions, and the quieting of groups that nobody uses.
+//! Background tasks on every node: node heartbeats, flushes, log compaction, expiry, MVCC garbage collection,
+//! and quiescing idle groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,39 +25,39 @@ use crate::node::Inner;
 use crate::node::alarms::Subject;
 use crate::node::write_pauses::WritePauses;
 
-/// After so many beats the gauges of peers are brought up to date.
+/// Heartbeats between updates of the peer gauges.
 const BEATS_A_GAUGE: u64 = 10;
-/// A clock must be far off for so many beats until that is an alarm.
+/// Heartbeats for which the clock must be far off before an alarm is raised.
 const BEATS_A_CLOCK_ALARM: u64 = 30;
-/// A peer that has been silent for so many beats is named in the log.
+/// Missed heartbeats after which a peer is logged as unreachable.
 const BEATS_A_WARNING: u64 = 20;
-/// So often the lease timers are looked at.
+/// Interval between checks of the lease timers.
 const LEASE_INTERVAL: Duration = Duration::from_millis(200);
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// Keys that one entry expires at the most.
+/// Maximum keys expired per entry.
 const EXPIRE_KEYS_MAX: usize = 1_000;
-/// Old versions are collected when the floor can rise by at least this, microseconds.
+/// Minimum advance of the floor that triggers garbage collection, in microseconds.
 const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
-/// Groups whose nearest majority is farther than this never stop their ticks.
+/// Groups with a longer round-trip time to their nearest majority do not normally quiesce.
 const QUIET_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
-/// On a node with more groups than this, far ones stop too. Their heartbeats would keep it so busy that
-/// near nodes look far, and no group would ever rest.
+/// On a node with more groups than this, far groups quiesce too. Their heartbeats would keep the node so busy
+/// that nearby peers look far, and no group would ever quiesce.
 const TICKING_GROUPS_MAX: usize = 128;
-/// A look at all groups is taken less often by one more interval for each so many.
+/// Scans of all groups slow down by one interval for every this many groups.
 const GROUPS_A_LOOK: usize = 1_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For followers that answer, and are late, so many times as much log is kept as for others.
+/// Factor by which more log is retained for followers that are alive but lagging.
 const LATE_KEPT_TIMES: u64 = 4;
 
-/// What upkeep remembers of a group between two looks.
+/// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
 struct Seen {
     uses: u64,
     applied: u64,
     since: Instant,
     snapshot: u64,
-    /// What followers were told at the last look, to be said once more.
+    /// The quiesce message sent in the last round, to be repeated once.
     quiesce: Option<wire::Quiesce>,
     pauses: WritePauses,
 }
@@ -75,7 +75,7 @@ impl Inner {
         tasks.push(tokio::spawn(self.clone().supervise(known)).abort_handle());
     }
 
-    /// Tells the peers that this node lives, and wakes quiet groups whose leader does not.
+    /// Sends node heartbeats, and wakes quiesced groups whose leader has become unreachable.
     async fn beat(self: Arc<Self>) {
         let mut silent_beats: BTreeMap<NodeId, u64> = BTreeMap::new();
         let mut beats: u64 = 0;
@@ -85,11 +85,11 @@ impl Inner {
             far_beats = self.judge_clock(&peers, far_beats);
             for peer in peers {
                 let beat = self.beat_for(peer);
-                // A peer that cannot be reached is noticed by its silence.
+                // Send errors are ignored: the failure detector notices unreachable peers.
                 let _ = self.calls.tell(peer, Class::Consensus, 0, Body::Beat(beat));
                 self.note_silence(peer, silent_beats.entry(peer).or_default());
             }
-            // A quiet group has no times to keep, and gets its pace with the first beat after it wakes.
+            // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
             let awake = self.groups_where(|_, group| !group.is_quiet());
             self.set_paces(&awake);
             self.check_health(&awake);
@@ -102,7 +102,7 @@ impl Inner {
         }
     }
 
-    /// Counts the beats for which a peer has been silent, and does what follows from them.
+    /// Counts a peer's missed heartbeats, wakes its followers at the first, and logs a longer outage.
     fn note_silence(&self, peer: NodeId, beats: &mut u64) {
         if self.reaches(peer) {
             if std::mem::take(beats) >= BEATS_A_WARNING {
@@ -118,14 +118,14 @@ impl Inner {
         }
     }
 
-    /// Takes over the round trips that beats have measured.
+    /// Updates peer distances from the measured round-trip times.
     fn follow_distances(&self) {
         let view = self.catalog.borrow().clone();
         let round_trip = |peer| self.inbound.round_trip(peer);
         self.distances.follow(&view, self.node, round_trip);
     }
 
-    /// Has each group follow the round trips to its voters, and how many others are awake.
+    /// Updates each group's pace from the round-trip times to its voters and the number of active groups.
     fn set_paces(&self, awake: &[Arc<Group>]) {
         let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         let peers = self.peers().into_iter();
@@ -144,12 +144,12 @@ impl Inner {
             let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
             let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
             if known.count() == 0 {
-                // A pace begins with patience.
+                // Nothing is measured yet: keep the generous initial timeouts.
                 continue;
             }
             let measured = |id: &NodeId| self.inbound.round_trip(*id).unwrap_or_default();
             let farthest = others.iter().map(measured).max().unwrap_or_default();
-            // Who is away answers last.
+            // Treat an unreachable voter as the farthest.
             let awaited = others.iter().map(|id| {
                 if self.inbound.heard_lately(*id) {
                     measured(id)
@@ -162,8 +162,8 @@ impl Inner {
         }
     }
 
-    /// Says so where this node's clock is far from others', after a while. `far` is how many beats
-    /// ago that began; returns the same.
+    /// Raises an alarm if this node's clock stays far from its peers' clocks. `far` is the number of
+    /// heartbeats for which it has been off. Returns the updated count.
     fn judge_clock(&self, peers: &[NodeId], far: u64) -> u64 {
         let verdict = self.clock.tend(peers);
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.correction as f64 / 1e6);
@@ -214,12 +214,12 @@ impl Inner {
         peers
     }
 
-    /// How many times less often all groups are looked at than on a node with few.
+    /// The factor by which scans of all groups are slowed on a node with many groups.
     pub(crate) fn stride(&self) -> u32 {
         u32::try_from(1 + self.groups.read().len() / GROUPS_A_LOOK).unwrap_or(u32::MAX)
     }
 
-    /// `is_wanted` must take no lock: that of the groups is held.
+    /// `is_wanted` must not take locks, because the groups lock is held.
     fn groups_where(&self, is_wanted: impl Fn(RangeId, &Group) -> bool) -> Vec<Arc<Group>> {
         let groups = self.groups.read();
         let wanted = groups
@@ -245,8 +245,8 @@ impl Inner {
         }
     }
 
-    /// Proposes that leases whose time has come end, and what is left of others, and notices groups
-    /// that have ended. Not part of the upkeep, which may wait for a disk.
+    /// Proposes lease expiries and checkpoints, and detects failed groups. This is separate from `upkeep`,
+    /// which may block on the disk.
     async fn tend_leases(self: Arc<Self>) {
         for round in 0_u64.. {
             tokio::time::sleep(LEASE_INTERVAL).await;
@@ -270,7 +270,7 @@ impl Inner {
 
     async fn tend(self: &Arc<Self>, group: &Arc<Group>, seen: &mut BTreeMap<RangeId, Seen>) {
         self.wake_if_unled(group);
-        // What is left of it is a log for those who have not come to its end.
+        // An ended range only serves its log to replicas that have not reached the end.
         if group.has_ended() {
             return;
         }
@@ -304,7 +304,7 @@ impl Inner {
             self.purge(group, known).await;
         }
         group.shared.feed.tend(Instant::now());
-        // On followers too: any of them may lead when the floor is to rise.
+        // Track pauses on followers too: any of them may be the leader when the floor advances.
         let at = group.applied();
         let history = group.shared.machine.lock().options().history;
         known.pauses.note(at.last_change, history);
@@ -321,7 +321,7 @@ impl Inner {
         }
     }
 
-    /// Lets the log forget what the engine has on disk.
+    /// Log compaction: purges entries whose effects the engine has flushed.
     async fn purge(&self, group: &Group, seen: &mut Seen) {
         let durable = if is_planted(Bug::PurgeBeforeFlush) {
             group.applied().index
@@ -338,7 +338,7 @@ impl Inner {
             return;
         }
         seen.snapshot = durable;
-        // Purges up to the last snapshot, less what is kept for late followers.
+        // Purge up to the last snapshot, minus the entries retained for lagging followers.
         let kept = self.options.kept_entries;
         let first = log.first_within(durable, self.options.kept_bytes);
         let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
@@ -348,7 +348,7 @@ impl Inner {
         }
     }
 
-    /// The last entry that all followers have that answer. One that is far behind is not waited for.
+    /// The lowest match index among live followers, ignoring those that are far behind.
     fn lacking(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
         let far = log.first_within(durable, self.options.kept_bytes * LATE_KEPT_TIMES);
         let metrics = group.raft.metrics();
@@ -362,8 +362,8 @@ impl Inner {
             .unwrap_or(u64::MAX)
     }
 
-    /// Proposes the removal of values whose time has come by the clocks of most nodes. Apply judges
-    /// again, by the entry's revision.
+    /// Proposes deleting values that have expired according to a majority of clocks. Apply checks again,
+    /// against the entry's revision.
     fn expire(&self, group: &Arc<Group>, now: Timestamp) {
         let due = group
             .shared
@@ -395,18 +395,18 @@ impl Inner {
         self.propose_in_background(group, operation);
     }
 
-    /// Raises the floor below which superseded versions go.
+    /// Advances the MVCC garbage collection floor.
     fn collect(&self, group: &Arc<Group>, now: Timestamp, pauses: &WritePauses) {
         let at = group.applied();
         let machine = group.shared.machine.lock();
-        // There clients say what may go.
+        // In etcd keyspaces, clients control compaction.
         if machine.etcd().is_some() {
             return;
         }
         let history = machine.options().history;
         drop(machine);
         let oldest = pauses.floor(Revision(now.0.saturating_sub(history)));
-        // Nothing is superseded after the last change: an idle range is collected once, and rests.
+        // No version is superseded after the last change, so an idle range is collected only once.
         let mut floor = oldest.min(at.last_change);
         let view = self.catalog.borrow().clone();
         if floor > at.floor
@@ -439,12 +439,12 @@ impl Inner {
         });
     }
 
-    /// A group that nobody uses costs less. The first write after a rest costs one more round trip to
-    /// a majority, so where that is far the leader goes on, slowly.
+    /// Reduces the cost of an idle group. The first write after quiescing needs an extra round trip to a
+    /// majority, so if the majority is far, the leader keeps ticking at a slower pace instead.
     fn rest(&self, group: &Group, seen: &mut Seen) {
         let is_far = group.pace.majority() > QUIET_ROUND_TRIP_MAX;
         if group.is_quiet() {
-            // A heartbeat that was on its way has woken followers again.
+            // A heartbeat that was in flight may have woken the followers again.
             if let Some(quiesce) = seen.quiesce.take() {
                 self.tell_quiesce(group, quiesce);
             }
@@ -458,7 +458,7 @@ impl Inner {
     }
 }
 
-/// What is said of a clock that is far from others'.
+/// The alarm message for a clock that is far from its peers' clocks.
 fn clock_alarm(node: NodeId, verdict: Verdict) -> String {
     let seconds = |micros: i64| micros.unsigned_abs() as f64 / 1e6;
     let undecided = seconds(verdict.undecided);

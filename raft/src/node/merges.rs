@@ -1,6 +1,6 @@
-//! Two neighbouring ranges' way to be one, until their heir has a name: what leaders do about merges that
-//! the catalog has begun. The catalog's part, and why the logs hold, is in [`quorate_cluster::merges`];
-//! from the name on it goes as with a split, in `splits`.
+//! Leader-side steps of a range merge, until the catalog assigns the merged range an ID. From then on a merge
+//! proceeds like a split (see `splits`). [`quorate_cluster::merges`] describes the catalog's part and why the
+//! logs are held.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,34 +25,34 @@ use crate::group::Group;
 use crate::machine::joined_meta;
 use crate::node::{Inner, StartError};
 
-/// So long all replicas have to come to where the log holds. Then it is given up: transactions over several
-/// ranges wait meanwhile.
+/// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
+/// cross-range transactions are blocked meanwhile.
 const HOLD_MAX: Duration = Duration::from_secs(5);
-/// So long the logs of `mixed` ranges have before that to close their old names, for which every node is asked.
+/// Maximum time before the hold for `mixed` ranges to retire their old dots, which involves every node.
 const NAMES_MAX: Duration = Duration::from_secs(15);
-/// A merge is given up if its ranges are not on the same nodes by then.
+/// Maximum time to move both ranges onto the same nodes before the merge is aborted.
 const TOGETHER_MAX: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a leader remembers of its range's merge.
+/// A leader's state for its range's merge.
 #[derive(Default)]
 pub(crate) struct MergeState(Mutex<Option<Begun>>);
 
 #[derive(Clone, Copy)]
 struct Begun {
     number: u64,
-    /// Since when this leader knows of it.
+    /// When this leader learned of the merge.
     since: Instant,
-    /// Since when the two are on the same nodes.
+    /// When both ranges were found on the same nodes.
     together: Option<Instant>,
-    /// Since when they may hold.
+    /// When the ranges became ready for the hold.
     ready: Option<Instant>,
-    /// The log holds from no later entry on.
+    /// An upper bound on the index of the `Hold` entry.
     held_at: Option<u64>,
 }
 
 impl MergeState {
-    /// Changes what is known of a merge, and returns it.
+    /// Updates and returns the state of a merge.
     fn note(&self, number: u64, change: impl FnOnce(&mut Begun)) -> Begun {
         let mut state = self.0.lock();
         let known = state.filter(|known| known.number == number);
@@ -70,7 +70,7 @@ impl MergeState {
 }
 
 impl Inner {
-    /// The next step of a merge whose heir has no name yet, for the leader of one of its ranges.
+    /// On the leader of either range, takes the next step of a merge whose result has no ID yet.
     pub(crate) fn prepare_merge(
         self: &Arc<Self>,
         group: &Arc<Group>,
@@ -88,7 +88,7 @@ impl Inner {
             if !takes || known.since.elapsed() >= TOGETHER_MAX {
                 return self.give_up_merge(group, merge.number, "the ranges stay on other nodes");
             }
-            // The right one comes to the left one.
+            // The right range moves to the left range's nodes.
             if neighbour.interval.end == range.interval.start && range.rests() {
                 let id = range.id;
                 let moved = move |base: &wire::Catalog| with_move(base, id, from, to);
@@ -131,7 +131,7 @@ impl Inner {
             return;
         }
         match known.held_at {
-            // Nobody waits for a hold that cannot come to all.
+            // Propose the hold only if it can reach all voters, so that nothing is blocked in vain.
             None if self.all_are_near(group, &voters) => {
                 self.propose_hold(group, merge.number, false);
             }
@@ -144,7 +144,7 @@ impl Inner {
         }
     }
 
-    /// Whether the log of a range, as far as it is applied here, knows all old names of a merge.
+    /// Whether a range's log, as applied on this node, has absorbed all old dots of a merge.
     fn has_closed(&self, range: RangeId, merge: &RangeMerge) -> bool {
         let (Some(group), Ok(names)) = (self.group(range), Dots::from_bytes(&merge.old_names))
         else {
@@ -180,8 +180,8 @@ impl Inner {
         });
     }
 
-    /// Whether the log of a range must be kept whole. Where the merge that wanted it was given up, its
-    /// leader lets it go on.
+    /// Whether a range's log must not be compacted because of a hold. If the merge was aborted, the leader
+    /// proposes lifting the hold.
     pub(crate) fn keeps_log(self: &Arc<Self>, group: &Arc<Group>) -> bool {
         let hold = group.shared.machine.lock().hold();
         if !hold.is_held() {
@@ -191,7 +191,7 @@ impl Inner {
         let lineage = view.range(group.range).map(|(_, known)| &known.lineage);
         let is_wanted = lineage.is_none_or(|lineage| {
             let merge = lineage.merge.as_ref();
-            // A catalog from before the merge says nothing of it.
+            // A catalog that predates the merge does not list it.
             view.epoch() < hold.number()
                 || !lineage.heirs.is_empty()
                 || merge.is_some_and(|merge| merge.number <= hold.number())
@@ -202,7 +202,7 @@ impl Inner {
         true
     }
 
-    /// Begins the heir of two ranges that have both ended here.
+    /// Creates the merged range once both ranges have ended on this node.
     pub(crate) async fn join_ranges(
         &self,
         heir: &RangeView,
@@ -226,7 +226,7 @@ impl Inner {
             Ok((KeySpan { start, end }, records))
         };
         let both = [stored(&left)?, stored(&right)?];
-        // The same on all nodes, whatever the log of either has had behind its end.
+        // The `End` entry is the same on all nodes, whatever follows it in either log.
         let ended = left
             .shared
             .machine
@@ -257,7 +257,7 @@ impl Inner {
 }
 
 impl Group {
-    /// Whether all voters have an entry.
+    /// Whether all voters have the entry at `index`.
     fn have_all_come_to(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

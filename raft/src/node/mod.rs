@@ -1,5 +1,5 @@
-//! A node's Raft groups: opening, finding and closing them. What runs in the background is in
-//! `maintenance`, what peers ask in `dispatch`, what the catalog demands in `reconcile`.
+//! Opens, looks up and closes a node's Raft groups. Background tasks are in `maintenance`, peer requests in
+//! `dispatch`, and catalog reconciliation in `reconcile`.
 
 pub(crate) mod alarms;
 pub(crate) mod auto_merge;
@@ -88,64 +88,62 @@ use crate::node::splits::SplitState;
 use crate::node::spread_leaders::Writers;
 use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
-/// Entries in one append to a follower.
+/// Maximum entries per AppendEntries request.
 const APPEND_ENTRIES_MAX: u64 = 4096;
-/// Behind by more than this, a follower gets a snapshot.
+/// A follower that lags by more entries than this gets a snapshot.
 const LAG_ENTRIES_MAX: u64 = 20_000;
 
-/// Of keyspaces whose ranges split by themselves.
+/// Default size at which a range is split automatically, in bytes.
 pub const RANGE_MAX_BYTES_DEFAULT: u64 = 256 << 20;
-/// The same, a second.
+/// Default request rate above which a range is split automatically, per second.
 pub const RANGE_MAX_REQUESTS_DEFAULT: u64 = 2_500;
 
-/// What a node is, and how it behaves.
+/// A node's identity and settings.
 #[derive(Clone, Debug)]
 pub struct RaftNodeOptions {
-    /// This node as the catalog shall have it.
+    /// This node's entry for the catalog.
     pub node: wire::CatalogNode,
     /// The cluster's name.
     pub cluster: String,
-    /// The nodes that form the cluster, this one included. Empty: this node joins one.
+    /// The initial members of the cluster, including this node. Empty if this node joins an existing cluster.
     pub bootstrap: Vec<wire::CatalogNode>,
-    /// Addresses of nodes to join by, id and `HOST:PORT`.
+    /// The nodes to contact when joining, as ID and `HOST:PORT`.
     pub join: Vec<(NodeId, String)>,
-    /// Where the catalog's copy and incoming snapshots are kept.
+    /// The directory for the catalog copy and incoming snapshots.
     pub dir: PathBuf,
-    /// A leader is heard this often, milliseconds.
+    /// The leader's heartbeat interval, in milliseconds.
     pub heartbeat_ms: u64,
-    /// A follower that hears no leader waits at least this long, milliseconds.
+    /// Minimum election timeout, in milliseconds.
     pub election_min_ms: u64,
-    /// And at most this long. Also the leader's lease.
+    /// Maximum election timeout, in milliseconds. Also the duration of openraft's leader lease.
     pub election_max_ms: u64,
-    /// So long a lease for reads serves; the next leader waits for as long at the most, and for the bound
-    /// of the clocks.
+    /// Duration of a read lease. A new leader waits at most this long, plus the clock skew bound.
     pub read_lease: Duration,
-    /// A group that was not used for so long stops its ticks.
+    /// Idle time after which a group quiesces.
     pub quiet_after: Duration,
-    /// A peer counts as away once its phi is above this: `PHI_MAX_BOUNDS`.
+    /// The phi above which a peer counts as unreachable. See `PHI_MAX_BOUNDS` for valid values.
     pub phi_max: f64,
     /// Entries after which a range is flushed, however small it is; usually size and age decide.
     pub flush_entries: u64,
-    /// Entries after which the log of a range is purged. Usually bytes decide; each entry also
-    /// takes some memory.
+    /// Entries after which a range's log is compacted, since each entry takes some memory. Usually the byte
+    /// limit is reached first.
     pub purge_entries: u64,
-    /// Entries kept behind what is purged, for followers that are a little late, or start again:
-    /// they would need all of the range otherwise.
+    /// Entries retained by compaction, so that a lagging or restarting follower does not need a snapshot.
     pub kept_entries: u64,
-    /// Bytes of log after which a range is flushed, and its log purged, however few entries they
-    /// are: a start replays what was not flushed.
+    /// Log size in bytes at which a range is flushed and its log compacted, regardless of the entry count.
+    /// This bounds the replay at startup.
     pub purge_bytes: u64,
-    /// Bytes kept behind what is purged, where that is less than the entries.
+    /// Bytes retained by compaction, if that is less than `kept_entries`.
     pub kept_bytes: u64,
-    /// Most events of a range that are kept in memory for those who follow it.
+    /// Maximum events per range kept in memory for subscribers.
     pub followed_events_max: usize,
-    /// A range whose keys and values are larger on disk is cut in two, where its keyspace wants that.
+    /// Size of keys and values on disk at which a range is split, if its keyspace enables automatic splits.
     pub range_max_bytes: u64,
-    /// A range whose leader serves more requests a second is cut there, where its load halves.
+    /// Requests per second at the leader above which such a range is split at the key that halves its load.
     pub range_max_requests: u64,
-    /// Two neighbours that are small, and have hardly been written to for so long, are joined there.
+    /// How long two small adjacent ranges of such a keyspace must be nearly idle before they are merged.
     pub merge_after: Duration,
-    /// What snapshots, repair and hand-over may send from here to other regions.
+    /// Bandwidth limit for snapshots, repair and hinted handoff from this node to other regions.
     pub region_bytes_per_second: u64,
 }
 
@@ -178,27 +176,27 @@ impl RaftNodeOptions {
     }
 }
 
-/// The seams that a node stands on.
+/// A node's interfaces to the outside world, which simulations replace.
 #[derive(Clone, Debug)]
 pub struct Seams {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Ids and jitter.
+    /// The RNG for IDs and jitter.
     pub randomness: Arc<dyn Randomness>,
     /// Messages between nodes.
     pub transport: SharedTransport,
-    /// Files.
+    /// The file system.
     pub disk: Arc<dyn Disk>,
 }
 
-/// Why a node does not start, or a group does not open.
+/// Why a node failed to start or a group failed to open.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum StartError {
-    /// The catalog's copy cannot be read.
+    /// The catalog copy cannot be read.
     #[error("the copy of the catalog: {0}")]
     CatalogCopy(#[source] std::io::Error),
-    /// A later program has used what this one does not know.
+    /// The data directory has a newer cluster version than this binary supports.
     #[error(
         "this folder is of cluster version {found}, and this program knows those up to {CLUSTER_VERSION}: run the newer program"
     )]
@@ -217,16 +215,16 @@ pub enum StartError {
         #[source]
         source: std::io::Error,
     },
-    /// Consensus does not start.
+    /// The Raft group failed to start.
     #[error("range {range} does not start: {problem}")]
     Consensus { range: RangeId, problem: String },
-    /// What was met of others' disks cannot be read.
+    /// The records of peer disks cannot be read.
     #[error("what was met of other nodes' disks: {0}")]
     MetDisks(#[source] std::io::Error),
-    /// The disk's own id was not kept.
+    /// This node's disk ID could not be persisted.
     #[error("the id of this disk was not kept: {0}")]
     OwnDisk(String),
-    /// Settings that contradict each other.
+    /// The Raft settings are inconsistent.
     #[error("the settings of consensus: {0}")]
     Settings(String),
 }
@@ -250,37 +248,37 @@ pub(crate) struct Inner {
     pub(crate) distances: Arc<Distances>,
     pub(crate) config: Arc<Config>,
     pub(crate) groups: RwLock<BTreeMap<RangeId, Arc<Group>>>,
-    /// Taken by whoever opens groups, or closes them.
+    /// Held while groups are opened or closed.
     pub(crate) opening: tokio::sync::Mutex<()>,
     /// Held while a replica is hashed for a status request, which reads all of it.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) catalog: watch::Sender<Arc<CatalogView>>,
-    /// Ranges that have ended, of which the catalog may not know it yet.
+    /// Ranges that have ended, which the catalog may not reflect yet.
     pub(crate) ended: Mutex<BTreeSet<RangeId>>,
     pub(crate) next_measure: NextMeasure,
     pub(crate) sizes_asked: SizesAsked,
-    /// Of the copy on disk.
+    /// The epoch of the catalog copy on disk.
     pub(crate) saved_epoch: Mutex<u64>,
-    /// Ranges that are led here, as of the last look.
+    /// The number of ranges that this node leads, as of the last check.
     pub(crate) leads: AtomicU32,
     pub(crate) inbound: Inbound,
     pub(crate) disks: Disks,
-    /// What followers of all ranges find in memory.
+    /// The memory budget for the recent events of all ranges.
     pub(crate) feeds: crate::group::recent_events::Room,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
     pub(crate) eventual: OnceLock<Arc<dyn EventualHandler>>,
-    /// Where this node serves etcd's clients.
+    /// The address of this node's etcd API.
     pub(crate) etcd_endpoint: OnceLock<String>,
-    /// How full this node's disk is, by whoever knows the folder.
+    /// Reports disk usage. Provided by the owner of the data directory.
     pub(crate) disk_space: OnceLock<DiskSpaceProbe>,
-    /// How busy this node is, by whoever runs its process.
+    /// Reports node load. Provided by the owner of the process.
     pub(crate) load: OnceLock<NodeLoadProbe>,
     pub(crate) started: u64,
     pub(crate) started_at: Instant,
     pub(crate) tasks: Mutex<Vec<AbortHandle>>,
-    /// The first group that has ended by itself.
+    /// The first group that failed.
     pub(crate) failed: watch::Sender<Option<Arc<group_failure::GroupFailed>>>,
-    /// What is wrong although the node serves.
+    /// Problems that do not stop the node from serving.
     pub(crate) alarms: Alarms,
     disk_health: DiskHealth,
     task_failures: TaskFailures,
@@ -300,16 +298,16 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         heartbeat_interval: options.heartbeat_ms,
         election_timeout_min: options.election_min_ms,
         election_timeout_max: options.election_max_ms,
-        // Each group's upkeep asks for snapshots, by position and size.
+        // Maintenance triggers each group's snapshots, based on log position and size.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.kept_entries,
         replication_lag_threshold: LAG_ENTRIES_MAX,
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // A vote asked for by a node that cannot win must not disturb who leads.
+        // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),
-        // A leader that leads on after a restart knows less to be committed than it has
-        // acknowledged, and would serve reads from before that: it must be elected anew, and
-        // commit an entry of its new term first.
+        // A leader that resumed its term after a restart could have a commit index below writes that it has
+        // acknowledged, and would serve stale reads. It must win a new election and commit an entry in the
+        // new term first.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
@@ -320,9 +318,10 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
 }
 
 impl RaftNode {
-    /// Opens the groups that this node holds, and starts to talk to its peers.
+    /// Opens this node's groups and starts communicating with its peers.
     ///
-    /// Boxed, as all that a node's programs run at length: so it is compiled here, once and optimized.
+    /// The future is boxed, like the other large ones, so that it is compiled only once, in this optimized
+    /// crate.
     pub fn start(
         options: RaftNodeOptions,
         seams: Seams,
@@ -401,7 +400,7 @@ impl RaftNode {
         Ok(started)
     }
 
-    /// This node.
+    /// This node's ID.
     pub fn node_id(&self) -> NodeId {
         self.inner.node
     }
@@ -411,17 +410,17 @@ impl RaftNode {
         &self.inner.options.cluster
     }
 
-    /// The folder of this node's own files.
+    /// This node's data directory.
     pub fn dir(&self) -> &Path {
         &self.inner.options.dir
     }
 
-    /// The newest catalog known here.
+    /// The latest catalog known to this node.
     pub fn catalog(&self) -> Arc<CatalogView> {
         self.inner.catalog.borrow().clone()
     }
 
-    /// Tells when the catalog changes.
+    /// Subscribes to catalog changes.
     pub fn watch_catalog(&self) -> watch::Receiver<Arc<CatalogView>> {
         self.inner.catalog.subscribe()
     }
@@ -431,21 +430,21 @@ impl RaftNode {
         self.inner.groups.read().get(&range).cloned()
     }
 
-    /// All local replicas, in order of ranges.
+    /// All local replicas, ordered by range ID.
     pub fn groups(&self) -> Vec<Arc<Group>> {
         self.inner.all_groups()
     }
 
-    /// Has a write that does not go through a log wait while this node's memory fills faster than its
-    /// disk takes it: `bytes` of keys and values, until `deadline` at the latest.
+    /// Applies backpressure to a write that bypasses the Raft log, while memory fills faster than it is
+    /// flushed. `bytes` is the size of its keys and values. Waits at most until `deadline`.
     ///
     /// # Errors
-    /// Memory is full, and the write may come again later.
+    /// Memory is full. The write may be retried later.
     pub async fn hold_writer(&self, bytes: usize, deadline: Instant) -> Result<(), MemoryFull> {
         self.inner.backlog.hold(bytes, 0, deadline).await
     }
 
-    /// A hybrid timestamp above all earlier ones of this node.
+    /// A hybrid logical clock timestamp, greater than all earlier ones from this node.
     pub fn clock(&self) -> Timestamp {
         self.inner.clock.tick()
     }
@@ -455,7 +454,7 @@ impl RaftNode {
         self.inner.clock.now()
     }
 
-    /// 64 random bits from the seam.
+    /// 64 random bits from the node's RNG.
     pub fn random(&self) -> u64 {
         self.inner.seams.randomness.next()
     }
@@ -470,23 +469,23 @@ impl RaftNode {
         &self.inner.engine
     }
 
-    /// The receiving side of the transport, for a server of this node's own making.
+    /// The receiving side of the transport, for callers that run their own server.
     pub fn peer_handler(&self) -> Weak<dyn PeerHandler> {
         let inner: Arc<dyn PeerHandler> = self.inner.clone();
         Arc::downgrade(&inner)
     }
 
-    /// Who executes requests that other gateways forward. Set once.
+    /// Sets the handler for requests that other gateways forward. Only the first call has an effect.
     pub fn set_forward_handler(&self, handler: Arc<dyn ForwardHandler>) {
         // A second handler is ignored.
         let _ = self.inner.forward.set(handler);
     }
 
-    /// Asks a node about a range, and waits for the answer.
+    /// Sends a request about a range to a node and waits for the response.
     ///
     /// # Errors
     ///
-    /// [`CallError`], which says whether the peer may have done it.
+    /// [`CallError`], which indicates whether the peer may have executed the request.
     pub async fn ask<Q: PeerRequest>(
         &self,
         to: NodeId,
@@ -497,37 +496,37 @@ impl RaftNode {
         self.inner.calls.ask(to, range, question, timeout).await
     }
 
-    /// Where this node serves etcd's clients, `HOST:PORT`, for others to be told. Set once.
+    /// Sets the advertised `HOST:PORT` of this node's etcd API. Only the first call has an effect.
     pub fn set_etcd_endpoint(&self, endpoint: String) {
         // A second one is ignored.
         let _ = self.inner.etcd_endpoint.set(endpoint);
     }
 
-    /// Who tells how full this node's disk is. Set once.
+    /// Sets the disk usage probe. Only the first call has an effect.
     pub fn set_disk_space(&self, probe: impl Fn() -> DiskSpace + Send + Sync + 'static) {
         // A second one is ignored.
         let _ = self.inner.disk_space.set(DiskSpaceProbe(Box::new(probe)));
     }
 
-    /// Who tells how busy this node is. Set once; a node without one says nothing of its load.
+    /// Sets the load probe. Only the first call has an effect. Without a probe, the node reports no load.
     pub fn set_load(&self, probe: impl Fn() -> NodeLoad + Send + Sync + 'static) {
         // A second one is ignored.
         let _ = self.inner.load.set(NodeLoadProbe(Box::new(probe)));
     }
 
-    /// Who answers what the eventual path of other nodes asks. Set once.
+    /// Sets the handler for eventual store requests from other nodes. Only the first call has an effect.
     pub fn set_eventual_handler(&self, handler: Arc<dyn EventualHandler>) {
         // A second handler is ignored.
         let _ = self.inner.eventual.set(handler);
     }
 
-    /// How long something may take that goes to another node, and from it to more of them, where
-    /// `near` is enough among near nodes.
+    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach another node and for
+    /// that node to reach others.
     pub fn time_for(&self, near: Duration) -> Duration {
         self.inner.time_for(near)
     }
 
-    /// How far other nodes are.
+    /// Network distances to the other nodes.
     pub fn distances(&self) -> &Distances {
         &self.inner.distances
     }
@@ -554,14 +553,14 @@ impl RaftNode {
         peers.get(&node).map(|peer| peer.started)
     }
 
-    /// What is known of a peer's life.
+    /// The failure detector's view of a peer.
     pub fn peer_liveness(&self, node: NodeId) -> PeerLiveness {
         self.inner.liveness(node)
     }
 }
 
 impl Inner {
-    /// A shared handle; `None` while the node is being taken down.
+    /// A shared handle, or `None` while the node is being dropped.
     pub(crate) fn this(&self) -> Option<Arc<Inner>> {
         self.weak.upgrade()
     }
@@ -574,7 +573,8 @@ impl Inner {
         self.groups.read().get(&range).cloned()
     }
 
-    /// Nodes that vote in the meta range of a new cluster: an odd number, at most five.
+    /// The voters of a new cluster's meta range, by lowest ID: five if there are that many nodes, otherwise
+    /// up to three.
     pub(crate) fn meta_voters(&self) -> Vec<NodeId> {
         let mut ids: Vec<_> = self
             .options
@@ -588,7 +588,7 @@ impl Inner {
         ids
     }
 
-    /// Opens the meta range where this node has it, or shall have it.
+    /// Opens the meta range if this node has a replica of it or is one of its initial voters.
     pub(crate) async fn open_known_meta(self: &Arc<Self>) -> Result<(), StartError> {
         let founders = self.meta_voters();
         let founds = self.catalog.borrow().epoch() == 0 && self.disks.own().added == 0;
@@ -625,7 +625,7 @@ impl Inner {
             .await
     }
 
-    /// Opens a replica, and forms its group if it is new.
+    /// Opens a replica, and initializes its group if it is new.
     pub(crate) async fn open_group(
         self: &Arc<Self>,
         view: &CatalogView,
@@ -651,7 +651,7 @@ impl Inner {
         machine.know_clock(&self.clock);
         machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted.clone()));
         machine.tell_end(self.end_hook(range));
-        // A crash may have come between the range's last entry and its heirs.
+        // The node may have crashed after the range's last entry, before creating its successors.
         machine.begin_heirs().await.map_err(restore)?;
         let shared = machine.shared();
         let acknowledged = Arc::default();
@@ -726,8 +726,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Initializes a new group. All founders may do it, since they give the same members; the
-    /// first one does it at once, so that it leads, the others if that one does not come.
+    /// Initializes a new group. Any initial member may do this, since all pass the same membership. The first
+    /// does it immediately so that it becomes leader; the others wait, in case the first is down.
     fn form(self: &Arc<Self>, group: Arc<Group>, founders: Vec<u64>) {
         let Some(rank) = founders.iter().position(|r| *r == group.id) else {
             return;
@@ -745,7 +745,7 @@ impl Inner {
         });
     }
 
-    /// What follows when the meta range's keys change: the catalog may be a new one.
+    /// Returns a hook that reloads the catalog whenever the meta range's keys change.
     fn catalog_hook(self: &Arc<Self>) -> ChangeHook {
         let weak = Arc::downgrade(self);
         Arc::new(move |table| {

@@ -1,9 +1,8 @@
-//! A replica's way from node to node: what the range's leader does about a move that the catalog has
-//! begun, and what is done for nodes that are being drained. The catalog's part, and why it is safe,
-//! is in [`quorate_cluster::moves`].
+//! Replica moves: the leader's steps for a move that the catalog has started, and the planning of moves that
+//! drain or rebalance nodes. [`quorate_cluster::moves`] describes the catalog's part and why it is safe.
 //!
-//! Nothing here waits for the whole of a move. Each look takes the next step, and whoever leads after
-//! this node finds in the catalog and in the log how far it is.
+//! No function here waits for a whole move. Each call takes the next step, and a new leader recovers the
+//! progress from the catalog and the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,25 +26,25 @@ use crate::node::Inner;
 use crate::node::range_costs::Surveys;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
-/// A new replica whose node was silent for so long is given up.
+/// A move is aborted if the target node is unreachable for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// A leader that leaves has so long to hand over, and tries again later.
+/// Timeout for a departing leader's leadership transfer. It is retried later.
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
-/// Between two looks whether ranges should move, while none does.
+/// Interval between rebalancing checks while no range is moving.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a leader remembers of the move of its range.
+/// A leader's state for its range's move.
 #[derive(Default)]
 pub(crate) struct MoveState {
-    /// A step is being taken that takes time.
+    /// Whether a background step is in progress.
     pub(crate) is_busy: AtomicBool,
-    /// When the node to which the range moves was heard last, and that move's number.
+    /// The move's number, and when its target node was last reachable.
     heard: Mutex<Option<(u32, Instant)>>,
 }
 
 impl MoveState {
-    /// For how long the new replica's node has been silent.
+    /// How long the target node has been unreachable.
     fn silence(&self, number: u32, is_heard: bool) -> Duration {
         let mut heard = self.heard.lock();
         match *heard {
@@ -58,13 +57,13 @@ impl MoveState {
     }
 }
 
-/// A change of the catalog that ends a step.
+/// A catalog change that completes a step.
 pub(crate) type Change =
     Box<dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync>;
 
 impl Inner {
-    /// The next step of a move, for the leader of its range. `voters`: those of now, on their nodes'
-    /// present disks.
+    /// Takes the next step of a move, on the range's leader. `voters` are the current voters, mapped to their
+    /// nodes' current disks.
     pub(crate) fn carry_on_move(
         self: &Arc<Self>,
         group: &Arc<Group>,
@@ -81,7 +80,7 @@ impl Inner {
         let (from, to) = (NodeId(current.from), NodeId(current.to));
         let range = group.range;
         if from == self.node && voters.len() > 1 {
-            // It would end its own leadership in the middle, and clients would wait for an election.
+            // Transfer leadership first. Removing the leader would make clients wait for an election.
             return self.step(group, |inner, group| async move {
                 let deadline = Instant::now() + HAND_OVER_MAX;
                 inner.hand_over_group(&group, deadline).await;
@@ -102,7 +101,7 @@ impl Inner {
             let done = move |base: &wire::Catalog| with_move_ended(base, range, name, true);
             return self.change_in_background(group, Box::new(done));
         }
-        // The new replica may lead before the former one has gone.
+        // The new replica may become leader before the old one is removed.
         let is_heard = self.reaches(to);
         let is_removed = view.node(to).is_none_or(|node| node.removed);
         let silence = group.moving.silence(current.number, is_heard);
@@ -115,7 +114,7 @@ impl Inner {
         }
     }
 
-    /// Does something for a group while no other step is taken there.
+    /// Runs a background step for a group, and marks the group as busy until it finishes.
     pub(crate) fn step<F: Future<Output = ()> + Send>(
         self: &Arc<Self>,
         group: &Arc<Group>,
@@ -138,10 +137,9 @@ impl Inner {
         });
     }
 
-    /// Tells the catalog of ranges that have moved away from here, and whose new holders have all
-    /// that this node knew.
+    /// Updates the catalog for ranges that have moved away from this node and whose handoff is complete.
     pub(crate) async fn leave_ranges(&self, view: &CatalogView) {
-        // Without an eventual store a replica knows nothing that the others do not.
+        // Without an eventual store, a replica holds nothing that the others lack.
         let has_left = |range: &RangeId| {
             let leaves = view.moves(*range).leaving.contains(&self.node.0);
             let eventual = self.eventual.get();
@@ -159,7 +157,7 @@ impl Inner {
         }
     }
 
-    /// The meta leader's part: begins moves, so that drained nodes get empty and others get their share.
+    /// On the meta leader, starts moves that empty draining nodes and balance the others.
     pub(crate) async fn begin_moves(
         self: &Arc<Self>,
         view: &CatalogView,
@@ -171,7 +169,7 @@ impl Inner {
             *surveys = Surveys::default();
             return;
         }
-        // While ranges move, the next ones follow at once.
+        // While moves are in progress, plan the next ones without delay.
         let is_due = !view.moving().is_empty() || looked.elapsed() >= LOOK_INTERVAL;
         if !is_due || view.cluster_version() < MOVES_VERSION {
             return;
@@ -181,7 +179,7 @@ impl Inner {
         let planned = moves_to_begin(view, surveys.costs().unwrap_or(&equal), |node| {
             self.reaches(node)
         });
-        // By their number alone, ranges would go back from where the last leader has put them by their costs.
+        // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_drain = |one: &PlannedMove| view.node(one.from).is_some_and(|node| node.draining);
         let waits = surveys.costs().is_none() && !planned.iter().all(is_drain);
         surveys.carry_on(self, view, waits);
@@ -189,7 +187,7 @@ impl Inner {
             return;
         }
         let change = |base: &wire::Catalog| {
-            // What was planned by an older catalog is planned again.
+            // A plan based on an older catalog must be made again.
             if base.epoch != view.epoch() {
                 let why = "the catalog has changed".to_string();
                 return Err(CatalogError::Refused(why));

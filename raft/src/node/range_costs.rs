@@ -1,5 +1,5 @@
-//! What each range costs its nodes, by size and load: the catalog's leader asks all nodes now and then, and
-//! places replicas by that. Only where replicas have a choice of nodes, since measuring reads ranges.
+//! Estimates each range's cost from its size and load, for replica placement. The meta leader periodically
+//! surveys all nodes. Measuring scans ranges, so surveys run only if some range is not on every node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,26 +15,26 @@ use tokio::time::Instant;
 
 use crate::node::{Inner, RaftNode};
 
-/// Between two surveys, and between the first ones, while sizes are being measured.
+/// Interval between surveys, and between the initial surveys while sizes are being measured.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 const FIRST_SURVEYS_INTERVAL: Duration = Duration::from_secs(1);
-/// Placement waits for no more surveys than these.
+/// Maximum number of surveys that placement waits for.
 const FIRST_SURVEYS_MAX: u32 = 30;
-/// A range that is as large, or as busy, as one may be costs as much as so many empty ones.
+/// The cost that a range adds at its size limit or at its load limit, in units of an empty range.
 const FULL_COST: f64 = 32.0;
-/// What one survey counts in a range's load: a burst moves nothing.
+/// Weight of one survey in a range's average load, so that a short burst triggers no move.
 const LOAD_SHARE: f64 = 0.2;
-/// With so many requests a second a cluster counts as being in use.
+/// Requests per second at which a cluster counts as in use.
 const IN_USE_REQUESTS: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
     bytes: Option<u64>,
-    /// A second, of all replicas.
+    /// Requests per second, summed over all replicas.
     requests: f64,
 }
 
-/// What one leader of the catalog has learned.
+/// The survey state of one meta leader.
 pub(crate) struct Surveys {
     usage: BTreeMap<RangeId, Usage>,
     costs: Option<Costs>,
@@ -56,12 +56,13 @@ impl Default for Surveys {
 }
 
 impl Surveys {
-    /// None: too little is known yet.
+    /// The range costs, or `None` until enough ranges have been measured.
     pub(crate) fn costs(&self) -> Option<&Costs> {
         self.costs.as_ref()
     }
 
-    /// Takes in a survey that is over, or begins one that is due. `is_urgent`: moves wait for the first.
+    /// Processes a finished survey, or starts one if it is due. `is_urgent` means that moves are waiting for
+    /// the first result.
     pub(crate) fn carry_on(&mut self, inner: &Arc<Inner>, view: &CatalogView, is_urgent: bool) {
         if let Some(asking) = &mut self.asking {
             let Some(reports) = asking.now_or_never() else {
@@ -135,7 +136,7 @@ impl Surveys {
             Some((*range, 1.0 + FULL_COST * full))
         };
         let known: BTreeMap<RangeId, f64> = self.usage.iter().filter_map(cost).collect();
-        // Some ranges are always new.
+        // Require only 90%, because there may always be new ranges.
         let are_most = known.len() * 10 >= self.usage.len() * 9;
         if are_most || self.costs.is_some() || self.count >= FIRST_SURVEYS_MAX {
             let requests: f64 = self.usage.values().map(|usage| usage.requests).sum();
@@ -146,7 +147,7 @@ impl Surveys {
     }
 }
 
-/// Whether some range is not on every node.
+/// Whether some range is not replicated on every node.
 fn has_choice(view: &CatalogView) -> bool {
     let nodes = view.nodes().iter().filter(|node| !node.removed).count();
     let mut ranges = view

@@ -1,5 +1,6 @@
-//! How large the ranges are that are led here, for operators and placement: measured little by little, and only
-//! while somebody asks. What an answer says is the last measure, and what was written since.
+//! Measures the ranges that this node leads, for operators and placement. Measuring is incremental and runs
+//! only while sizes are being requested. A reported size is the last measurement plus the bytes flushed
+//! since.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::node::Inner;
 
-/// Whoever looks asks again before this.
+/// Measuring stops if sizes have not been requested for this long.
 const ASKED_MAX: Duration = Duration::from_secs(15);
-/// After so long of measuring comes a rest.
+/// Measuring pauses after this much work.
 const WORK_MAX: Duration = Duration::from_millis(200);
-/// That rest, in times of how long the work took.
+/// Length of that pause, as a multiple of the time worked.
 const REST: u32 = 4;
 
-/// Whether somebody asks, and when measuring may go on.
+/// When sizes were last requested, and when measuring may resume.
 #[derive(Debug, Default)]
 pub(crate) struct SizesAsked {
     last: Mutex<Option<Instant>>,
@@ -26,7 +27,7 @@ pub(crate) struct SizesAsked {
 }
 
 impl SizesAsked {
-    /// Takes note that somebody looks at sizes.
+    /// Records a request for sizes.
     pub(crate) fn ask(&self) {
         *self.last.lock() = Some(Instant::now());
     }
@@ -42,7 +43,8 @@ impl SizesAsked {
 }
 
 impl Inner {
-    /// Measures some ranges led here whose size is not known, or has changed, if somebody asks.
+    /// If sizes were requested, measures some of the ranges that this node leads whose size is unknown or has
+    /// changed.
     pub(crate) fn measure_asked_ranges(self: &Arc<Self>) {
         if !self.sizes_asked.is_due(Instant::now()) {
             return;

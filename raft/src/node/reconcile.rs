@@ -1,5 +1,4 @@
-//! What keeps a node in step with the catalog: its copy, its groups, its peers; and how the
-//! catalog itself is changed.
+//! Reconciles a node's catalog copy, groups and peers with the catalog, and implements catalog updates.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,30 +30,30 @@ use crate::node::range_costs::Surveys;
 use crate::node::{Inner, RaftNode, StartError, sealed_file};
 
 pub(crate) const COPY_FILE: &str = "catalog.copy";
-/// A change of the catalog is given up after this long without an answer, among near nodes.
+/// Timeout for one catalog update attempt on a low-latency network.
 pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Nodes that are asked for the newest catalog before a change is refused by an older one.
+/// Maximum attempts to fetch the latest catalog before rejecting a change based on an older copy.
 const NEWEST_TURNS_MAX: usize = 6;
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Setting: results that the exactly-once window remembers per client.
+/// Name of the setting for how many results the deduplication window keeps per client.
 pub const SETTING_WINDOW: &str = "window-results";
 
 /// Why the catalog was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    /// The change itself is refused. No effect.
+    /// The change was rejected. No effect.
     #[error(transparent)]
     Refused(#[from] CatalogError),
-    /// The meta range did not answer in time. Whether the change was made is not known.
+    /// The meta range did not respond in time. The change may or may not have been made.
     #[error("the meta range did not answer in time")]
     TimedOut,
 }
 
 impl RaftNode {
-    /// Changes the catalog: `change` makes the next one from the present one, and is called again
-    /// if somebody else was faster. Returns when this node has the new catalog.
+    /// Updates the catalog by compare-and-set. `change` computes the next catalog from the current one, and
+    /// is called again after a conflict. Returns once this node has the new catalog.
     pub async fn update_catalog(
         &self,
         deadline: Instant,
@@ -64,7 +63,7 @@ impl RaftNode {
     }
 }
 
-/// When all ranges were last looked at, which takes time where there are many.
+/// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
 struct Looked {
     voters: Instant,
     leaders: Instant,
@@ -88,12 +87,12 @@ impl Default for Looked {
     }
 }
 
-/// What came of asking one node to change the catalog.
+/// The result of asking one node to update the catalog.
 enum Attempt {
     Done,
-    /// Somebody else changed it: this is what is there now.
+    /// The update conflicted with another. Contains the current catalog.
     Behind(Box<wire::Catalog>),
-    /// Ask again, there if it is known where.
+    /// Retry, at the given node if the leader is known.
     Elsewhere(Option<NodeId>),
 }
 
@@ -109,7 +108,7 @@ impl Inner {
         while Instant::now() < deadline {
             let next = match change(&base) {
                 Ok(next) => next,
-                // Judged by a copy that may be old: ask for the newest before refusing.
+                // The local copy may be stale, so fetch the latest catalog before rejecting.
                 Err(error) => match self.newest_catalog(hint, turn, deadline).await {
                     Some(newest) if newest.epoch > base.epoch => {
                         base = newest;
@@ -132,8 +131,8 @@ impl Inner {
         Err(UpdateError::TimedOut)
     }
 
-    /// Asks for a change that nobody makes, to learn what there is. Who is asked first may know
-    /// no more than who leads: a node that joins has only addresses.
+    /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
+    /// joining node knows only addresses and may first reach a node that is not the leader.
     pub(crate) async fn newest_catalog(
         &self,
         mut hint: Option<NodeId>,
@@ -146,7 +145,7 @@ impl Inner {
         };
         for turn in (turn..).take(NEWEST_TURNS_MAX) {
             let to = hint.take().or_else(|| self.meta_candidate(turn));
-            // An epoch that never was: it always conflicts.
+            // This epoch never exists, so the update always conflicts.
             match self.try_update(to, u64::MAX, &introduction).await {
                 Attempt::Behind(current) => return Some(*current),
                 Attempt::Done => return None,
@@ -162,7 +161,7 @@ impl Inner {
         None
     }
 
-    /// The meta leader if it is known here, else some member of the meta range.
+    /// The meta leader if it is known, otherwise another node to try.
     fn meta_candidate(&self, turn: usize) -> Option<NodeId> {
         if let Some(leader) = self.group(RangeId::META).and_then(|g| g.leader()) {
             return Some(leader);
@@ -171,7 +170,7 @@ impl Inner {
         known.extend(self.options.join.iter().map(|(id, _)| *id));
         known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
         known.retain(|id| *id != self.node || self.group(RangeId::META).is_some());
-        // One that is cut off takes all the time of a change that is begun anew each time.
+        // Try reachable nodes first: a partitioned one would use up the timeout of every new update.
         known.sort_by_key(|id| !self.reaches(*id));
         (!known.is_empty()).then(|| known[turn % known.len()])
     }
@@ -224,8 +223,8 @@ impl Inner {
         }
     }
 
-    /// Answers travel on connections of our own making: of a node that is new, or has moved, the
-    /// change that it asks for says where it is. One that was removed is not met again.
+    /// Learns a new or moved node's address from the catalog update that it sends, because responses use
+    /// outgoing connections. Removed nodes are ignored.
     pub(crate) fn meet(&self, from: NodeId, update: &wire::CatalogUpdate) {
         let catalog = self.catalog.borrow();
         let removed = catalog.node(from).is_some_and(|node| node.removed);
@@ -235,8 +234,8 @@ impl Inner {
         if let Some(node) = said.filter(dialled).filter(|_| !removed) {
             self.seams.transport.set_peer(from, &node.endpoint);
         }
-        // Who joins by one address is told by this catalog where the meta range's leader is. If it is
-        // lost, the next attempt brings it.
+        // A node that joins through a single address needs the catalog to find the meta leader. If this
+        // message is lost, its next attempt triggers another.
         let epoch = update.next.as_ref().map_or(0, |next| next.epoch);
         drop(catalog);
         if !removed && epoch == 0 {
@@ -244,7 +243,7 @@ impl Inner {
         }
     }
 
-    /// A node that was away while it was replaced hears of it, and closes its replicas.
+    /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
     pub(crate) fn tell_if_removed(&self, from: NodeId, epoch: u64) {
         let view = self.catalog.borrow().clone();
         if let Some(node) = view
@@ -256,7 +255,7 @@ impl Inner {
         }
     }
 
-    /// The meta leader's part of a change.
+    /// Executes a catalog update on the meta leader.
     pub(crate) async fn serve_update(&self, update: wire::CatalogUpdate) -> wire::CatalogUpdated {
         let elsewhere = |hint: Option<NodeId>| wire::CatalogUpdated {
             leader_hint: hint.map_or(0, |n| n.0),
@@ -314,7 +313,7 @@ impl Inner {
         }
     }
 
-    /// Takes a catalog, if it is newer than the one that is known.
+    /// Adopts a catalog if it is newer than the current one.
     pub(crate) fn offer_catalog(&self, bytes: Bytes) {
         match wire::Catalog::decode(bytes) {
             Ok(catalog) => self.take_catalog(catalog),
@@ -351,7 +350,8 @@ impl Inner {
         });
     }
 
-    /// The last catalog that this node knew, so that it can route and open its groups alone.
+    /// Loads the last catalog that this node knew, so that it can route requests and open its groups without
+    /// the meta range.
     pub(crate) fn load_catalog_copy(&self) -> Result<(), StartError> {
         let path = self.options.dir.join(COPY_FILE);
         let read = sealed_file::read::<wire::Catalog>(&*self.seams.disk, &path);
@@ -360,7 +360,7 @@ impl Inner {
             if found > CLUSTER_VERSION {
                 return Err(StartError::Newer { found });
             }
-            // It is a copy: the meta range has the truth.
+            // This is only a copy. The meta range is authoritative.
             *self.saved_epoch.lock() = copy.epoch;
             self.take_catalog(copy);
         }
@@ -385,9 +385,8 @@ impl Inner {
         written.unwrap_or_else(|| Err(io::Error::other("its writer has panicked")))
     }
 
-    /// Where the peers are when this node starts. The copy of the catalog may be old: what the
-    /// operator says now is newer.
-    /// Returns the copy, for [`Inner::supervise`] to see what changes after it.
+    /// Registers peer addresses at startup. Addresses from the command line override the catalog copy, which
+    /// may be stale. Returns the copy, so that [`Inner::supervise`] can detect later changes.
     pub(crate) fn know_peers(&self) -> Arc<CatalogView> {
         let copy = self.catalog.borrow().clone();
         self.follow_peers(&CatalogView::default(), &copy);
@@ -401,7 +400,7 @@ impl Inner {
         copy
     }
 
-    /// Takes over the addresses that a new catalog has changed.
+    /// Updates the peer addresses that a new catalog has changed.
     pub(crate) fn follow_peers(&self, before: &CatalogView, now: &CatalogView) {
         let moved = now.nodes().iter().filter(|node| {
             let same = |old: &catalog::NodeView| old.endpoint == node.endpoint;
@@ -414,17 +413,17 @@ impl Inner {
         }
     }
 
-    /// Opens and closes groups until they are those of the catalog.
+    /// Opens and closes groups to match the catalog.
     ///
     /// # Errors
-    /// [`StartError`]; what was not done is done by the next call.
+    /// [`StartError`]. The next call does the remaining work.
     pub(crate) async fn reconcile(self: &Arc<Self>) -> Result<(), StartError> {
         if !self.is_member() {
             return Ok(());
         }
         let _opening = self.opening.lock().await;
         let view = self.catalog.borrow().clone();
-        // First on disk: after a crash a node must not act by an older one than it has acted by.
+        // Persist first: after a crash, a node must not act on an older catalog than it did before.
         let saved = self.save_catalog_copy(&view).await;
         saved.map_err(StartError::CatalogCopy)?;
         let held = self.held_in(&view);
@@ -436,7 +435,7 @@ impl Inner {
         if view.part_of(RangeId::META, self.node).is_some() && held.contains(&RangeId::META) {
             self.open_meta(&view, &[]).await?;
         }
-        // Heirs wait until they have begun here, or their parents are forgotten.
+        // A successor range is opened only once it exists locally or its parents have left the catalog.
         let ranges = view.keyspaces().iter().flat_map(KeyspaceView::all_ranges);
         let ranges = ranges.filter(|range| range.lineage.parents.is_empty());
         for range in ranges.filter(|range| held.contains(&range.id)) {
@@ -446,9 +445,9 @@ impl Inner {
         self.open_heirs(&view).await
     }
 
-    /// The ranges of which a catalog has a replica on this node, coming and leaving ones too.
+    /// The ranges that have a replica on this node according to `view`, including incoming and outgoing ones.
     pub(crate) fn held_in(&self, view: &CatalogView) -> BTreeSet<RangeId> {
-        // Replaced: whatever is on this disk is not spoken for any more.
+        // A removed node holds no ranges, whatever is on its disk.
         if view.node(self.node).is_some_and(|node| node.removed) {
             return BTreeSet::new();
         }
@@ -457,15 +456,15 @@ impl Inner {
         let mut held: BTreeSet<RangeId> = all
             .filter(|range| view.part_of(*range, self.node).is_some())
             .collect();
-        // Before there were moves, who had the catalog's range kept it.
+        // In cluster versions without moves, a node never gives up its meta range replica.
         if view.cluster_version() < MOVES_VERSION {
             held.insert(RangeId::META);
         }
         held
     }
 
-    /// Closes replicas that the catalog does not have here, and those that it has under a later number:
-    /// their ranges have been elsewhere meanwhile.
+    /// Closes replicas that the catalog no longer assigns to this node, or assigns under a later member ID
+    /// because the range moved away and back.
     async fn close_others(&self, view: &CatalogView, wanted: &BTreeSet<RangeId>) {
         let is_wanted = |group: &Arc<Group>| {
             wanted.contains(&group.range) && group.id == self.replica_id(view, group.range)
@@ -477,14 +476,14 @@ impl Inner {
             if let Err(error) = group.raft.shutdown().await {
                 tracing::warn!(range = %group.range, %error, "a closed replica did not stop well");
             }
-            // Not before: a node that ends meanwhile stops all that are listed.
+            // Unlist the group only now: a concurrent node shutdown stops all listed groups.
             self.groups.write().remove(&group.range);
             self.drop_data(group.range).await;
         }
     }
 
-    /// Removes what is on disk of a range. The log goes first: a start finds either all of the engine's
-    /// state, which stands for itself, or nothing.
+    /// Deletes a range's data. The log goes first, so that a restart finds either the engine's complete,
+    /// self-contained state or nothing.
     async fn drop_data(&self, range: RangeId) {
         let (sender, removed) = oneshot::channel();
         let done = Box::new(move |result| {
@@ -501,8 +500,8 @@ impl Inner {
         }
     }
 
-    /// Removes what a crash has left of replicas that the catalog does not have here any more. Before
-    /// others are opened: they may have the same keys.
+    /// Deletes data that a crash left behind for replicas no longer assigned to this node. This must run
+    /// before other replicas open, since they may cover the same keys.
     pub(crate) async fn drop_leftovers(&self) -> Result<(), StartError> {
         let view = self.catalog.borrow().clone();
         if view.cluster_version() < MOVES_VERSION || !self.is_member() {
@@ -513,7 +512,7 @@ impl Inner {
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
         let held = self.held_in(&view);
         let left = stored.difference(&held).filter(|range| is_range(range));
-        // The catalog's own range is open already, and is closed in order.
+        // Skip the meta range, which is already open and will be closed normally.
         for range in left.filter(|range| self.group(**range).is_none()) {
             tracing::info!(%range, "what was left of a replica is removed");
             self.drop_data(*range).await;
@@ -521,7 +520,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Follows the catalog for ever; on the meta leader also makes the first one.
+    /// Reconciles the node with the catalog until it stops. On the meta leader, also creates the first
+    /// catalog.
     pub(crate) async fn supervise(self: Arc<Self>, mut before: Arc<CatalogView>) {
         let mut watch = self.catalog.subscribe();
         self.settle().await;
@@ -594,8 +594,8 @@ impl Inner {
         }
     }
 
-    /// Brings the options of ranges led here in line with their keyspaces'. They change at one
-    /// position of the range's log.
+    /// Updates the options of ranges that this node leads to match their keyspaces. The change goes through
+    /// the log, so it takes effect at the same index on all replicas.
     async fn apply_options(&self, view: &CatalogView) {
         let window = view
             .wire()
@@ -632,14 +632,14 @@ impl Inner {
     }
 }
 
-/// A node that founded its cluster alone may have said no more than that it listens on all addresses
-/// of its machine: whoever dialled that would find itself. What its peers were told of it holds.
+/// False for an unspecified address such as `0.0.0.0`, which a node that bootstrapped alone may have
+/// registered. A peer that dialled it would reach itself, so peers keep the address that they were given.
 fn can_be_dialled(endpoint: &str) -> bool {
     let address = endpoint.parse::<std::net::SocketAddr>();
     !address.is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
-/// A keyspace's quota is shared out evenly: each range decides by itself.
+/// A keyspace's quota is divided evenly among its ranges, which enforce it independently.
 fn quota_of_a_range(keyspace: &KeyspaceView) -> u64 {
     let ranges = keyspace.ranges.len().max(1) as u64;
     keyspace
@@ -648,7 +648,7 @@ fn quota_of_a_range(keyspace: &KeyspaceView) -> u64 {
         .map_or(0, |quota| (quota / ranges).max(1))
 }
 
-/// Keyspaces with quotas of prefixes have one range, which counts all of them.
+/// A keyspace with prefix quotas has a single range, which tracks all of them.
 fn prefixes_of_a_range(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
     let partitioning = &keyspace.options.partitioning;
     let quotas = keyspace.options.quotas.iter();
@@ -662,7 +662,7 @@ fn prefixes_of_a_range(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
         .collect()
 }
 
-/// The catalog in the meta range's keys, and what a compare-and-set must expect to replace it.
+/// Reads the catalog from the meta range, with the precondition for replacing it by compare-and-set.
 fn stored_catalog(meta: &Group) -> Result<(wire::Catalog, State), ()> {
     match meta.table().get(CATALOG_KEY) {
         Ok(Some(version)) => {

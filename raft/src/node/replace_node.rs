@@ -1,8 +1,8 @@
-//! Replacement of a voter: a new identity in the place of a node that is lost.
+//! Replaces a lost node with a node that has a different ID.
 //!
-//! For each range that the lost node held: the catalog names the new node, which opens an empty
-//! replica; the range's leader adds it as a learner, waits until it has caught up, and then
-//! changes the voters in one step. One range at a time, from one place: the node that was asked.
+//! For each range of the lost node, the catalog assigns the new node, which opens an empty replica. The
+//! range's leader adds it as a learner, waits until it has caught up, and then swaps the voters in one
+//! membership change. The node that received the request drives the process, one range at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,41 +20,41 @@ use crate::node::status::of_no_replica;
 use crate::node::{Inner, RaftNode};
 
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(10);
-/// A range in which nothing has come forward for so long is given up.
+/// The replacement fails if a range makes no progress for this long.
 const STANDSTILL_MAX: Duration = Duration::from_secs(600);
-/// A node that is still heard after this long, though it answers nothing, is taken to live.
+/// A node that still sends heartbeats after this long counts as alive, even if it responds to no request.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A leader says how far it is after this long.
+/// The leader reports progress after this long.
 const ANSWER_AFTER: Duration = Duration::from_millis(400);
 const ANSWER_POLL: Duration = Duration::from_millis(10);
 
 /// Progress of a replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceStep {
-    /// The node that takes the place.
+    /// The replacement node.
     pub with: NodeId,
-    /// Ranges to do.
+    /// The total number of ranges to process.
     pub total: usize,
-    /// Ranges done.
+    /// The number of ranges completed.
     pub done: usize,
-    /// What is being done.
+    /// A description of the current step.
     pub step: String,
 }
 
-/// Why a replacement stopped. It can be started again, and goes on where it was.
+/// Why a replacement stopped. Running it again resumes it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum ReplaceError {
     /// The node is not in the catalog.
     #[error("node {0} is not in the catalog")]
     Unknown(NodeId),
-    /// No node to take its place.
+    /// No replacement node is available.
     #[error(
         "no registered node is without ranges; start one with a new --id and --join, then repeat"
     )]
     NoSpare,
-    /// The lost node is not lost.
+    /// The node to be replaced is still alive.
     #[error("node {0} is alive: stop it first")]
     Alive(NodeId),
     /// The catalog could not be changed.
@@ -65,7 +65,7 @@ pub enum ReplaceError {
     Range { range: RangeId, problem: String },
 }
 
-/// Who hears how far one range is.
+/// Reports progress for one range.
 struct Told<'a> {
     progress: &'a mpsc::Sender<ReplaceStep>,
     range: RangeId,
@@ -82,14 +82,14 @@ impl Told<'_> {
             done: self.done,
             step: format!("range {}: filling node {}{what}", self.range, self.with),
         };
-        // Nobody need listen.
+        // The receiver may be gone.
         let _ = self.progress.send(step).await;
     }
 }
 
 impl RaftNode {
-    /// Puts `with` (or the one registered node without ranges) in the place of `old`, telling
-    /// each step to `progress`.
+    /// Replaces `old` with `with`, or by default with a registered node that has no ranges. Reports each step
+    /// to `progress`.
     pub async fn replace_node(
         &self,
         old: NodeId,
@@ -148,7 +148,7 @@ impl RaftNode {
     }
 }
 
-/// The one live, registered node that holds no range.
+/// The first registered node that holds no range and is neither removed nor draining.
 fn spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
     let holds = |id: NodeId| {
         let mut ranges = view.keyspaces().iter().flat_map(|k| k.ranges.iter());
@@ -163,8 +163,8 @@ fn spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
 }
 
 impl Inner {
-    /// Whether a node is at work now. One that was stopped a moment ago still counts as heard: it
-    /// is asked, until it answers or its silence is noticed.
+    /// Whether a node is running. The failure detector still considers a node alive just after it stops, so
+    /// this polls until the node responds or is detected as down.
     async fn answers(&self, node: NodeId) -> bool {
         let deadline = Instant::now() + SILENCE_MAX;
         while node == self.node || self.inbound.heard_lately(node) {
@@ -221,16 +221,16 @@ impl Inner {
         Err(ReplaceError::Range { range, problem })
     }
 
-    /// Whether a peer's folder is sound, and belongs to the cluster.
+    /// Whether a peer's data directory is valid and belongs to the cluster.
     fn takes_part(&self, peer: NodeId) -> bool {
         let peers = self.inbound.peers.lock();
         let state = peers.get(&peer);
-        // The first release does not say.
+        // The first release does not report its disk.
         let is_out = state.is_some_and(|state| state.disk.id != 0 && !state.member);
         !is_out && self.disks.fault_of_peer(peer).is_none()
     }
 
-    /// Waits until a node has all of the eventual store too, as long as it can be asked.
+    /// Waits until a node has also received its eventual store data, or stops responding.
     async fn await_filled(&self, node: NodeId) {
         let deadline = Instant::now() + STANDSTILL_MAX;
         while Instant::now() < deadline {
@@ -268,8 +268,8 @@ impl Inner {
 }
 
 impl Group {
-    /// The leader's part: done once the new replica is filled and votes. Until then the answer says
-    /// how far it is, and the work goes on here.
+    /// The leader's part of a replacement. It is done once the new replica has caught up and votes. Until
+    /// then the response reports progress, and the work continues in the background.
     pub(crate) async fn serve_replace(
         self: &Arc<Self>,
         request: &wire::ReplaceVoter,

@@ -1,8 +1,8 @@
-//! Small files that a node replaces as a whole, with a checksum: a changed bit must not pass for
-//! another catalog.
+//! Small checksummed files that a node replaces atomically. A flipped bit must not be mistaken for a
+//! different catalog.
 //!
-//! Each is one protobuf message. The checksum is its last field, under a number that no message
-//! uses: older programs skip it, and their files, which have none, are taken as they are.
+//! Each file is one protobuf message. The checksum is its last field, with a number that no message uses.
+//! Older releases skip the field, and their files, which lack it, are accepted unchecked.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::path::Path;
 use prost::Message;
 use quorate_storage::disk::Disk;
 
-/// Field 2047, four bytes.
+/// The protobuf tag of field 2047, a fixed 32-bit value.
 const SEAL_TAG: [u8; 2] = [0xfd, 0x7f];
 const SEAL_BYTES: usize = SEAL_TAG.len() + 4;
 
@@ -32,15 +32,15 @@ fn unsealed<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
     M::decode(bytes).map_err(|error| error.to_string())
 }
 
-/// Replaces a file. It is on disk when this returns.
+/// Replaces a file atomically. It is durable when this returns.
 pub(crate) fn write(disk: &dyn Disk, path: &Path, message: &impl Message) -> io::Result<()> {
     disk.write_atomically(path, &sealed(message))
 }
 
-/// Reads a file; `None`: there is none, or it is damaged, which is logged.
+/// Reads a file. Returns `None` if it is missing or corrupt, and logs corruption.
 ///
 /// # Errors
-/// The disk's.
+/// Disk I/O errors.
 pub(crate) fn read<M: Message + Default>(disk: &dyn Disk, path: &Path) -> io::Result<Option<M>> {
     if !disk.exists(path)? {
         return Ok(None);

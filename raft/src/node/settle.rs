@@ -1,9 +1,9 @@
-//! How a node with a new folder gets into a cluster: it founds one with its peers, joins one, or,
-//! where its id is known already, gets in as the next disk of that id. Until then it holds no
-//! replica, so it neither votes nor serves.
+//! How a node with a new data directory enters a cluster. It bootstraps one with its peers, joins one, or, if
+//! its ID is already known, is admitted as that ID's next disk. Until then it holds no replica, so it neither
+//! votes nor serves.
 //!
-//! A cluster is founded once **all** nodes that the command line names have answered that they are
-//! new too: fewer could be what is left of a cluster whose other half has lost its disks.
+//! A cluster is bootstrapped only after **all** nodes on the command line have reported that they are new
+//! too. With fewer, the new nodes could be the part of an existing cluster that has lost its disks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +22,26 @@ use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::{Inner, StartError};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
-/// What a new node waits for is told in its log after this, and then from time to time.
+/// A new node logs what it is waiting for after this delay, and periodically from then on.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 const TELL_INTERVAL: Duration = Duration::from_secs(10);
-/// After so long without a word of all founders a new node asks whether they are a cluster.
+/// If some initial members are still missing after this long, a new node asks whether a cluster already
+/// exists.
 const ASK_AFTER: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a change of the catalog that was not made.
+/// Delay after a failed catalog update.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What a catalog says of a node's disk.
+/// How the catalog's record of a node relates to this disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
-    /// It is the one that counts.
+    /// This is the node's current disk.
     This,
-    /// The node is not there, or has never held anything.
+    /// The node is not listed, or has no recorded disk and holds no replicas.
     Nothing,
-    /// The id belongs to another disk, or did when disks were not told yet.
+    /// The ID belongs to another disk, or held replicas before disks were recorded.
     Other,
-    /// The id was given up for ever.
+    /// The ID was permanently removed.
     Removed,
 }
 
@@ -60,8 +61,8 @@ fn known_in(catalog: &wire::Catalog, node: NodeId, own: &Disk) -> Known {
     }
 }
 
-/// The next catalog, where a node is registered with its disk. Refused where the id is another
-/// disk's, or nothing changes.
+/// Returns the next catalog, with the node and its disk registered. Fails if the ID belongs to another disk
+/// or nothing would change.
 fn with_member(
     base: &wire::Catalog,
     node: &wire::CatalogNode,
@@ -74,7 +75,7 @@ fn with_member(
     }
     let node = &as_all_know(base, node);
     let id = NodeId(node.id);
-    // A member from before disks were told holds ranges already.
+    // A member from before disks were recorded already holds ranges.
     let is_told = disk_in(base, id).is_some();
     match known_in(base, id, own) {
         Known::This | Known::Nothing => {}
@@ -94,7 +95,7 @@ fn with_member(
     Ok(next)
 }
 
-/// The next catalog, where a new disk takes the place of the one that a node had.
+/// Returns the next catalog, in which a new disk replaces the node's previous one.
 fn with_next_disk(
     base: &wire::Catalog,
     me: &wire::CatalogNode,
@@ -102,7 +103,7 @@ fn with_next_disk(
 ) -> Option<wire::Catalog> {
     let node = NodeId(me.id);
     let before = disk_in(base, node);
-    // An answer may have been lost: it is there already.
+    // The disk may already be registered if a response was lost.
     let is_there = before.is_some_and(|disk| disk.id == own.id);
     let removed = base.nodes.iter().any(|n| n.id == node.0 && n.removed);
     if is_there || removed || version_of(base) < DISKS_VERSION {
@@ -113,14 +114,14 @@ fn with_next_disk(
         tracing::error!(%node, "this id has lost {DISKS_MAX} disks: start the node with a new --id");
         return None;
     }
-    // It may have come back elsewhere.
+    // The node may have come back at a different address.
     let mut next = catalog::with_node(base, me).unwrap_or_else(|| catalog::advance(base));
     set_disk(&mut next, node, &Disk { added, ..*own });
     Some(next)
 }
 
 impl Inner {
-    /// Waits until this node belongs to a cluster, and does what it can for it.
+    /// Drives bootstrapping or joining until this node belongs to a cluster.
     pub(crate) async fn settle(self: &Arc<Self>) {
         let mut told = Instant::now();
         let mut pause = TELL_AFTER;
@@ -170,11 +171,11 @@ impl Inner {
         }
     }
 
-    /// A node that joins has nothing but addresses.
+    /// Fetches the catalog for a joining node, which knows only peer addresses.
     async fn ask_for_catalog(&self) {
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
-        // Who is asked first has no way back yet. It dials this node, and greets it: that may be sooner
-        // than its answer.
+        // The first node contacted has no connection back yet. It dials this node and sends a heartbeat,
+        // which may deliver the catalog before the response does.
         let mut known = self.catalog.subscribe();
         let greeted = async {
             // The sender lives as long as the node.
@@ -189,7 +190,7 @@ impl Inner {
         }
     }
 
-    /// Founds a cluster if all its founders are new, and have heard that of each other.
+    /// Bootstraps a cluster if all initial members have reported that they are new.
     pub(crate) async fn found_with_peers(self: &Arc<Self>) -> Result<(), StartError> {
         let founders = self.options.bootstrap.iter();
         let others = founders.filter(|node| node.id != self.node.0);
@@ -206,7 +207,7 @@ impl Inner {
             let what = "a cluster is founded once all nodes that --peer names have answered";
             self.wait_as_new(&format!("it waits for node {whom}: {what}"));
             if self.started_at.elapsed() >= ASK_AFTER {
-                // Those who are a cluster already may look for this node at another address.
+                // An existing cluster may be looking for this node at a different address.
                 let _ =
                     tokio::time::timeout(self.time_for(ASK_TIMEOUT), self.ask_for_catalog()).await;
             }
@@ -228,7 +229,7 @@ impl Inner {
         self.reconcile().await
     }
 
-    /// Whether this node is new, and has no peers to wait for.
+    /// Whether this node is new and is the only initial member.
     pub(crate) fn founds_alone(&self) -> bool {
         let mut founders = self.options.bootstrap.iter();
         let is_me = founders.next().is_some_and(|node| node.id == self.node.0);
@@ -242,18 +243,18 @@ impl Inner {
         }
     }
 
-    /// The disk of a peer that is new, or that has founded the cluster together with this one.
+    /// The disk of a peer that is new, or that has bootstrapped the cluster together with this node.
     fn new_disk_of(&self, peer: NodeId) -> Option<Disk> {
         let state = *self.inbound.peers.lock().get(&peer)?;
         let own = self.disks.own();
         let knows_this = state.met.is_some_and(|met| met.id == own.id);
-        // The first release says nothing of its disk.
+        // The first release does not report its disk.
         let is_new = state.disk.id == 0 || !state.member || knows_this;
         let is_new = is_new && state.catalog_epoch == 0 && self.inbound.heard_lately(peer);
         is_new.then_some(state.disk)
     }
 
-    /// The catalog has this disk: from now on the node takes part.
+    /// Makes this node a member, once the catalog lists its disk.
     async fn enter(self: &Arc<Self>) -> Result<(), StartError> {
         self.save_disk(true).await?;
         self.stand(Standing::Member);
@@ -261,8 +262,8 @@ impl Inner {
         self.reconcile().await
     }
 
-    /// The cluster knows this node's id by another disk. A majority of the others, in the catalog's
-    /// range, decides that this one comes after it; it is filled then as any new replica is.
+    /// Registers this disk as the next one for a node ID that the cluster knows with another disk. A majority
+    /// of the meta range must commit this without this node, which then catches up like any new replica.
     async fn take_next_disk(self: &Arc<Self>, view: &CatalogView) -> Result<(), StartError> {
         let own = self.disks.own();
         if let Some(disk) = view.disk_of(self.node).filter(|disk| disk.id == own.id) {
@@ -280,8 +281,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Tells the catalog where this node is, and which disk it has, if it does not know. Whether
-    /// it knows.
+    /// Registers this node's address and disk in the catalog if necessary. Returns whether they are
+    /// registered.
     pub(crate) async fn register(&self) -> bool {
         let view = self.catalog.borrow().clone();
         let (me, own, member) = (&self.options.node, self.disks.own(), self.is_member());
@@ -297,8 +298,8 @@ impl Inner {
         registered.is_ok()
     }
 
-    /// Whether this node's folder is an old copy that a new one can take the place of: the others
-    /// are there, and without it.
+    /// Whether this node's data directory is an old copy that can be replaced by an empty one, because the
+    /// meta range has a majority without this node.
     pub(crate) async fn can_begin_anew(&self) -> bool {
         let standing = self.disks.standing.borrow().clone();
         let is_old = matches!(
@@ -312,7 +313,7 @@ impl Inner {
         self.newest_catalog(None, 0, deadline).await.is_some()
     }
 
-    /// A member that finds another disk in its place must not go on.
+    /// Bars this node if the catalog's record of its disk does not match the actual disk.
     pub(crate) fn check_own_place(&self, view: &CatalogView) {
         let own = self.disks.own();
         let fault = view
@@ -323,7 +324,7 @@ impl Inner {
         }
     }
 
-    /// Peers of the command line that the cluster does not have so.
+    /// Warns about peers on the command line that do not match the catalog.
     pub(crate) fn compare_peers(&self, view: &CatalogView) {
         let named = self.options.bootstrap.iter();
         let named = named.map(|node| (NodeId(node.id), node.endpoint.clone()));
@@ -367,7 +368,7 @@ mod tests {
         (1..=count).map(node).collect()
     }
 
-    /// Three nodes that hold ranges; the first two have told their disks.
+    /// Three nodes that hold ranges. The first two have registered their disks.
     fn catalog() -> wire::Catalog {
         let voters = [NodeId(1), NodeId(2), NodeId(3)];
         let mut catalog = catalog::first_catalog("c", nodes(3), &voters).unwrap();
@@ -411,7 +412,7 @@ mod tests {
         assert_eq!(with_next_disk(&next, &one, &own), None, "it is there");
         let next = with_next_disk(&next, &one, &disk(98, 0)).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(98, 2)));
-        // Of a node that has never told its disk too.
+        // This also works for a node that never registered a disk.
         let next = with_next_disk(&next, &nodes(3)[2], &own).unwrap();
         assert_eq!(disk_in(&next, NodeId(3)), Some(disk(99, 1)));
     }

@@ -1,5 +1,5 @@
-//! A graceful stop: leadership is handed over first, so that clients notice little; then the
-//! groups stop, the engine is flushed, and the log is closed.
+//! Graceful shutdown. Leadership is transferred first to minimize client impact. Then the groups stop, the
+//! engine is flushed, and the log is closed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::group::voters::NEARLY_ENTRIES;
 use crate::group::{Group, ProposeError};
 use crate::node::{Inner, RaftNode};
 
-/// All hand-overs together may take so long.
+/// Total time allowed for all leadership transfers.
 const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 const HAND_OVER_POLL: Duration = Duration::from_millis(2);
 
 impl RaftNode {
-    /// Hands leadership of all groups to replicas that live and have caught up, where there are
-    /// such. The node goes on serving. How many groups it led, and how many of them no more.
+    /// Transfers leadership of all groups to live, caught-up replicas where possible. The node keeps serving.
+    /// Returns the number of groups that it led, and how many of them it no longer leads.
     pub fn hand_over(&self) -> BoxFuture<'_, (usize, usize)> {
         Box::pin(self.hand_over_all())
     }
@@ -39,8 +39,8 @@ impl RaftNode {
         (handed_over.len(), gone)
     }
 
-    /// Ends the node at once, as a crash does: nothing is handed over, flushed or answered. For
-    /// simulations, whose processes cannot be killed; take its disk and its link away before.
+    /// Stops the node immediately, like a crash: no leadership transfers, flushes or responses. This is for
+    /// simulations, which cannot kill processes. Disconnect the node's disk and network first.
     #[doc(hidden)]
     pub fn abandon(&self) {
         for task in self.inner.tasks.lock().drain(..) {
@@ -48,13 +48,13 @@ impl RaftNode {
         }
         for (_, group) in std::mem::take(&mut *self.inner.groups.write()) {
             tokio::spawn(async move {
-                // A core that has failed with its disk is as dead as one that was told to end.
+                // An error means that the core has already stopped, for example because its disk failed.
                 let _ = group.raft.shutdown().await;
             });
         }
     }
 
-    /// Stops everything. Call [`RaftNode::hand_over`] before, and stop taking requests.
+    /// Stops everything. First call [`RaftNode::hand_over`] and stop accepting requests.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.stop_all())
     }
@@ -107,7 +107,8 @@ impl Inner {
         }
     }
 
-    /// The reachable voter that is farthest in the log; first of those in this region that could lead at once.
+    /// Picks the reachable voter with the highest match index. Voters with a healthy disk are preferred, then
+    /// those in this region that are nearly caught up.
     fn successor(&self, group: &Arc<Group>) -> Option<u64> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,8 +1,7 @@
-//! A range's way to its end, and its heirs' to their first entry: what leaders do about splits that the
-//! catalog has begun. The catalog's part is in [`quorate_cluster::splits`].
+//! Leader-side steps of a split that the catalog has started, from ending the range to the first entry of its
+//! successors. [`quorate_cluster::splits`] describes the catalog's part.
 //!
-//! Whoever leads a range takes its next step; who leads after this node finds in the catalog and in the
-//! log how far it is.
+//! The current leader takes each step. A new leader recovers the progress from the catalog and the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,32 +22,33 @@ use crate::consensus::types::log_id_term;
 use crate::group::Group;
 use crate::node::{Inner, RaftNode, StartError};
 
-/// A range ends so long after all nodes in reach know that it will: requests that were under way
-/// before are over by then, and all others find its heirs by themselves.
+/// Delay between all reachable nodes learning of a split and the range's end. By then earlier requests have
+/// finished, and later ones can find the successors.
 const NOTICE: Duration = Duration::from_millis(300);
-/// Nodes that do not learn of it are not waited for any longer.
+/// Maximum time to wait for all nodes to learn of a split.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
-/// A range that has more in memory flushes before it ends, for so long at the most.
+/// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
 const FLUSH_AHEAD_BYTES: usize = 128 << 10;
 const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
 const FLUSH_AHEAD_PAUSE: Duration = Duration::from_millis(25);
 const END_TIMEOUT: Duration = Duration::from_secs(2);
-/// An attempt to lead an heir is given so long, and two round trips. The next one voids its votes.
+/// Time allowed per election in a successor range, plus two round trips. The next attempt discards its votes.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
-/// How long a request waits for an heir's leader before it asks others: this node may be the last to begin it.
+/// How long a request waits for a successor's leader before trying other nodes. This node may be the last to
+/// open the successor.
 const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
-/// How long a message of another replica waits for an heir to begin here.
+/// How long a message from another replica waits for a successor to open on this node.
 const MESSAGE_WAIT_MAX: Duration = Duration::from_millis(200);
-/// How long a range that has ended is kept open for its heirs to begin.
+/// How long an ended range stays open so that its successors can be created.
 const BEGIN_MAX: Duration = Duration::from_secs(2);
-/// How often those who wait for an heir look at it.
+/// Polling interval while waiting for a successor.
 const HEIR_LOOK: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 
-/// What a leader remembers of its range's end.
+/// A leader's state for ending its range.
 #[derive(Default)]
 pub(crate) struct SplitState {
-    /// The catalog by which it was first known, since when, and since when all nodes know.
+    /// The catalog epoch and time at which the leader learned of the end, and when all nodes knew of it.
     noticed: Mutex<Option<Notice>>,
 }
 
@@ -60,8 +60,8 @@ struct Notice {
 }
 
 impl SplitState {
-    /// Whether the others have had time to hear of it. `all_know`: those in reach have a catalog of this
-    /// epoch.
+    /// Whether the other nodes have had time to learn of the end. `all_know` reports whether all reachable
+    /// nodes have the given catalog epoch.
     fn is_due(&self, epoch: u64, all_know: impl Fn(u64) -> bool) -> bool {
         let mut noticed = self.noticed.lock();
         let now = Instant::now();
@@ -81,22 +81,22 @@ impl SplitState {
 }
 
 impl RaftNode {
-    /// Takes note that a range has ended, as another node says: the ranges that have its keys serve
-    /// them from now on, as far as they are known here.
+    /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
+    /// this node knows them.
     pub fn note_ended(&self, range: RangeId) {
         let view = self.inner.catalog.borrow().clone();
         let heirs = view.range(range).into_iter();
         let mut heirs = heirs.flat_map(|(_, known)| &known.lineage.heirs);
-        // Of two that are joined both have.
+        // In a merge, both ranges have ended.
         let joined = heirs.find_map(|heir| view.joins(*heir));
         for ended in joined.into_iter().flatten().chain([range]) {
             self.inner.note_ended(ended);
         }
     }
 
-    /// A request's pause between two rounds over a range's replicas, which ends by `deadline`. Where the
-    /// range is about to begin here, it lasts until that has a leader, or a moment at the most: asking
-    /// around would only take processors from those who begin it.
+    /// A request's backoff between two rounds over a range's replicas, limited by `deadline`. If the range is
+    /// about to open on this node, it instead waits briefly for a leader, because polling other nodes would
+    /// only take CPU time from opening the range.
     pub async fn pause_for_leader(
         &self,
         range: RangeId,
@@ -117,20 +117,20 @@ impl RaftNode {
 }
 
 impl Inner {
-    /// Whether a range is an heir whose split or merge is not over, with a replica here.
+    /// Whether a range is the successor in an unfinished split or merge, with a replica on this node.
     pub(crate) fn expects_heir(&self, range: RangeId) -> bool {
         let view = self.catalog.borrow();
         heirs_in(&view).any(|(heir, _)| heir == range) && view.part_of(range, self.node).is_some()
     }
 
-    /// Waits a moment for the replica of an heir to open.
+    /// Waits briefly for a successor's replica to open.
     pub(crate) async fn await_heir(&self, range: RangeId) {
         let until = Instant::now() + MESSAGE_WAIT_MAX;
         look_until(until, || self.group(range).is_some()).await;
     }
 
-    /// Lets a replica that has come to a split give its keys to the heirs before it is closed, if all of
-    /// them are `wanted` here: they would have to be copied from another node.
+    /// Before a replica that has reached a split is closed, lets it transfer its keys to the successors if
+    /// all of them are `wanted` on this node. Otherwise they would need snapshots from another node.
     pub(crate) async fn await_handed_down(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
         let end = group.shared.machine.lock().ended().cloned();
         let Some(End { heirs, .. }) = end.filter(|end| end.joined.is_empty()) else {
@@ -161,7 +161,7 @@ impl Inner {
         });
     }
 
-    /// What follows on this node once a range has ended here.
+    /// Returns the hook that runs once a range has ended on this node.
     pub(crate) fn end_hook(self: &Arc<Self>, range: RangeId) -> EndHook {
         let weak = Arc::downgrade(self);
         Box::new(move || {
@@ -178,20 +178,20 @@ impl Inner {
             let _opening = self.opening.lock().await;
             let view = self.catalog.borrow().clone();
             if let Err(error) = self.open_heirs(&view).await {
-                // The next look at the catalog opens them.
+                // The next reconciliation opens them.
                 tracing::warn!(%range, %error, "heirs are not open yet");
             }
             view
         };
         let leads = |range: RangeId| self.group(range).filter(|parent| parent.is_leader());
         if let Some(parent) = leads(range) {
-            // The others come to the end with what they hear next. If it is lost, so is a moment.
+            // A heartbeat tells followers that the end is committed. Losing it only causes a short delay.
             let _ = parent.raft.trigger().heartbeat().await;
         }
         let heirs = view.range(range).into_iter();
         for heir in heirs.flat_map(|(_, parent)| parent.lineage.heirs.clone()) {
             let parents = view.range(heir).map(|(_, heir)| &heir.lineage.parents);
-            // Of two that are joined the left one's leader goes on.
+            // After a merge, the left range's leader campaigns.
             let first = parents.and_then(|parents| parents.first().copied());
             if let (Some(parent), Some(heir)) = (first.and_then(leads), self.group(heir)) {
                 tokio::spawn(campaign(heir, parent.pace.majority()));
@@ -199,7 +199,7 @@ impl Inner {
         }
     }
 
-    /// Opens the heirs that have begun here, while others may still come to their parents' end.
+    /// Opens the successors that exist on this node, even if other nodes have not reached the parents' end.
     pub(crate) async fn open_heirs(self: &Arc<Self>, view: &CatalogView) -> Result<(), StartError> {
         for (range, heir) in heirs_in(view) {
             if let Some(parents) = view.joins(range) {
@@ -214,13 +214,13 @@ impl Inner {
         Ok(())
     }
 
-    /// The next steps of ranges that are led here, and are to end or have just begun.
+    /// Takes the next step for ranges that this node leads and that are about to end or have just started.
     pub(crate) fn carry_on_splits(self: &Arc<Self>, view: &CatalogView) {
         for range in view.splitting() {
             let (Some(group), Some((_, known))) = (self.group(*range), view.range(*range)) else {
                 continue;
             };
-            // Nobody may use the range otherwise, and then nobody may lead it.
+            // Wake the group: an idle range may have no leader.
             group.wake_by_leader();
             if !known.lineage.heirs.is_empty() {
                 group.flush_ahead();
@@ -234,7 +234,7 @@ impl Inner {
                 self.end_range(&group, view, known);
             } else if !known.lineage.has_begun
                 && group.has_own_entry()
-                // Once the parents are gone, no eventual store can vouch for theirs.
+                // The eventual store must take over the parents' data before they are removed.
                 && self.eventual.get().is_none_or(|it| it.has_inherited(*range))
             {
                 let range = *range;
@@ -244,7 +244,7 @@ impl Inner {
         }
     }
 
-    /// Has the log end a range, once all others expect it and its voters are settled.
+    /// Proposes the range's end, once the other nodes expect it and the membership is stable.
     fn end_range(self: &Arc<Self>, group: &Arc<Group>, view: &CatalogView, range: &RangeView) {
         let peers = self.peers();
         let knows = |epoch: u64, peer: NodeId| {
@@ -294,8 +294,8 @@ fn heirs_in(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
     heirs.map(|(_, range)| (range.id, range))
 }
 
-/// Has the replica here lead, if nobody does: whoever led the parent, so that clients find it.
-/// `round_trip`: to the nearest majority.
+/// Campaigns until the successor has a leader. It runs on the parent's leader, where clients will look first.
+/// `round_trip` is the time to the nearest majority.
 async fn campaign(heir: Arc<Group>, round_trip: Duration) {
     let until = Instant::now() + CAMPAIGN_MAX;
     while heir.leader().is_none() && Instant::now() < until {
@@ -313,12 +313,13 @@ async fn look_until(until: Instant, is_so: impl Fn() -> bool) {
 }
 
 impl Group {
-    /// Whether little is in memory that the range's end has to wait for: its keys serve nobody meanwhile.
+    /// Whether little unflushed data remains. The range's end waits for a flush, during which its keys are
+    /// unavailable.
     fn is_flushed_enough(&self) -> bool {
         self.has_ended() || self.table().memory_bytes() < FLUSH_AHEAD_BYTES
     }
 
-    /// Brings to the disk what has come in, while the range still serves.
+    /// Starts a flush while the range is still serving.
     fn flush_ahead(self: &Arc<Self>) {
         if !self.is_flushed_enough() {
             let group = self.clone();
@@ -326,7 +327,7 @@ impl Group {
         }
     }
 
-    /// Waits for that, but not for writers that are faster than the disk.
+    /// Flushes until little data remains, with a time limit in case writers outpace the disk.
     async fn await_flushed(&self) {
         let until = Instant::now() + FLUSH_AHEAD_MAX;
         while !self.is_flushed_enough() && Instant::now() < until {
@@ -335,7 +336,7 @@ impl Group {
         }
     }
 
-    /// Where the log has ended the range to be joined: its neighbour, and their heir.
+    /// If the range has ended in a merge, returns its neighbour and the merged range.
     pub fn joined(&self) -> Option<(RangeId, RangeId)> {
         let machine = self.shared.machine.lock();
         let end = machine.ended()?;
@@ -343,7 +344,8 @@ impl Group {
         Some((RangeId(*neighbour), RangeId(end.heirs.first()?.range)))
     }
 
-    /// Whether this leader has committed an entry of its own: then a majority has the range.
+    /// Whether this leader has committed an entry in its own term, which proves that a majority has the
+    /// range.
     fn has_own_entry(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,6 +1,6 @@
-//! Where leaders are: in the region that their keyspace wants, or else in the one that writes come from; and
-//! there spread over the nodes: whoever leads many ranges hands some to nodes that hold them and lead few.
-//! Each node decides by itself, from what the others' beats say.
+//! Leader placement. Leaders move to their keyspace's preferred region, or else to the region that writes
+//! come from. Within a region, nodes that lead many ranges transfer some to replicas on nodes that lead few.
+//! Each node decides independently, using the leader counts in node heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,40 +17,40 @@ use tokio::time::Instant;
 use crate::group::Group;
 use crate::node::Inner;
 
-/// Between two looks: by then the others have told what the last one has changed.
+/// Interval between checks, long enough for heartbeats to reflect the previous round's transfers.
 const LOOK_INTERVAL: Duration = Duration::from_secs(3);
-/// Who leads fewer ranges more than another node than this keeps them: each hand-over holds up writes
-/// for a moment.
+/// Minimum difference in weighted leader counts that triggers a transfer. Each transfer briefly blocks
+/// writes.
 const LEADS_MORE_MIN: f64 = 4.0;
-/// And who leads less than so many times what the other does.
+/// Minimum ratio of weighted leader counts that triggers a transfer.
 const LEADS_TIMES_MIN: f64 = 1.2;
-/// Ranges handed over at one look.
+/// Maximum transfers within the region per check.
 const HAND_OVERS_MAX: usize = 4;
-/// A hand-over that takes longer is given up.
+/// Timeout for one leadership transfer.
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
-/// Ranges handed to other regions at one look.
+/// Maximum transfers to other regions per check.
 const REGION_HAND_OVERS_MAX: usize = 32;
-/// Leaders follow a region that asks so many times as much as their own, at least so often, at so many looks in
-/// a row: two that ask about as much do not pass them to and fro.
+/// A leader moves to a region that sends this many times its own region's requests, with a minimum count, for
+/// several consecutive checks. This prevents flapping between regions with similar load.
 const WRITES_TIMES_MIN: u32 = 2;
 const WRITES_MIN: u32 = 3;
 const LOOKS_MIN: u32 = 3;
 
-/// From where a leader is asked for what only it can do.
+/// Tracks where leader-only requests come from.
 #[derive(Default)]
 pub(crate) struct Writers(Mutex<Asked>);
 
 #[derive(Default)]
 struct Asked {
-    /// Since the last look, by the node that has the client.
+    /// Requests since the last check, by the client's gateway node.
     by_node: BTreeMap<NodeId, u32>,
-    /// Another region that has asked most, and at how many looks in a row.
+    /// The other region with the most requests, and for how many consecutive checks.
     ahead: Option<(String, u32)>,
 }
 
 impl Asked {
-    /// The region that the leader should go to, if not `own`. Begins to count anew.
+    /// Returns the region that the leader should move to, if it is not `own`, and resets the counts.
     fn look<'a>(&mut self, own: &str, region_of: impl Fn(NodeId) -> &'a str) -> Option<String> {
         let mut by_region: BTreeMap<&str, u32> = BTreeMap::new();
         for (node, count) in std::mem::take(&mut self.by_node) {
@@ -70,7 +70,7 @@ impl Asked {
 }
 
 impl Group {
-    /// Takes note that a client of a node has asked this replica as the leader.
+    /// Records a leader-only request from a client of `node`.
     pub fn count_writer(&self, node: NodeId) {
         if self.distances.has_regions() {
             let mut asked = self.writers.0.lock();
@@ -80,11 +80,11 @@ impl Group {
     }
 }
 
-/// How many ranges each node leads, by its weight.
+/// The number of ranges that each node leads.
 struct Leads(BTreeMap<NodeId, f64>);
 
 impl Leads {
-    /// Whether `from` should give one to `to`; then it is counted so.
+    /// Whether `from` should transfer one leadership to `to`, given their weights. If so, updates the counts.
     fn hand_over(&mut self, from: (NodeId, f64), to: (NodeId, f64)) -> bool {
         let of = |node| self.0.get(&node).copied().unwrap_or(0.0);
         let (more, less) = (of(from.0) / from.1, of(to.0) / to.1);
@@ -98,7 +98,7 @@ impl Leads {
 }
 
 impl Inner {
-    /// Counts what is led here, and hands some of it over if that is much more than elsewhere.
+    /// Counts the ranges that this node leads, and transfers some of them if leadership is unbalanced.
     pub(crate) fn spread_leaders(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
         let led = self.all_groups().into_iter().filter(|g| g.is_leader());
         let led: Vec<_> = led.filter(|group| group.range != RangeId::META).collect();
@@ -176,7 +176,7 @@ mod tests {
         let nodes = [(NodeId(1), 1.0), (NodeId(2), 1.0), (NodeId(3), 2.0)];
         let mut leads = Leads(BTreeMap::from([(NodeId(1), 40.0)]));
         for handed in 0.. {
-            // Each node gives to whoever leads least.
+            // Each node transfers to the node with the fewest leaders.
             let led = |(node, weight): &(NodeId, f64), leads: &Leads| {
                 leads.0.get(node).copied().unwrap_or(0.0) / weight
             };

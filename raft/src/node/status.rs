@@ -1,4 +1,4 @@
-//! What a node tells of itself and of its replicas.
+//! Status reports about a node and its replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,41 +19,41 @@ use tokio::time::Instant;
 use crate::group::Group;
 use crate::node::{Inner, RaftNode};
 
-/// How full the disk is that has a node's folder, in bytes; both 0: not known.
+/// Space on the disk that holds a node's data directory, in bytes. Both fields are 0 if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What the node may still write.
+    /// Space available to the node.
     pub free_bytes: u64,
-    /// All of it.
+    /// Total capacity of the disk.
     pub total_bytes: u64,
 }
 
-/// Tells how full it is now.
+/// Returns the current disk usage.
 pub(crate) struct DiskSpaceProbe(pub(crate) Box<dyn Fn() -> DiskSpace + Send + Sync>);
 
-/// How busy a node is, as its process measures itself.
+/// A node's load, as measured by its own process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct NodeLoad {
-    /// Of the processors that it may use, the part that it has kept busy over the last five minutes, or since
-    /// its start if that is later: 0 to 1. None: not known.
+    /// Utilization of the available CPUs, from 0 to 1, over the last five minutes or since startup if that is
+    /// shorter. `None` if unknown.
     pub processor_share: Option<f64>,
-    /// What its folder takes on disk; 0: not known.
+    /// Size of the data directory on disk, or 0 if unknown.
     pub data_bytes: u64,
-    /// By how much that grows, less than 0 if it shrinks. None: too little was seen to tell.
+    /// Growth of the data directory per day, negative if it shrinks. `None` if there are too few samples.
     pub growth_bytes_a_day: Option<i64>,
 }
 
-/// Tells how busy it is now.
+/// Returns the current load.
 pub(crate) struct NodeLoadProbe(pub(crate) Box<dyn Fn() -> NodeLoad + Send + Sync>);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Of a node that has been silent.
+/// Status timeout for a node that is unreachable.
 const STATUS_TIMEOUT_AWAY: Duration = Duration::from_millis(500);
-/// With hashes the ranges are read whole.
+/// Status timeout with hashes, which require full range scans.
 const STATUS_HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl RaftNode {
-    /// This node and its replicas; with `hash`, a hash of each one's logical state.
+    /// Reports this node and its replicas. With `hash`, includes a hash of each replica's logical state.
     pub async fn local_report(&self, hash: bool, keyspace: &str) -> wire::StatusResponse {
         let request = wire::StatusRequest {
             hash,
@@ -63,7 +63,7 @@ impl RaftNode {
         self.inner.report(&request).await
     }
 
-    /// What all nodes of the catalog report; `None` for those that do not answer.
+    /// Collects reports from all nodes in the catalog, with `None` for nodes that do not respond.
     pub async fn reports(
         &self,
         request: &wire::StatusRequest,
@@ -78,8 +78,9 @@ impl RaftNode {
         futures::future::join_all(asked).await
     }
 
-    /// A range whose replica here lacks what its leader had committed at the call, even at `deadline`, or has
-    /// heard of no leader yet, or is not filled. None: all have caught up.
+    /// Waits for all local replicas to apply what their leaders had committed at the time of the call.
+    /// Returns a range that is still behind at `deadline`, has not heard from a leader, or lacks eventual
+    /// store data. Returns `None` if all have caught up.
     pub async fn range_behind(&self, deadline: Instant) -> Option<RangeId> {
         let plane = self.inner.eventual.get();
         let mut awaited = Vec::new();
@@ -105,7 +106,7 @@ impl RaftNode {
         None
     }
 
-    /// What one node says of itself, and of no replica; `None`: it does not answer.
+    /// One node's status without its replicas, or `None` if it does not respond.
     pub async fn report_of(&self, node: NodeId) -> Option<NodeStatus> {
         self.inner.ask_report(node, of_no_replica()).await?.node
     }
@@ -115,7 +116,7 @@ impl RaftNode {
         Some(self.peer_clock_offset(node)?.certain() / 1_000)
     }
 
-    /// Bounds on a peer's clock minus this node's; `None` if no heartbeat of it has arrived.
+    /// Bounds on a peer's clock minus this node's, or `None` if no heartbeat has arrived from it.
     pub fn peer_clock_offset(&self, node: NodeId) -> Option<Offset> {
         self.inner.clock.offset_of(node)
     }
@@ -126,10 +127,10 @@ impl RaftNode {
     }
 }
 
-/// A question to which only what a node says of itself is the answer.
+/// A status request for the node only, without replicas.
 pub(crate) fn of_no_replica() -> wire::StatusRequest {
     wire::StatusRequest {
-        // No keyspace is called so.
+        // No keyspace has this name.
         keyspace: "\0".to_string(),
         ..wire::StatusRequest::default()
     }
@@ -149,7 +150,7 @@ impl Inner {
         } else if self.reaches(node) {
             STATUS_TIMEOUT
         } else {
-            // Others' answers do not wait for it.
+            // Do not let an unreachable node delay the other reports.
             STATUS_TIMEOUT_AWAY
         };
         let asking = self.calls.ask(node, NODE, request, timeout);
@@ -222,7 +223,7 @@ impl Inner {
             hint_bytes,
             peers: self.peer_views(),
             repair_lag_ms: u64::try_from(repair_lag.as_millis()).unwrap_or(u64::MAX),
-            // The catalog says it, to whoever asks.
+            // The requester fills this in from the catalog.
             draining: false,
             alarms: self.alarms.kinds(),
             disk_free_bytes: disk.free_bytes,
@@ -242,7 +243,7 @@ impl Inner {
         }
     }
 
-    /// How far this node is with the indexes that are not finished.
+    /// This node's progress on unfinished index builds.
     fn index_reports(&self, view: &CatalogView) -> Vec<wire::IndexReport> {
         let unfinished = view.indexes().filter(|(_, index)| index.is_unfinished());
         let reports = unfinished.map(|(_, index)| {
@@ -303,7 +304,7 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// Why this node does not serve; `None`: it does.
+    /// Why this node does not serve, or `None` if it does.
     pub fn trouble(&self) -> Option<String> {
         self.inner.trouble()
     }
@@ -312,8 +313,8 @@ impl RaftNode {
 fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow_watched();
-    // While voters are changed, who is new does not count alone: until a majority has committed the last
-    // step, the range needs those that leave.
+    // During a membership change, a new member counts as a learner: until the final configuration is
+    // committed, the range still needs the outgoing voters.
     let configs = metrics.committed_membership_config.get_joint_config();
     let votes = configs.iter().all(|voters| voters.contains(&group.id));
     let role = match metrics.state {

@@ -1,5 +1,5 @@
-//! Raising the cluster's version: by itself in a new cluster, when an operator says so after an upgrade.
-//! What the version means: [`quorate_cluster::version`].
+//! Raises the cluster version: automatically in a new cluster, and on an operator's request after an upgrade.
+//! See [`quorate_cluster::version`] for what the version means.
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 use crate::node::{Inner, RaftNode};
 
 impl RaftNode {
-    /// Has the cluster use all that its nodes know; none can go back to an older program after that.
-    /// Changes nothing where it does already. Returns the cluster's version.
+    /// Raises the cluster version to the highest that all nodes support, after which no node can be
+    /// downgraded. Does nothing if the cluster already has that version. Returns the cluster version.
     ///
     /// # Errors
     ///
-    /// [`UpdateError::Refused`] names the nodes that have not been heard lately.
+    /// [`UpdateError::Refused`] lists the nodes that are unreachable.
     pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, UpdateError> {
         let inner = &self.inner;
         let view = inner.catalog.borrow().clone();
@@ -48,7 +48,7 @@ impl RaftNode {
 }
 
 impl Inner {
-    /// The meta leader's part: raises the version of a cluster that is new.
+    /// On the meta leader, raises the version of a new cluster.
     pub(crate) async fn raise_version(&self) {
         let view = self.catalog.borrow().clone();
         let limit = rises_by_itself_to(view.wire());
@@ -67,7 +67,7 @@ impl Inner {
         }
     }
 
-    /// Raises the version to what all nodes know, at most to `limit`.
+    /// Raises the version to the highest that all nodes support, at most to `limit`.
     async fn rise(
         &self,
         deadline: Instant,
@@ -86,7 +86,7 @@ impl Inner {
         Ok(view)
     }
 
-    /// What a node's last beat told; `None` if it was not heard lately.
+    /// The version in a node's last heartbeat, or `None` if the node is unreachable.
     fn version_known_by(&self, node: NodeId) -> Option<ClusterVersion> {
         if node == self.node {
             return Some(CLUSTER_VERSION);

@@ -1,29 +1,30 @@
-//! Times in which a range was not written to, for the collection of old versions. No I/O.
+//! Tracks periods without writes to a range, for MVCC garbage collection. No I/O.
 //!
-//! A scan reads at its range's last revision, however old that is. If the floor followed the clock
-//! alone, the first write after a long pause would lift it past that revision, and end a scan that
-//! began a moment ago. So the floor stays at a pause's beginning until its end has left the history
-//! too. That keeps no more versions: none was superseded in between.
+//! A scan reads at its range's last revision, however old. If the floor followed only the clock, the first
+//! write after a long pause would raise it past that revision and abort a scan that has just started. The
+//! floor therefore stays at the start of a pause until its end also leaves the history window. This retains
+//! no extra versions, since none was superseded during the pause.
 
 use std::collections::VecDeque;
 
 use quorate_types::Revision;
 
-/// Shorter pauses do not count, microseconds: a scan has so much less time than the history.
+/// Minimum length of a tracked pause, in microseconds. A scan may get this much less time than the history
+/// window.
 const PAUSE_MIN_MICROSECONDS: u64 = 10_000_000;
-/// Nor do those of less than this part of the history, which bounds their number.
+/// Pauses shorter than the history window divided by this are ignored too, which bounds their number.
 const PAUSES_MAX: u64 = 32;
 
-/// The pauses of one range that end within its history, as far as this process has seen them.
+/// The pauses of one range that end within its history window, as observed by this process.
 #[derive(Debug, Default)]
 pub(crate) struct WritePauses {
     last_change: Revision,
-    /// The revisions on both sides of each, the oldest first.
+    /// The revisions before and after each pause, oldest first.
     pauses: VecDeque<(Revision, Revision)>,
 }
 
 impl WritePauses {
-    /// Takes the range's last change, at each look. `history` is in microseconds.
+    /// Records the range's last change. Called in every maintenance round. `history` is in microseconds.
     pub(crate) fn note(&mut self, last_change: Revision, history: u64) {
         let before = std::mem::replace(&mut self.last_change, last_change);
         let shortest = PAUSE_MIN_MICROSECONDS.max(history / PAUSES_MAX);
@@ -34,7 +35,7 @@ impl WritePauses {
         self.pauses.retain(|(_, end)| end.0 > oldest);
     }
 
-    /// The oldest revision that must stay readable, where the history begins at `oldest`.
+    /// The oldest revision that must stay readable if the history window starts at `oldest`.
     pub(crate) fn floor(&self, oldest: Revision) -> Revision {
         let first = self.pauses.iter().find(|(_, end)| *end > oldest);
         first.map_or(oldest, |(begin, _)| oldest.min(*begin))
