@@ -21,15 +21,15 @@ pub enum Results {
     Unwanted,
 }
 
-/// A number of bytes that may be spent. After the first charge that does not fit, none does.
+/// A byte budget. Once one charge fails, all later charges fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteBudget {
-    /// `None`: exceeded.
+    /// `None` once the budget is exceeded.
     left_bytes: Option<usize>,
 }
 
 impl ByteBudget {
-    /// A budget of which nothing is spent.
+    /// Creates an unspent budget.
     pub fn new(max_bytes: usize) -> ByteBudget {
         ByteBudget {
             left_bytes: Some(max_bytes),
@@ -68,7 +68,7 @@ pub struct GetReader {
 }
 
 impl GetReader {
-    /// A reader that knows no key yet.
+    /// Creates a reader with an empty cache.
     pub fn new(results: Results) -> GetReader {
         GetReader {
             budget: ByteBudget::for_results(results, RESPONSE_MAX_BYTES),

@@ -1,6 +1,6 @@
-//! Writes of the eventual store in a range's log: absorbed ones, and the strong attempts of
-//! ladders. What they come to is decided by `quorate_types::causal::Committed`; here it is
-//! brought together with the range's table.
+//! Applies eventual store writes that go through a range's log: absorbed writes, and the strong attempts of
+//! ladders. `quorate_types::causal::Committed` has the CRDT merge logic; this module connects it to the
+//! range's table.
 
 use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative, expire};
@@ -13,12 +13,12 @@ use quorate_types::{Author, Revision};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
-/// Name of the clock in the range's metadata.
+/// Metadata key of the causal clock.
 pub(super) const META_CLOCK: &[u8] = b"c";
-/// First byte of the names of what is known of a key beyond the clock's base.
+/// Metadata key prefix for the per-key dots beyond the clock's base.
 pub(super) const BEYOND_PREFIX: u8 = b'b';
 
-/// The causal part of the metadata, on its way into a machine.
+/// Collects the causal metadata while the state machine is restored.
 #[derive(Default)]
 pub(super) struct Restored {
     clock: Clock,
@@ -26,7 +26,7 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    /// Takes a record of the metadata, if it is one of these.
+    /// Restores a metadata record if it is a causal one.
     pub(super) fn take(&mut self, name: &Bytes, value: &Bytes) -> Result<(), CorruptMeta> {
         let corrupt = |_| CorruptMeta { name: name.clone() };
         if name.as_ref() == META_CLOCK {
@@ -43,7 +43,7 @@ impl Restored {
     }
 }
 
-/// What changed since the last call, as records of the metadata.
+/// Returns the metadata records that changed since the last call.
 pub(super) fn take_meta(causal: &mut Committed) -> Vec<(Bytes, Option<Bytes>)> {
     let (clock, keys) = causal.take_changes();
     let clock = clock.map(|clock| (Bytes::from_static(META_CLOCK), Some(clock.encode())));
@@ -54,11 +54,11 @@ pub(super) fn take_meta(causal: &mut Committed) -> Vec<(Bytes, Option<Bytes>)> {
     clock.into_iter().chain(keys).collect()
 }
 
-/// The live values of a stored version, with their names.
+/// Decodes the live values of a stored version, with their dots.
 ///
 /// # Errors
 ///
-/// [`EngineError`] where they do not decode.
+/// [`EngineError`] if they cannot be decoded.
 pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Value)>, EngineError> {
     let Some(version) = version else {
         return Ok(Vec::new());
@@ -72,14 +72,13 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
     live.map_err(|_| EngineError::corrupt(key, "names of live values"))
 }
 
-/// Where among live values the log's own write is: there is one at most, since it replaces all
-/// that is committed, and of a key with a lease it is the put that named the lease.
+/// The index of the strong write among the live values. There is at most one, since it replaces all committed
+/// values. If the key has a lease, this is the put that attached it.
 fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
     live.iter().position(|(dot, _)| dot.actor == Actor::LOG)
 }
 
-/// Who wrote the latest of the live values that were not there before. Where values have only gone,
-/// nothing says by whom.
+/// The author of the latest newly added live value. If values were only removed, the author is unknown.
 fn author_of_news(before: &[Dot], live: &[(Dot, Value)]) -> Author {
     let news = live
         .iter()
@@ -89,32 +88,32 @@ fn author_of_news(before: &[Dot], live: &[(Dot, Value)]) -> Author {
 }
 
 impl Machine {
-    /// What the log knows of writes beside the values in the table.
+    /// The causal metadata that accompanies the values in the table.
     pub fn causal(&self) -> &Committed {
         &self.causal
     }
 
-    /// For a negative control of tests.
+    /// For a planted bug: discards the causal metadata.
     pub(crate) fn forget_causal(&mut self) {
         self.causal = Committed::default();
     }
 
-    /// What the log has committed of a key, given its version in the table as of now.
+    /// A key's committed state, given its current version in the table.
     ///
     /// # Errors
     ///
-    /// [`EngineError`] where the version does not decode.
+    /// [`EngineError`] if the version cannot be decoded.
     pub fn key_state(&self, key: &[u8], version: Option<Version>) -> Result<KeyState, EngineError> {
         let live = live_values(key, version)?;
         Ok(self.causal.state(self.last_revision, key, live))
     }
 
-    /// A strong write replaced what its client had seen as well.
+    /// Records that a strong write also replaced the dots in its client's causal context.
     pub(super) fn replaced(&mut self, revision: Revision, key: &Bytes, seen: &Bytes) {
         if seen.is_empty() {
             return;
         }
-        // A gateway has decoded it before; what does not decode tells nothing, on any replica.
+        // The gateway has already validated the context. An invalid one is ignored on all replicas alike.
         if let Ok(seen) = Dots::from_bytes(seen) {
             self.causal.replaced(revision, key, &seen);
         }
@@ -173,7 +172,7 @@ impl Machine {
         })
     }
 
-    /// Brings a key's live values into the table.
+    /// Writes a key's live values to the table.
     pub(super) fn show(
         &mut self,
         revision: Revision,
@@ -181,12 +180,12 @@ impl Machine {
         live: &[(Dot, Value)],
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
-        // A lease holds the strong write that named it, and no value beside that one.
+        // A lease covers only the strong write that attached it, not its siblings.
         if strong_write(live).is_none() {
             self.leases.detach(&key);
         }
         let Some(stored) = Stored::pack(live, revision) else {
-            // Followers of the range are told of deletes that take effect alone.
+            // `remove` notifies subscribers only if the key existed.
             self.remove(revision, key, store)?;
             return Ok(());
         };
@@ -203,9 +202,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Removes what a lease holds of a key, the strong write that named it: what was written beside
-    /// that one in the eventual store stays. Returns whether the key is gone; `false` too where it
-    /// was not there.
+    /// Removes the strong write that attached a key to a lease, and keeps its eventual siblings. Returns
+    /// whether the key was deleted, which is `false` if it did not exist.
     pub(super) fn remove_held(
         &mut self,
         revision: Revision,
@@ -214,7 +212,7 @@ impl Machine {
     ) -> Result<bool, EngineError> {
         let mut live = match store.get(&key)? {
             Some(version) if version.causal.is_some() => live_values(&key, Some(version))?,
-            // Plain: it is what the lease holds, and alone.
+            // A plain version has no siblings, so the lease covers all of it.
             Some(_) | None => return self.remove(revision, key, store),
         };
         if let (Some(held), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
@@ -227,8 +225,8 @@ impl Machine {
         Ok(is_gone)
     }
 
-    /// Kills the values of a version that expire at exactly `item.at`; with `whole_counters`, an
-    /// amount expires with its counter. Returns whether all are gone; `None`: it has none.
+    /// Removes the values of a version that expire at exactly `item.at`. With `whole_counters`, an increment
+    /// expires with its counter. Returns whether no value remains, or `None` if none expired.
     pub(super) fn expire_values(
         &mut self,
         revision: Revision,

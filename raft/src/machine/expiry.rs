@@ -1,5 +1,5 @@
-//! When committed values expire: an index of (expiry, key), kept by every replica and used by the
-//! leader, which proposes what is due. Nothing is removed here: the log decides.
+//! The TTL index: (expiry, key) pairs of committed values. Every replica maintains it, and the leader uses it
+//! to propose expirations. Keys are deleted only through the log.
 
 use std::collections::BTreeSet;
 
@@ -22,9 +22,9 @@ impl ExpiryIndex {
         }
     }
 
-    /// A value of `key` that expires at `at` (microseconds since the epoch) was written.
+    /// Records that a value of `key` expires at `at`, in microseconds since the epoch.
     ///
-    /// An older entry of the key may stay: it is dropped when it comes due and does not match.
+    /// An older entry for the key may remain. It is dropped when it comes due and no longer matches.
     pub fn insert(&mut self, at: u64, key: Bytes) {
         let entry = (at, key);
         self.removed.remove(&entry);
@@ -33,7 +33,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Forgets an entry that came due.
+    /// Removes an entry that came due.
     pub fn remove(&mut self, at: u64, key: &Bytes) {
         let entry = (at, key.clone());
         if self.due.remove(&entry) && !self.added.remove(&entry) {
@@ -56,7 +56,7 @@ impl ExpiryIndex {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// What changed since the last call: entries to store (`true`) and to remove (`false`).
+    /// Returns the changes since the last call: entries to store (`true`) and to remove (`false`).
     pub fn take_changes(&mut self) -> Vec<(u64, Bytes, bool)> {
         let added = std::mem::take(&mut self.added)
             .into_iter()
@@ -67,7 +67,7 @@ impl ExpiryIndex {
             .collect()
     }
 
-    /// The name of an entry in the range's metadata: `x`, expiry, key.
+    /// The metadata key of an entry: `x`, then the expiry, then the key.
     pub fn meta_key(at: u64, key: &[u8]) -> Bytes {
         [b"x".as_slice(), &at.to_be_bytes(), key].concat().into()
     }

@@ -1,5 +1,5 @@
-//! What the heirs of a range that has ended take over of its metadata: each all that the range has
-//! promised, and of its keys what is its own.
+//! Derives a successor range's metadata from the range that ended. Each successor inherits all range-wide
+//! guarantees, and the per-key records of its own keys.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,10 +13,10 @@ use super::leases::{attached_to, kept_lease};
 use super::transactions::{decided_at, is_settled_record};
 use super::{CorruptMeta, META_RECORD, Machine, WINDOW_PREFIX};
 
-/// Bytes of an encoded key that name its keyspace.
+/// Length of the keyspace ID at the start of an encoded key.
 const KEYSPACE_BYTES: usize = 4;
 
-/// Whether the range's log is kept whole, since the range is to be joined with its neighbour.
+/// A hold that prevents log compaction while the range is being merged with its neighbour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogHold {
     number: u64,
@@ -28,34 +28,34 @@ impl LogHold {
         LogHold { number, lasts }
     }
 
-    /// Of the last merge that has held the log; 0: none has.
+    /// The number of the last merge that held the log, or 0 if there was none.
     pub fn number(self) -> u64 {
         self.number
     }
 
-    /// Whether no replica may cut its log short.
+    /// Whether log compaction is blocked on all replicas.
     pub fn is_held(self) -> bool {
         self.lasts
     }
 
-    /// Whether the log holds for this merge.
+    /// Whether the log is held for this merge.
     pub fn is_for(self, number: u64) -> bool {
         self.lasts && self.number == number
     }
 }
 
 impl Machine {
-    /// Where the log has ended the range, the ranges that take over its keys.
+    /// If a split or merge has ended the range, the entry that lists its successors.
     pub fn ended(&self) -> Option<&End> {
         self.ended.as_ref()
     }
 
-    /// Whether the log is kept whole for a merge.
+    /// The log's hold state for merges.
     pub fn hold(&self) -> LogHold {
         self.hold
     }
 
-    /// Of two steps that arrive in the wrong order, the one of the later merge counts.
+    /// Applies a `Hold` command. If commands arrive out of order, the later merge wins.
     pub(super) fn hold_log(&mut self, hold: &Hold) {
         let lasts = !hold.lifts;
         let counts = if lasts {
@@ -74,16 +74,16 @@ fn holds(heir: &Heir, key: &[u8]) -> bool {
     key >= &heir.start[..] && (heir.end.is_empty() || key < &heir.end[..])
 }
 
-/// A lease is kept where its id would lie as a key.
+/// A lease belongs to the range that contains its ID, interpreted as a key.
 fn is_home(heir: &Heir, lease: LeaseId) -> bool {
     let keyspace = &heir.start[..KEYSPACE_BYTES.min(heir.start.len())];
     holds(heir, &[keyspace, &lease.home_key()].concat()) || is_planted(Bug::LeasesWithBoth)
 }
 
-/// What of a range's metadata goes to an heir, as the range's last entry has left it.
+/// Selects a successor's metadata from its parent's, as of the parent's last entry.
 ///
 /// # Errors
-/// A record that does not decode.
+/// A record cannot be decoded.
 pub fn heir_meta(
     stored: &[(Bytes, Bytes)],
     heir: &Heir,
@@ -100,7 +100,7 @@ pub fn heir_meta(
             if is_planted(Bug::HeirsWithoutRevisions) {
                 (meta.last_revision, meta.ceiling) = (meta.floor, 0);
             }
-            // Who leads sets the quota again, and has what is here counted.
+            // The new leader sets the quotas again, which triggers a recount.
             meta.stored_bytes = 0;
             meta.prefixes.clear();
             if let Some(options) = &mut meta.options {
@@ -120,7 +120,7 @@ pub fn heir_meta(
             }
             continue;
         }
-        // Of a write that is sent again nobody knows here where its keys lie, so both know of all.
+        // The deduplication window does not record keys, so both successors inherit all of it.
         let is_shared = (name.first() == Some(&WINDOW_PREFIX)
             && !is_planted(Bug::HeirsWithoutNames))
             || name.as_ref() == META_CLOCK
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    /// A lease's id that as a key lies before or behind `m`.
+    /// A lease ID that sorts before or after `m` as a key.
     fn lease(first: u8) -> u64 {
         u64::from_be_bytes([first, 0, 0, 0, 0, 0, 0, 1])
     }
@@ -222,7 +222,7 @@ mod tests {
         parent
             .apply(internal(Operation::End(end)), &mut store)
             .unwrap();
-        // What comes behind the end does nothing, not even what was done before.
+        // Commands after the end have no effect, and retries are not deduplicated either.
         let last = parent.last_revision();
         for command in [put(3, "c", 0), put(1, "b", 0)] {
             let late = parent.apply(command, &mut store).unwrap();

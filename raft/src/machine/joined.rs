@@ -1,5 +1,4 @@
-//! What the heir of two neighbours that have ended takes over of their metadata: all that either has
-//! promised. The opposite, where one range has several heirs, is in `heirs`.
+//! Combines the metadata of two merged ranges, preserving the guarantees of both. See `heirs` for splits.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +15,16 @@ use super::{CorruptMeta, META_RECORD, WINDOW_PREFIX};
 
 type Records = Vec<(Bytes, Bytes)>;
 
-/// The metadata of a range that joins two, from theirs as their last entries have left it. Each comes with
-/// its keys.
+/// Builds a merged range's metadata from the key span and final metadata of each parent.
 ///
 /// # Errors
-/// A record that does not decode.
+/// A record cannot be decoded.
 pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Records, CorruptMeta> {
     let mut metas = [RangeMeta::default(), RangeMeta::default()];
     let mut windows: BTreeMap<Bytes, [Option<ClientWindow>; 2]> = BTreeMap::new();
-    // Records of keys, leases and transactions: where both have one, it says the same.
+    // Records of keys, leases and transactions. If both ranges have one, the two are identical.
     let mut others = BTreeMap::new();
-    // Old names are closed in both by now, and each new one is of one range alone.
+    // Both ranges have retired the old dots by now, and each new dot belongs to only one range.
     let mut clock: Option<Clock> = None;
     let mut spans = Vec::with_capacity(2);
     for (side, (span, stored)) in ranges.into_iter().enumerate() {
@@ -165,7 +163,7 @@ mod tests {
                     ttl: 9,
                 })),
                 named(1, 100, Operation::Put(write("b", lease(b'a')))),
-                // A batch over both, whose other part was lost.
+                // A batch across both ranges whose other part was lost.
                 named(2, 200, batch(&["c", "d"])),
             ],
             vec![named(3, 900, Operation::Put(write("x", 0)))],

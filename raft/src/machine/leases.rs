@@ -1,10 +1,9 @@
-//! Leases and the keys that are attached to them: what the log has committed of both. No time passes
-//! here: when a lease's time has come is measured by the leader (`crate::group::lease_timer`) and proposed; an
-//! entry that names a renewal which is not the last one changes nothing.
+//! The committed state of leases and their attached keys. The state machine keeps no time: the leader times
+//! leases (`crate::group::lease_timer`) and proposes their expiry. An entry that refers to a renewal other
+//! than the latest has no effect.
 //!
-//! A lease is kept in one range, its home. Keys of other ranges are attached there by the lease's
-//! name, its id and the revision that granted it; whether that one still lives is asked from
-//! outside.
+//! Each lease is owned by one range, its home. Other ranges attach their keys by the lease's ID and grant
+//! revision. Whether such a foreign lease is still alive is checked outside the state machine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,34 +20,34 @@ use quorate_types::{LeaseId, Revision};
 use super::past_leases::PastLeases;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
 
-/// First byte of the names of stored leases.
+/// Metadata key prefix of stored leases.
 const LEASE_PREFIX: u8 = b'l';
-/// First byte of the names of stored attachments.
+/// Metadata key prefix of stored attachments.
 const ATTACHED_PREFIX: u8 = b'a';
 
-/// A lease, past and future ones of the same id told apart.
+/// Identifies a lease, distinguishing it from earlier and later leases with the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseName {
-    /// Its id.
+    /// The lease ID.
     pub id: LeaseId,
     /// The revision that granted it.
     pub granted: Revision,
 }
 
-/// A lease as the log has it.
+/// The committed state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The revision that granted it.
     pub granted: Revision,
-    /// How long it lives after each renewal, microseconds.
+    /// The TTL after each renewal, in microseconds.
     pub ttl: u64,
     /// The revision of the last renewal, or of the grant.
     pub renewed: Revision,
-    /// What was left of it when a leader last said so, microseconds.
+    /// The remaining time as of the last checkpoint or renewal, in microseconds.
     pub remaining: u64,
 }
 
-/// The leases that a range keeps, and its keys that are attached to these and to others.
+/// The leases that a range owns, and its keys that are attached to these or to foreign leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
     kept: BTreeMap<LeaseId, Lease>,
@@ -61,27 +60,27 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// No lease is kept here.
+    /// Whether this range owns no leases.
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty()
     }
 
-    /// Leases kept here.
+    /// The number of leases that this range owns.
     pub fn len(&self) -> usize {
         self.kept.len()
     }
 
-    /// Those that are kept here.
+    /// The IDs of the leases that this range owns.
     pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
         self.kept.keys().copied()
     }
 
-    /// A lease that is kept here.
+    /// Looks up a lease that this range owns.
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.kept.get(&id)
     }
 
-    /// Leases that were granted or renewed after a revision, in that order.
+    /// Leases that were granted or renewed after a revision, in revision order.
     pub fn renewed_after(&self, after: Revision) -> impl Iterator<Item = (LeaseId, &Lease)> {
         let from = (Revision(after.0.saturating_add(1)), LeaseId(0));
         self.by_renewal
@@ -89,7 +88,7 @@ impl Leases {
             .filter_map(|(_, id)| Some((*id, self.kept.get(id)?)))
     }
 
-    /// The keys of this range that are attached to a lease, in their order.
+    /// The keys of this range that are attached to a lease, in key order.
     pub fn keys_of(&self, name: LeaseName) -> impl Iterator<Item = &Bytes> {
         self.keys.get(&name).into_iter().flatten()
     }
@@ -104,8 +103,7 @@ impl Leases {
         self.attached.get(key).copied()
     }
 
-    /// Up to `limit` leases of other ranges to which keys of this one are attached, from the first
-    /// behind `after` on.
+    /// Up to `limit` leases after `after` that other ranges own and that keys of this range are attached to.
     pub fn foreign(&self, after: Option<LeaseName>, limit: usize) -> Vec<LeaseName> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
@@ -116,7 +114,7 @@ impl Leases {
             .collect()
     }
 
-    /// Up to `limit` leases that are kept here or have keys here, by id, from `from` on.
+    /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
     pub fn all_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseName> {
         let first = LeaseName {
             id: from,
@@ -137,7 +135,7 @@ impl Leases {
             .is_some_and(|lease| lease.granted == name.granted)
     }
 
-    /// The lease that a write names; `Ok(None)`: none.
+    /// Resolves a write's lease. Returns `Ok(None)` if it has none.
     fn named(&self, write: &Write) -> Result<Option<LeaseName>, ApplyRefusal> {
         let id = LeaseId(write.lease);
         let name = match (write.lease, write.lease_granted) {
@@ -159,12 +157,12 @@ impl Leases {
         Ok(Some(name))
     }
 
-    /// Why a write cannot have the lease that it names.
+    /// Why a write cannot be attached to its lease, if it cannot.
     pub(super) fn refuses(&self, write: &Write) -> Option<ApplyRefusal> {
         self.named(write).err()
     }
 
-    /// A key was written: it goes with the lease that the write names, and with no other.
+    /// Attaches a written key to the write's lease, and detaches it from any other.
     pub(super) fn written(&mut self, write: &Write) {
         let name = self.named(write).unwrap_or_default();
         if name.is_some() && self.attached.get(&write.key) == name.as_ref() {
@@ -183,7 +181,7 @@ impl Leases {
         self.attached.insert(key, name);
     }
 
-    /// A key is gone, or was written without a lease.
+    /// Detaches a key that was deleted or written without its lease.
     pub(super) fn detach(&mut self, key: &Bytes) {
         let Some(name) = self.attached.remove(key) else {
             return;
@@ -206,7 +204,7 @@ impl Leases {
         self.changed.insert(id);
     }
 
-    /// Forgets a lease, and tells its name.
+    /// Removes a lease and returns its identity.
     fn end(&mut self, id: LeaseId) -> Option<LeaseName> {
         let lease = self.kept.remove(&id)?;
         self.past.ended(id, &lease);
@@ -216,7 +214,7 @@ impl Leases {
         Some(LeaseName { id, granted })
     }
 
-    /// What changed since the last call, as records of the metadata.
+    /// Returns the metadata records that changed since the last call.
     pub(super) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = Vec::new();
         for id in std::mem::take(&mut self.changed) {
@@ -236,7 +234,7 @@ impl Leases {
         records
     }
 
-    /// Takes a record of the metadata, if it is one of these.
+    /// Restores a metadata record if it is a lease or an attachment.
     pub(super) fn restore(&mut self, name: &Bytes, value: &Bytes) -> Result<bool, CorruptMeta> {
         let corrupt = || CorruptMeta { name: name.clone() };
         match name.split_first() {
@@ -265,13 +263,13 @@ impl Leases {
         Ok(true)
     }
 
-    /// All records are taken: what is stored is not to be stored again.
+    /// Marks all restored records as clean, so that they are not written again.
     pub(super) fn restored(&mut self) {
         self.changed.clear();
         self.changed_keys.clear();
     }
 
-    /// Checks what must always hold.
+    /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
         if self.by_renewal.len() != self.kept.len() {
             return Err(format!(
@@ -295,13 +293,13 @@ impl Leases {
     }
 }
 
-/// The lease whose record has this name, if it is one of a lease.
+/// The lease ID in a metadata key, if it is a lease record.
 pub(super) fn kept_lease(name: &[u8]) -> Option<LeaseId> {
     let id = name.strip_prefix(&[LEASE_PREFIX])?.try_into().ok()?;
     Some(LeaseId(u64::from_be_bytes(id)))
 }
 
-/// The key whose attachment has this name, if it is one of an attachment.
+/// The attached key in a metadata key, if it is an attachment record.
 pub(super) fn attached_to(name: &[u8]) -> Option<&[u8]> {
     name.strip_prefix(&[ATTACHED_PREFIX])?
         .get(2 * size_of::<u64>()..)
@@ -377,7 +375,7 @@ impl Machine {
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
 
-    /// Ends leases whose last renewal is still the one that was measured.
+    /// Expires leases that have not been renewed since the leader timed them.
     pub(super) fn expire_leases(
         &mut self,
         revision: Revision,
@@ -412,7 +410,7 @@ impl Machine {
         ApplyOutcome::Nothing
     }
 
-    /// Leases that are kept elsewhere are over.
+    /// Deletes the keys attached to foreign leases that have ended.
     pub(super) fn cut_leases(
         &mut self,
         revision: Revision,
@@ -430,8 +428,8 @@ impl Machine {
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
 
-    /// Deletes the keys that are attached to a lease: a key that was since written without it, or
-    /// with another one, is not among them. Of a key of both stores what the lease holds goes.
+    /// Deletes the keys attached to a lease. Keys that were since overwritten without it are no longer
+    /// attached. If a key has eventual siblings, only the leased value is removed.
     fn cut(
         &mut self,
         revision: Revision,
@@ -449,7 +447,7 @@ impl Machine {
         Ok(deleted)
     }
 
-    /// The keys that an end of leases removes, for those who count.
+    /// The keys that ending these leases would remove, for quota accounting and reservation checks.
     pub(super) fn keys_of_leases(&self, ids: impl IntoIterator<Item = u64>) -> Vec<Bytes> {
         let named = ids.into_iter().map(LeaseId).filter_map(|id| {
             let granted = self.leases.get(id)?.granted;
@@ -460,7 +458,7 @@ impl Machine {
             .collect()
     }
 
-    /// The same, where the leases are kept elsewhere.
+    /// Like `keys_of_leases`, for foreign leases.
     pub(super) fn keys_of_names(&self, cut: &LeaseCut) -> Vec<Bytes> {
         let names = cut.items.iter().map(|item| LeaseName {
             id: LeaseId(item.id),

@@ -1,7 +1,8 @@
-//! The steps of a restore in a new range: versions keep their revisions, and their values get new names.
+//! Applies the steps of a backup restore to a new range. Versions keep their revisions, and their values get
+//! new dots.
 //!
-//! Steps have numbers, so one that comes twice or late does nothing. Until the last one nothing else
-//! changes a key.
+//! Steps are numbered, so a duplicate or late step has no effect. Nothing else changes a key until the last
+//! step.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +18,13 @@ use super::leases::{Lease, LeaseName};
 use super::quota::Usage;
 use super::{ApplyOutcome, Machine, Store};
 
-/// Restored leases count as granted here, so that all ranges call them the same.
+/// The grant revision of restored leases. It is fixed so that all ranges identify them in the same way.
 const GRANTED: Revision = Revision(1);
 /// The number of the last step.
 const SEALED: u64 = u64::MAX;
 
 impl Machine {
-    /// Whether a restore has begun here, and not ended.
+    /// Whether a restore is in progress in this range.
     pub(super) fn is_loading(&self) -> bool {
         (1..SEALED).contains(&self.loaded)
     }
@@ -48,8 +49,8 @@ impl Machine {
         }
         let mut named = self.causal.clock(entry).base_of(Actor::RESTORE);
         for row in load.rows {
-            // A replica that has not come to this entry takes all earlier names for known, and would
-            // tell eventual reads that such a value is dead.
+            // Use this entry's dot. A replica that has not applied the entry treats all earlier dots as seen,
+            // and would report the value to eventual reads as deleted.
             let strong = if load.is_mixed {
                 entry
             } else {
@@ -93,7 +94,7 @@ impl Machine {
         named: &mut u64,
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
-        // Indexes that keep the key must not keep its whole entry in memory.
+        // Copy the key, so that in-memory indexes do not pin the whole entry.
         let (key, revision) = (Bytes::copy_from_slice(&row.key), Revision(row.revision));
         store.set_author(Author(row.author));
         self.leases.past.now = revision;
@@ -138,7 +139,7 @@ impl Machine {
         let ids = self.leases.ids().map(|id| id.0).collect();
         self.renew(entry, LeaseRenew { ids });
         if seal.is_alone {
-            // No other range will say that they are over: they end with the timer's next look.
+            // No other range will report that these leases ended, so they expire at the timer's next check.
             for name in self.leases.foreign(None, usize::MAX) {
                 let over = Lease {
                     granted: name.granted,

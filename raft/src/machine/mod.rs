@@ -1,7 +1,8 @@
-//! The state machine of a range: what each command of its log does.
+//! The replicated state machine of a range: applies the commands in its log.
 //!
-//! Deterministic: a function of the log prefix alone. No clock, no randomness, no files; it sees
-//! the range's keys through [`Store`]. Who stores its metadata, and when, is decided in `consensus::state_machine`.
+//! It is deterministic: the state depends only on the log prefix. It uses no clock, randomness or files, and
+//! accesses the range's keys through [`Store`]. `consensus::state_machine` decides when its metadata is
+//! persisted.
 
 mod budget;
 mod causal;
@@ -44,14 +45,14 @@ pub use self::store::Store;
 use self::transactions::{Transactions, least_revision};
 use self::window::{Lookup, Remembered, Verdict, WINDOW_RESULTS_DEFAULT, Windows};
 
-/// Name of the machine's own record in the range's metadata.
+/// Metadata key of the state machine's own record.
 const META_RECORD: &[u8] = b"m";
-/// First byte of the names of stored client windows.
+/// Metadata key prefix of the clients' deduplication windows.
 const WINDOW_PREFIX: u8 = b'w';
-/// History kept when a range's options were never set, microseconds.
+/// MVCC history retention if a range's options were never set, in microseconds.
 const HISTORY_DEFAULT_MICROSECONDS: u64 = 300_000_000;
 
-/// Everything of a range's committed state that is not a key.
+/// A range's committed state, other than its keys and values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Machine {
     last_revision: Revision,
@@ -67,11 +68,12 @@ pub struct Machine {
     causal: Committed,
     transactions: Transactions,
     hold: heirs::LogHold,
-    /// The number of the last step of a restore.
+    /// The number of the last applied restore step.
     loaded: u64,
-    /// Puts must have been held against unique indexes under it; 0: they need not.
+    /// The guard under which puts must have been checked against unique indexes, or 0 if no check is
+    /// required.
     guard: u64,
-    /// Of the leader whose entries were applied last.
+    /// The read lease of the leader whose entries were applied last.
     read_lease: Option<ReadLease>,
     ended: Option<End>,
 }
@@ -106,7 +108,7 @@ impl Default for Machine {
     }
 }
 
-/// A stored record of the machine that does not decode.
+/// A metadata record that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("the range's metadata does not decode at {name:?}")]
 pub struct CorruptMeta {
@@ -114,7 +116,7 @@ pub struct CorruptMeta {
 }
 
 impl Machine {
-    /// Rebuilds the machine from the metadata that [`Machine::take_meta`] gave.
+    /// Rebuilds the state machine from the metadata that [`Machine::take_meta`] returned.
     pub fn restore(
         stored: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Result<Machine, CorruptMeta> {
@@ -183,7 +185,7 @@ impl Machine {
             parts: self.windows.parts(),
             loaded: self.loaded,
             guard: self.guard,
-            // Heirs count their terms anew, and the end has waited for it.
+            // Successors restart their terms, and applying the end has already waited out the lease.
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
         };
         let mut records = vec![(
@@ -217,12 +219,13 @@ impl Machine {
         self.last_revision.max(self.ceiling)
     }
 
-    /// Reads below it are refused: versions superseded at or below it are collected.
+    /// The MVCC garbage collection floor. Reads below it are refused, and versions superseded at or below it
+    /// are collected.
     pub fn floor(&self) -> Revision {
         self.floor
     }
 
-    /// Of the last command that could change a key: nothing is superseded after it.
+    /// The revision of the last command that could have changed a key. No version is superseded after it.
     pub fn last_change(&self) -> Revision {
         self.last_change
     }
@@ -232,7 +235,7 @@ impl Machine {
         &self.options
     }
 
-    /// The last lease for reads, unless it was given up or another leader's entry has followed.
+    /// The latest read lease, unless it was released or another leader's entry has followed.
     pub(crate) fn read_lease(&self) -> Option<ReadLease> {
         self.read_lease
     }
@@ -316,17 +319,18 @@ impl Machine {
         Ok(applied)
     }
 
-    /// revision = max(proposed, last + 1, ceiling + 1): strictly increasing along the log, and
-    /// above every promise, whatever the proposer's clock.
+    /// revision = max(proposed, last + 1, ceiling + 1). Revisions thus increase strictly along the log and
+    /// stay above the closed timestamp, whatever the proposer's clock.
     fn next_revision(&mut self, proposed: Revision) -> Revision {
         let least = self.closed().0 + 1;
         self.last_revision = Revision(proposed.0.max(least));
         self.last_revision
     }
 
-    /// Decides that a write whose outcome is asked for was not applied, if it was not.
+    /// Resolves a write's outcome. If it has not been applied, closes its request ID so that it never will
+    /// be.
     ///
-    /// Who does not say when it was first tried gets no verdict once clients were evicted.
+    /// Once clients have been evicted, a request without a first-attempt time cannot be resolved.
     fn close_request(
         &mut self,
         revision: Revision,
@@ -367,7 +371,7 @@ impl Machine {
         Applied::refused(revision, ApplyRefusal::RequestIdReused)
     }
 
-    /// Checks what must always hold.
+    /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
         self.windows.validate()?;
         self.leases.validate()?;

@@ -1,4 +1,4 @@
-//! What each kind of command does to the keys of its range.
+//! Applies each kind of command to the keys of its range.
 
 use bytes::Bytes;
 use quorate_proto::internal::{
@@ -17,7 +17,7 @@ use super::{
     Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult, live_values,
 };
 
-/// The keys of a write that may be one part of several, each in its range; `None`: it is applied whole.
+/// The key span of a write that may be one of several per-range parts, or `None` if it is applied as a whole.
 pub(super) fn keys_of_part(operation: &Operation) -> Option<KeyInterval> {
     match operation {
         Operation::DeleteInterval(interval) => Some(KeyInterval::new(
@@ -41,13 +41,13 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
         if self.is_reserved(&operation) {
-            // A range that is to end takes no more reservations: it would never come to it.
+            // Stop accepting reservations, or the range might never be free to end.
             if matches!(operation, Operation::End(_)) {
                 self.transactions.set_drains(true);
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
         }
-        // Their part of this range is judged and counted as a transaction of its own.
+        // These steps check and count their local part against quotas themselves.
         let operation = match operation {
             Operation::Decide(decide) => return self.decide(revision, decide, results, store),
             Operation::Prepare(prepare) => return self.prepare(revision, prepare, results, store),
@@ -114,14 +114,14 @@ impl Machine {
                 }
             }
             Operation::Load(load) => self.load(revision, *load, store)?,
-            // A later row of the key may still come, with an older revision than this entry has.
+            // During a restore, a row of the key may still arrive with a revision older than this entry's.
             Operation::Expire(_) | Operation::LeaseExpire(_) | Operation::LeaseCut(_)
                 if self.is_loading() =>
             {
                 ApplyOutcome::Nothing
             }
             Operation::Expire(expire) => self.expire(revision, expire, store)?,
-            // Of an etcd keyspace nothing goes that was not compacted.
+            // In an etcd keyspace, only compaction removes history.
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
             Operation::CollectBelow(floor) => {
                 let floor = self.below_reserved(Revision(floor.min(revision.0)));
@@ -168,7 +168,7 @@ impl Machine {
             Operation::Etcd(command) => self.etcd_command(revision, command, results, store)?,
             Operation::Finish(finish) => self.finish(revision, &finish, store)?,
             Operation::Forget(forget) => self.forget(&forget),
-            // Handled before.
+            // Handled earlier.
             Operation::CloseRequest(_) | Operation::Prepare(_) | Operation::Decide(_) => {
                 ApplyOutcome::Nothing
             }
@@ -189,14 +189,15 @@ impl Machine {
         self.count_from_now(store)
     }
 
-    /// Puts a value as of `revision`. `entry` is the one that does it, and so the value's name.
+    /// Puts a value at `revision`. `entry` is the revision of the applying entry, which becomes the value's
+    /// dot.
     fn put(&mut self, revision: Revision, entry: Revision, write: Write, store: &mut dyn Store) {
         self.leases.written(&write);
         let expiry = (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl));
         if let Some(at) = expiry {
             self.expiry.insert(at, write.key.clone());
         }
-        // The name of a plain version is its revision.
+        // A plain version's dot is its revision, so the dot is stored only if it differs.
         let named = (entry != revision).then(|| {
             let value = Value {
                 payload: write.value.clone(),
@@ -280,7 +281,7 @@ impl Machine {
         }
     }
 
-    /// Removes a key, with whatever lease it was attached to. Returns whether it was there.
+    /// Deletes a key and detaches it from its lease. Returns whether it existed.
     pub(super) fn remove(
         &mut self,
         revision: Revision,
@@ -320,7 +321,8 @@ impl Machine {
         self.run_as(revision, revision, operations, results, store)
     }
 
-    /// Does operations as of `revision`, which another log has decided. `entry` is the one that does it.
+    /// Runs operations at `revision`, which another range may have decided. `entry` is the revision of the
+    /// entry that applies them.
     pub(super) fn run_as(
         &mut self,
         revision: Revision,
@@ -359,8 +361,7 @@ impl Machine {
         Ok(results)
     }
 
-    /// Removes what is named, if it is still what was named, and if its time has come by the
-    /// entry's own revision.
+    /// Deletes the listed values if they are unchanged and have expired as of the entry's revision.
     fn expire(
         &mut self,
         revision: Revision,
@@ -395,15 +396,15 @@ impl Machine {
     }
 }
 
-/// How many values a put replaces that its client had not seen; none where it does not say what
-/// that was.
+/// The number of values that a put replaces without its client having seen them, or 0 if the put has no
+/// causal context.
 fn unseen(revision: Revision, write: &Write, store: &mut dyn Store) -> Result<u64, EngineError> {
     let seen = if write.seen.is_empty() {
         return Ok(0);
     } else {
         Dots::from_bytes(&write.seen)
     };
-    // What does not decode tells nothing, on any replica.
+    // An invalid context is ignored on all replicas alike.
     let Ok(seen) = seen else { return Ok(0) };
     let live = live_values(&write.key, store.get(&write.key)?)?;
     let now = Timestamp(revision.0);
@@ -411,7 +412,7 @@ fn unseen(revision: Revision, write: &Write, store: &mut dyn Store) -> Result<u6
     Ok(live.iter().filter(unseen).count() as u64)
 }
 
-/// Whether all compares hold. Reads each key at most once, however many compares name it.
+/// Whether all compares hold. Reads each key at most once, however many compares refer to it.
 pub(super) fn all_hold(compares: &[Compare], store: &mut dyn Store) -> Result<bool, EngineError> {
     let mut by_key: Vec<&Compare> = compares.iter().collect();
     by_key.sort_by_key(|compare| &compare.key);
@@ -425,7 +426,7 @@ pub(super) fn all_hold(compares: &[Compare], store: &mut dyn Store) -> Result<bo
     Ok(true)
 }
 
-/// Whether a key's present state is the expected one. No expectation always holds.
+/// Whether a key's current state meets the expectation. An absent expectation always holds.
 pub(super) fn holds(expect: Option<&Expect>, current: Option<&Version>) -> bool {
     match expect.and_then(|e| e.state.as_ref()) {
         None => true,
@@ -436,7 +437,7 @@ pub(super) fn holds(expect: Option<&Expect>, current: Option<&Version>) -> bool 
     }
 }
 
-/// Whether a version shows one value, and no others beside it.
+/// Whether a version has a single value, without siblings.
 fn is_alone(version: &Version) -> bool {
     version.causal.is_none()
         || live_values(&[], Some(version.clone())).is_ok_and(|live| live.len() == 1)

@@ -1,4 +1,4 @@
-//! What came of a command: the answer that travels from apply to the proposer.
+//! The result of applying a command, which is returned to the proposer.
 
 use bytes::Bytes;
 use quorate_storage::engine::Version;
@@ -10,99 +10,100 @@ use super::window::Remembered;
 /// The result of one applied entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// Of the entry; of the first attempt's entry where `replayed`.
+    /// The entry's revision or, if `replayed`, that of the first attempt.
     pub revision: Revision,
-    /// What it did.
+    /// The entry's effect.
     pub outcome: ApplyOutcome,
     /// An earlier attempt of the same request was committed before.
     pub replayed: bool,
 }
 
-/// What an entry did.
+/// The effect of an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ApplyOutcome {
     /// A put, delete, or batch; `deleted` counts keys that existed and are gone.
     Written {
-        /// Keys removed.
+        /// The number of keys deleted.
         deleted: u64,
-        /// Of a put that says what its client had seen: the values that it replaced and that one
-        /// had not.
+        /// For a put with a causal context, the number of replaced values that its client had not seen.
         unseen: u64,
     },
     /// A conditional write.
     Compared {
-        /// The condition held, and the write was done.
+        /// Whether the condition held and the write was applied.
         succeeded: bool,
-        /// What was there before, where the condition did not hold.
+        /// The current version, if the condition did not hold.
         current: Option<Version>,
     },
     /// A transaction.
     Transacted {
-        /// All compares held.
+        /// Whether all compares held.
         succeeded: bool,
-        /// Of the operations of the list that ran. Empty where the answer is replayed.
+        /// The results of the branch that ran. Empty if the response is replayed.
         results: Vec<TxnResult>,
     },
-    /// A remembered decision: which kind of write it was is known to the one who asks.
+    /// A result from the deduplication window. The caller knows which kind of write it was.
     Remembered {
         /// A condition held, or a key existed.
         succeeded: bool,
-        /// The id was closed: not applied, for ever.
+        /// The request ID was closed: the write was not applied and never will be.
         closed: bool,
-        /// Keys removed; of a put, values that it replaced unseen.
+        /// The number of keys deleted or, for a put, of unseen values replaced.
         deleted: u64,
     },
-    /// Keep-alives: for each lease how long it lives from here on, microseconds; 0: there is none.
+    /// Keep-alives: each lease's TTL in microseconds, or 0 if it does not exist.
     Renewed(Vec<u64>),
     /// A change of an etcd keyspace, or its refusal.
     Etcd(Box<EtcdOutcome>),
-    /// It was not done.
+    /// The command was rejected.
     Refused(ApplyRefusal),
-    /// It changed no key.
+    /// The command changed no key.
     Nothing,
 }
 
-/// Why a write was not done.
+/// Why a write was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyRefusal {
-    /// Its id is below the window: it may have been applied before.
+    /// Its request ID is older than the deduplication window, so it may have been applied before.
     BelowWindow,
     /// Its request ID belongs to a different write. It never will be applied.
     RequestIdReused,
-    /// The range's quota would be exceeded. Its id is closed: it never will be done.
+    /// The range's quota would be exceeded. The request ID is closed, so the write will never be applied.
     QuotaExceeded,
-    /// A prefix's quota would be exceeded. Its id is closed, as above.
+    /// A prefix's quota would be exceeded. The request ID is closed.
     PrefixFull(Box<PrefixFull>),
-    /// It names a lease that is not there. Its id is closed, here and below.
+    /// Its lease does not exist. The request ID is closed.
     LeaseNotFound,
-    /// As many keys as can be are attached to its lease.
+    /// Its lease already has the maximum number of keys. The request ID is closed.
     LeaseFull,
-    /// The range keeps as many leases as it can.
+    /// The range already owns the maximum number of leases. The request ID is closed.
     LeasesMany,
-    /// The range has ended, and others have its keys.
+    /// The range was split or merged, and its keys belong to its successors.
     Ended,
-    /// A transaction over several ranges has reserved one of its keys: it is to come again.
+    /// A cross-range transaction has reserved one of its keys. The write should be retried.
     Reserved,
-    /// The time of its attempt at a transaction over several ranges is over.
+    /// Its cross-range transaction attempt has expired or finished.
     Late,
-    /// It was not held against the keyspace's unique indexes, or too long ago: it is to come again.
+    /// Its check against the keyspace's unique indexes is missing or has expired. The write should be
+    /// retried.
     Unchecked,
-    /// Another key has one of its terms in a unique index, as this says. Its id is closed.
+    /// Another key has one of its terms in a unique index, as the message describes. The request ID is
+    /// closed.
     Duplicate(String),
 }
 
 /// A quota that a write would exceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrefixFull {
-    /// Of the user's keys.
+    /// The prefix, as users see it.
     pub prefix: Bytes,
-    /// There are, and there would be.
+    /// The key count now, and after the write.
     pub keys: (u64, u64),
-    /// Keys and values take, and would take.
+    /// The bytes of keys and values now, and after the write.
     pub bytes: (u64, u64),
-    /// 0: any number.
+    /// The key limit, or 0 for none.
     pub max_keys: u64,
-    /// 0: any number.
+    /// The byte limit, or 0 for none.
     pub max_bytes: u64,
 }
 
@@ -111,16 +112,16 @@ pub struct PrefixFull {
 pub struct TxnResult {
     /// The key existed (get), or had existed (delete).
     pub found: bool,
-    /// For a get.
+    /// The key and version that a get found.
     pub version: Option<(Bytes, Version)>,
-    /// For a write.
+    /// The revision of a write.
     pub revision: Revision,
     /// A get that was not executed because the results exceed their budget.
     pub is_omitted: bool,
 }
 
 impl Applied {
-    /// An entry that did something.
+    /// A result that is not a replay.
     pub fn new(revision: Revision, outcome: ApplyOutcome) -> Applied {
         Applied {
             revision,
@@ -151,7 +152,7 @@ impl Applied {
         }
     }
 
-    /// Whether the window must remember it.
+    /// Whether the deduplication window must record this result.
     pub(super) fn is_decision(&self) -> bool {
         !matches!(
             self.outcome,

@@ -1,6 +1,6 @@
-//! Leases as they were a moment ago, for backups: stored versions do not say which lease they went with.
+//! Recent lease history, for backups: stored versions do not record which lease they were attached to.
 //!
-//! It lives in memory, is bounded, and decides nothing: replicas may differ in it.
+//! The history is in memory, is bounded, and does not affect apply, so it may differ between replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,15 +10,15 @@ use quorate_types::{LeaseId, Revision};
 
 use super::leases::{Lease, Leases};
 
-/// Changes of keys that a range remembers, and as many ends of leases.
+/// Maximum attachment changes kept per range, and also the maximum number of ended leases.
 const CHANGES_MAX: usize = 16_384;
 
-/// What has changed lately.
+/// Recent attachment changes and ended leases.
 #[derive(Clone, Debug, Default, Eq)]
 pub(super) struct PastLeases {
-    /// The revision of what is being applied; zero while stored records are read.
+    /// The revision being applied, or zero while metadata is restored.
     pub(super) now: Revision,
-    /// What a key went with before a revision.
+    /// The lease that a key was attached to before a revision.
     before: BTreeMap<(Bytes, Revision), Option<LeaseId>>,
     order: VecDeque<(Bytes, Revision)>,
     ended: VecDeque<SavedLease>,
@@ -40,7 +40,7 @@ fn saved(id: LeaseId, lease: &Lease) -> SavedLease {
 }
 
 impl PastLeases {
-    /// A key is attached or detached now.
+    /// Records a key's previous lease when it is attached or detached.
     pub(super) fn key_had(&mut self, key: &[u8], lease: Option<LeaseId>) {
         let change = (Bytes::copy_from_slice(key), self.now);
         if !self.now.is_none() && !self.before.contains_key(&change) {
@@ -50,7 +50,7 @@ impl PastLeases {
         }
     }
 
-    /// A lease ends now.
+    /// Records the end of a lease.
     pub(super) fn ended(&mut self, id: LeaseId, lease: &Lease) {
         self.ended.push_back(SavedLease {
             ended: self.now.0,
@@ -59,7 +59,7 @@ impl PastLeases {
         self.forget(Revision::ZERO);
     }
 
-    /// Drops what happened up to a revision, and what is too much.
+    /// Drops the changes up to `floor`, and the oldest ones beyond the limit.
     pub(super) fn forget(&mut self, floor: Revision) {
         while let Some(oldest) = self.order.front()
             && (oldest.1 <= floor || self.order.len() > CHANGES_MAX)
@@ -76,7 +76,8 @@ impl PastLeases {
 }
 
 impl Leases {
-    /// The lease that a key's version went with; the key's present one where that is forgotten.
+    /// The lease that a key's version was attached to. Falls back to the current lease if the history is
+    /// gone.
     pub(crate) fn lease_at(&self, key: &Bytes, revision: Revision) -> Option<LeaseId> {
         let later =
             (key.clone(), Revision(revision.0.saturating_add(1)))..=(key.clone(), Revision::MAX);
@@ -86,7 +87,7 @@ impl Leases {
         }
     }
 
-    /// Leases that have ended after one revision, then those that live and were granted after another.
+    /// Leases that ended after `ended_after`, followed by live leases granted after `granted_after`.
     pub(crate) fn saved(&self, ended_after: u64, granted_after: u64) -> Vec<SavedLease> {
         let ended = self
             .past

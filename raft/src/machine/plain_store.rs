@@ -1,4 +1,4 @@
-//! For tests of the machine: a store without history, and mistakes that they must notice.
+//! Test support for the state machine: a store without history, and a check that planted bugs are detected.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use quorate_types::{Author, Revision};
 
 use super::Store;
 
-/// Runs a test with a mistake planted: it has to fail.
+/// Runs a test with a planted bug and asserts that it fails.
 pub(crate) fn must_be_noticed(bug: Bug, test: fn()) {
     plant_in_thread(bug.into());
     let ran = std::panic::catch_unwind(test);

@@ -1,7 +1,6 @@
-//! Quotas of a range: bytes of keys and values that its live versions may take, and what those of a
-//! prefix may. A range counts only while there is a quota; a count starts with a walk over the keys,
-//! at the log position that sets the quota, so that all replicas count the same. Each write is
-//! judged at its place in the log: two writers at the limit cannot both pass.
+//! Quotas: limits on the live keys and values of a range or a key prefix. Usage is counted only while a quota
+//! is set. Counting starts with a scan at the log position that sets the quota, so all replicas agree. Each
+//! write is checked in log order, so two writers at the limit cannot both succeed.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -21,7 +20,7 @@ use super::{ApplyRefusal, Machine, PrefixFull, Store, etcd};
 /// Keys and values of live versions, as far as quotas want to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
-    /// Bytes; `None`: there is no quota of the range, and nobody counts.
+    /// Bytes in the range, or `None` if the range has no quota and usage is not counted.
     bytes: Option<u64>,
     /// One for each prefix with limits, in the options' order.
     prefixes: Vec<PrefixCount>,
@@ -44,20 +43,20 @@ impl Usage {
     }
 }
 
-/// Bytes of keys and values, by key; `None`: the key is not there.
+/// The size of each key plus its value, or `None` if the key does not exist.
 type Sizes = BTreeMap<Bytes, Option<u64>>;
 
-/// What an operation touches, before it is done.
+/// The sizes of the keys that an operation touches, before it is applied.
 pub(super) struct Touched {
     before: Sizes,
 }
 
-/// What a range's rows are made of.
+/// The format of a range's rows.
 #[derive(Clone, Copy, Debug)]
 enum Rows {
     /// Values as their clients wrote them.
     Plain,
-    /// etcd's records, of which users see the value.
+    /// Encoded etcd records, of which only the value counts.
     Etcd,
 }
 
@@ -71,7 +70,7 @@ impl Rows {
         (key.len() + value) as u64
     }
 
-    /// As the store has them now.
+    /// Reads the current sizes of keys from the store.
     fn sizes(
         self,
         keys: impl IntoIterator<Item = Bytes>,
@@ -95,7 +94,7 @@ fn total(sizes: &Sizes) -> u64 {
 }
 
 impl Machine {
-    /// Starts or ends counts when quotas change. What is counted already goes on.
+    /// Starts or stops counting when quotas change. Existing counts are kept.
     pub(super) fn count_from_now(&mut self, store: &mut dyn Store) -> Result<(), EngineError> {
         self.usage.bytes = match (self.options.quota, self.usage.bytes) {
             (0, _) => None,
@@ -113,7 +112,7 @@ impl Machine {
         Ok(())
     }
 
-    /// What its prefixes with quotas take.
+    /// The usage of each prefix that has a quota.
     pub fn prefix_uses(&self) -> Vec<PrefixUse> {
         let pairs = self.options.prefixes.iter().zip(&self.usage.prefixes);
         pairs
@@ -127,7 +126,7 @@ impl Machine {
             .collect()
     }
 
-    /// Sizes up what an operation touches. `Ok(None)`: nobody counts.
+    /// Reads the sizes of the keys that an operation touches. Returns `Ok(None)` if there is no quota.
     pub(super) fn touch(
         &self,
         operation: &Operation,
@@ -174,16 +173,16 @@ impl Machine {
             | Operation::Prepare(_)
             | Operation::Decide(_)
             | Operation::Forget(_)
-            // Counted after the last one.
+            // Counted after the last restore step.
             | Operation::Load(_)
-            // Judged and counted where it is known what it comes to: `take_prefixes`.
+            // Checked and counted in `take_prefixes`, once its effects are known.
             | Operation::Etcd(_) => Vec::new(),
         };
         let before = self.rows().sizes(keys, store)?;
         Ok(Some(Touched { before }))
     }
 
-    /// What the rows of this range are made of.
+    /// The format of this range's rows.
     fn rows(&self) -> Rows {
         match self.etcd {
             Some(_) => Rows::Etcd,
@@ -191,8 +190,8 @@ impl Machine {
         }
     }
 
-    /// Counts what a change of an etcd keyspace is about to do, by stored key and the bytes of its
-    /// new value, unless a prefix has no room for it.
+    /// Counts an etcd change, given as stored keys and new value sizes, unless it would exceed a prefix
+    /// quota.
     pub(super) fn take_prefixes(
         &mut self,
         changes: impl Iterator<Item = (Bytes, Option<u64>)>,
@@ -231,7 +230,7 @@ impl Machine {
         }
     }
 
-    /// Which quota the puts of an operation would not fit into, judged by all of them.
+    /// The quota that an operation's puts would exceed in total, if any.
     pub(super) fn exceeds_quota(
         &self,
         operation: &Operation,
@@ -252,12 +251,13 @@ impl Machine {
         Ok(full.map(|full| ApplyRefusal::PrefixFull(Box::new(full))))
     }
 
-    /// What is stored, and what transactions may add to it; `None`: the range has no quota.
+    /// Stored bytes plus bytes reserved by prepared transactions, or `None` if the range has no quota.
     fn taken_bytes(&self) -> Option<u64> {
         Some(self.usage.bytes? + self.transactions.room_bytes())
     }
 
-    /// Bytes by which the larger of two lists would let the range grow; `None`: its quota lacks them.
+    /// The bytes by which the larger of two branches would grow the range, or `None` if that exceeds the
+    /// quota.
     pub(super) fn room_for(
         &self,
         lists: [&[TransactionOperation]; 2],
@@ -278,7 +278,7 @@ impl Machine {
         Ok((!is_past(now, now + room, self.options.quota)).then_some(room))
     }
 
-    /// Counts what an operation did.
+    /// Updates usage after an operation was applied.
     pub(super) fn count(
         &mut self,
         touched: &Touched,
@@ -299,7 +299,7 @@ fn user_prefix(limits: &PrefixLimits) -> Bytes {
     limits.prefix.slice(unseen..)
 }
 
-/// What the keys of a prefix take, by a walk over them.
+/// Scans a prefix to count its usage.
 fn count_prefix(
     limits: &PrefixLimits,
     rows: Rows,
@@ -319,7 +319,7 @@ fn count_prefix(
     Ok(count)
 }
 
-/// A count, once what was touched is as it is then.
+/// A prefix's usage after the touched keys change from `before` to `then`.
 fn moved(limits: &PrefixLimits, count: &PrefixCount, before: &Sizes, then: &Sizes) -> PrefixCount {
     let mut moved = count.clone();
     let of_prefix = |sizes: &Sizes| {
@@ -338,7 +338,7 @@ fn moved(limits: &PrefixLimits, count: &PrefixCount, before: &Sizes, then: &Size
     moved
 }
 
-/// Whether a count grows past a limit; zero: none. One that shrinks may be past it: it was lowered.
+/// Whether a count grows past `max` (0 for no limit). It may shrink while above a limit that was lowered.
 fn is_past(now: u64, then: u64, max: u64) -> bool {
     max > 0 && then > max && then > now
 }
@@ -360,7 +360,7 @@ fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
     Some((key.len() + value.len()) as u64)
 }
 
-/// Makes sizes what they will be after a list of operations.
+/// Updates `sizes` to the state after a list of operations.
 fn run(sizes: &mut Sizes, operations: &[TransactionOperation]) {
     for operation in operations {
         match operation.operation.as_ref() {
@@ -375,7 +375,7 @@ fn run(sizes: &mut Sizes, operations: &[TransactionOperation]) {
     }
 }
 
-/// Sizes of what an operation touches as they will be after it.
+/// Predicts the sizes of the touched keys after an operation.
 fn foreseen(
     operation: &Operation,
     before: &Sizes,
@@ -415,7 +415,7 @@ fn written_key(operation: &TransactionOperation) -> Option<Bytes> {
     }
 }
 
-/// Whether an operation may put something that a quota judges.
+/// Whether an operation may put data that is subject to quota checks.
 fn puts_anything(operation: &Operation) -> bool {
     match operation {
         Operation::Put(_) | Operation::Transaction(_) | Operation::Batch(_) => true,
@@ -519,7 +519,7 @@ mod tests {
             "`a` stays: 300 of 200"
         );
         assert_ne!(apply(transaction(&[("b", 49)], &[("c", 999)])), refused);
-        // Lowered below what is there: what does not grow passes.
+        // With the quota below current usage, writes that do not grow usage succeed.
         apply(options(100).operation.unwrap());
         assert_ne!(apply(Operation::Put(one("a", 148))), refused, "shrinks");
         assert_eq!(apply(Operation::Put(one("a", 149))), refused, "grows");
@@ -527,7 +527,7 @@ mod tests {
         assert_eq!(machine.usage.bytes, Some(199));
     }
 
-    /// Of keys that begin with `prefix`, whose first byte no user sees.
+    /// Sets a quota on `prefix`, whose first byte is hidden from users.
     fn limited(prefix: &'static str, max_keys: u64, max_bytes: u64) -> Command {
         let limits = PrefixLimits {
             prefix: prefix.into(),
@@ -589,13 +589,13 @@ mod tests {
         apply(Operation::Put(one("xq", 1_000)));
         apply(limited("xp", 3, 100).operation.unwrap());
         assert!(!is_full(&apply(Operation::Put(one("xp2", 10)))));
-        // 24 of 100 bytes: a key of two bytes that users see, and its value.
+        // 24 of 100 bytes are used. A key counts as its two visible bytes plus its value.
         assert!(is_full(&apply(Operation::Put(one("xp3", 75)))), "101");
         assert!(!is_full(&apply(Operation::Put(one("xp3", 74)))), "100");
         assert!(is_full(&apply(Operation::Put(one("xp4", 0)))), "a fourth");
         assert!(!is_full(&apply(Operation::Put(one("xq", 9_999)))));
         assert!(!is_full(&apply(Operation::Put(one("xp3", 74)))), "the same");
-        // Lowered below what is there: what does not grow passes.
+        // With the quota below current usage, writes that do not grow usage succeed.
         apply(limited("xp", 1, 50).operation.unwrap());
         assert!(!is_full(&apply(Operation::Put(one("xp3", 73)))), "shrinks");
         assert!(is_full(&apply(Operation::Put(one("xp3", 74)))), "grows");
@@ -641,7 +641,7 @@ mod tests {
                 otherwise: puts(otherwise),
             })
         };
-        // The list that does not run neither fills a prefix nor makes room in it.
+        // The branch that does not run neither uses nor frees quota.
         let two = [("xp1", 1), ("xp2", 1)];
         assert!(!is_full(&apply(transaction("xp1", &two, &[("xp1", 2)]))));
         assert!(is_full(&apply(transaction("xp2", &two, &[]))));

@@ -1,16 +1,17 @@
-//! Leases for reads, as the log has them: which one is in force, and which one a replica has to wait out
-//! before it applies some entries. The log as the lease is LeaseGuard's idea (Davis, Demirbas and Deng, 2026).
+//! Read leases in the log: which lease is in force, and which one a replica must wait out before applying
+//! entries. Using the log as the lease comes from LeaseGuard (Davis, Demirbas and Deng, 2026).
 //!
-//! A leader that holds a lease serves reads without asking anybody. That is right as long as nothing
-//! becomes visible anywhere that it does not know to be committed. So a replica that knows of a later
-//! term, and may have heard from that one's leader what is committed, applies nothing until the lease
-//! has ended: neither the new leader's entries nor the last ones of the old one.
+//! A leader that holds a lease serves reads locally. This is safe as long as no replica exposes a write that
+//! the leader does not know to be committed. A replica that has seen a later term may have learned a commit
+//! index from the new leader, so it applies nothing until the lease expires: neither the new leader's entries
+//! nor the old leader's last ones.
 //!
-//! Not here: holding one (`group::read_lease`), and the waiting (`consensus::lease_wait`).
+//! See `group::read_lease` for holding a lease, and `consensus::lease_wait` for the wait.
 
 use quorate_proto::internal::ReadLease;
 
-/// The lease once an entry of `term` has said one. A clock that goes back shortens none.
+/// The lease in force after an entry of `term` declares `said`. A clock that goes back never shortens a
+/// lease.
 pub(crate) fn after(before: Option<ReadLease>, said: ReadLease, term: u64) -> Option<ReadLease> {
     if said.term != term {
         return before;
@@ -27,8 +28,8 @@ fn later(one: Option<ReadLease>, other: ReadLease) -> ReadLease {
     }
 }
 
-/// What must have ended before a replica that knows of the term `voted` applies some commands: of each its
-/// term, and the lease that it says, if it does. `lease` is in force before them.
+/// The lease that must expire before a replica that has seen term `voted` applies `commands`. Each command is
+/// given as its term and the lease that it declares, if any. `lease` is in force before them.
 pub(crate) fn to_wait_out(
     mut lease: Option<ReadLease>,
     voted: u64,
@@ -37,7 +38,7 @@ pub(crate) fn to_wait_out(
     let mut awaited = None;
     for (term, said) in commands {
         if said.is_some_and(|said| said.term == term && said.ends == 0) {
-            // Its holder serves no more, and had waited out all before it.
+            // The holder released the lease, and had already waited out all earlier ones.
             (awaited, lease) = (None, None);
             continue;
         }

@@ -1,4 +1,4 @@
-//! What the state machine sees of its range's keys.
+//! The state machine's interface to its range's keys.
 
 use std::ops::ControlFlow;
 
@@ -6,15 +6,15 @@ use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::{Author, Revision};
 
-/// The keys of one range, as of all changes made so far.
+/// The keys of one range, including all changes made so far.
 pub trait Store {
     /// The live version of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError>;
     /// The first `limit` live keys of `[start, end)`; an empty `end` is unbounded.
     fn keys(&mut self, start: &Bytes, end: &Bytes, limit: usize)
     -> Result<Vec<Bytes>, EngineError>;
-    /// All live keys of `[start, end)` in their order, with their versions: as of now, or as they
-    /// were at a revision that is not collected. Stops when `see` breaks.
+    /// Visits the live keys of `[start, end)` in order, with their versions: in the current state, or at a
+    /// revision that has not been garbage collected. Stops when `see` breaks.
     fn scan(
         &mut self,
         start: &Bytes,
@@ -24,16 +24,16 @@ pub trait Store {
     ) -> Result<(), EngineError>;
     /// Bytes of all live keys and values.
     fn stored_bytes(&mut self) -> Result<u64, EngineError>;
-    /// The term of the entry that is applied.
+    /// The term of the entry being applied.
     fn term(&self) -> u64;
-    /// Says whose the puts and deletes are that follow.
+    /// Sets the author of subsequent puts and deletes.
     fn set_author(&mut self, author: Author);
     /// Writes a key.
     fn put(&mut self, key: Bytes, version: Version);
     /// Removes a key.
     fn delete(&mut self, key: Bytes, revision: Revision);
-    /// Versions superseded at or below it may go.
+    /// Allows garbage collection of versions superseded at or below `floor`.
     fn collect_below(&mut self, floor: Revision);
-    /// Whether superseded versions are kept from here on.
+    /// Sets whether superseded versions are kept from now on.
     fn keep_history(&mut self, keep: bool);
 }

@@ -1,10 +1,10 @@
-//! Transactions over several ranges, as one range's log sees them. The range of a transaction's last
-//! key, its home, decides it in one entry. The other ranges have reserved their keys before, and do
-//! their part afterwards, at the revision of the decision.
+//! Two-phase commit for cross-range transactions, as applied in one range. The range of a transaction's last
+//! key, its home, decides it in a single entry. The other ranges first prepare by reserving (locking) their
+//! keys, and afterwards apply their part at the revision of the decision.
 //!
-//! An attempt has a last revision, `until`: no log takes a step of it above. So what a dead gateway
-//! has reserved is over once the home has passed `until` without a decision. Who asks the home, and
-//! when, is not decided here.
+//! Each attempt has a deadline revision, `until`, above which no range prepares or decides it. If the gateway
+//! dies, the attempt is therefore aborted once the home passes `until` without a decision. Querying the home
+//! for the outcome is implemented elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,21 +24,21 @@ use super::{
     Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, GetReader, Machine, Results, Store, TxnResult,
 };
 
-/// First byte of the names of stored reservations.
+/// Metadata key prefix of reservations.
 const RESERVED_PREFIX: u8 = b'p';
-/// First byte of the names of stored decisions.
+/// Metadata key prefix of decisions.
 const DECIDED_PREFIX: u8 = b'd';
-/// First byte of the names of attempts that were done here, or given up.
+/// Metadata key prefix of attempts that were committed or aborted in this range.
 const SETTLED_PREFIX: u8 = b's';
 
-/// One attempt at a transaction over several ranges. No two have the same name, of any gateway.
+/// Identifies one attempt at a cross-range transaction. It is unique across all gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt {
-    /// No log takes a step of it above this revision.
+    /// The deadline: no range prepares or decides the attempt above this revision.
     pub until: Revision,
-    /// The gateway's start.
+    /// The incarnation of the coordinating gateway.
     pub gateway: u64,
-    /// Among its attempts since.
+    /// The attempt's sequence number within that incarnation.
     pub number: u64,
 }
 
@@ -87,44 +87,46 @@ impl Attempt {
     }
 }
 
-/// What a home says of an attempt.
+/// An attempt's status according to its home range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It was decided, at this revision, and took its first list if `succeeded`.
+    /// The attempt was committed at this revision. It took the `then` branch if `succeeded`.
     Decided {
-        /// Of the decision.
+        /// The commit revision.
         revision: Revision,
-        /// All compares held.
+        /// Whether all compares held.
         succeeded: bool,
     },
-    /// It may be decided yet.
+    /// The attempt may still be decided.
     Open,
-    /// It never will be, or all parts of it are done.
+    /// The attempt will never be decided, or all of its parts have finished.
     Over,
 }
 
-/// What a range has reserved for others, and what it has decided as a home.
+/// A range's reservations as a participant, and its decisions as a home.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Transactions {
     reserved: BTreeMap<Attempt, Reservation>,
-    /// By key, who has reserved it, and whether to write. Several only read.
+    /// The attempts that have reserved each key, and whether they write it. Only read reservations are
+    /// shared.
     keys: BTreeMap<Bytes, Vec<(Attempt, bool)>>,
-    /// Reservations that may write, by their revision.
+    /// Reservations that may write, ordered by revision.
     writing: BTreeSet<(Revision, Attempt)>,
     decided: BTreeMap<Attempt, Decision>,
-    /// No longer reserved here; a late `Prepare` of them must not reserve again.
+    /// Attempts that have finished in this range. A late `Prepare` must not reserve their keys again.
     settled: BTreeSet<Attempt>,
     drains: bool,
     changed: BTreeSet<(u8, Attempt)>,
 }
 
 impl Transactions {
-    /// Nothing is reserved here.
+    /// Whether this range has no reservations.
     pub fn is_free(&self) -> bool {
         self.reserved.is_empty()
     }
 
-    /// The attempts that have reserved keys here, each with its home's key and the revision since when.
+    /// The attempts with reservations in this range, each with its home key and the revision of the
+    /// reservation.
     pub fn reserved(&self) -> impl Iterator<Item = (Attempt, &Bytes, Revision)> {
         let all = self.reserved.iter();
         all.map(|(attempt, one)| (*attempt, &one.home, Revision(one.revision)))
@@ -135,7 +137,7 @@ impl Transactions {
         self.reserved.contains_key(&attempt)
     }
 
-    /// Who may write to a key, if it is reserved for that.
+    /// The attempt that has reserved a key for writing, if any.
     pub fn writer_of(&self, key: &[u8]) -> Option<Attempt> {
         let holders = self.keys.get(key)?;
         holders
@@ -144,7 +146,7 @@ impl Transactions {
             .map(|(by, _)| *by)
     }
 
-    /// What other attempts than one may put here.
+    /// The puts of all prepared attempts except `but`.
     pub fn reserved_puts(&self, but: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
         let others = self
             .reserved
@@ -157,7 +159,7 @@ impl Transactions {
         })
     }
 
-    /// Bytes of the range's quota that are kept for what may be written.
+    /// Bytes of the range's quota that are reserved for prepared writes.
     pub(super) fn room_bytes(&self) -> u64 {
         let kept = self.reserved.values().map(|one| one.room_bytes);
         kept.filter(|_| !is_planted(Bug::ReserveNoRoom)).sum()
@@ -168,13 +170,12 @@ impl Transactions {
         self.writing.iter().map(|(_, attempt)| *attempt)
     }
 
-    /// What this range has decided as a home and not forgotten, in the order in which the time of the
-    /// attempts ends.
+    /// The decisions that this range still keeps as a home, ordered by attempt deadline.
     pub fn decided(&self) -> impl Iterator<Item = (Attempt, &Decision)> {
         self.decided.iter().map(|(attempt, one)| (*attempt, one))
     }
 
-    /// The range ends soon, and takes no reservations.
+    /// Whether the range is about to end and accepts no new reservations.
     pub(super) fn drains(&self) -> bool {
         self.drains
     }
@@ -183,7 +184,7 @@ impl Transactions {
         self.drains = drains;
     }
 
-    /// From when on something may still be written below later revisions.
+    /// The revision of the oldest write reservation, which may still commit below later revisions.
     fn oldest_write(&self) -> Option<Revision> {
         self.writing.first().map(|(revision, _)| *revision)
     }
@@ -235,7 +236,7 @@ impl Transactions {
         Some(reservation)
     }
 
-    /// Remembers for as long as a late step may come, and forgets what is older.
+    /// Records a finished attempt until its deadline, and drops the records whose deadline has passed.
     fn settle(&mut self, attempt: Attempt, now: Revision) {
         while let Some(first) = self.settled.first().copied().filter(|one| one.until < now) {
             self.settled.remove(&first);
@@ -246,7 +247,7 @@ impl Transactions {
         }
     }
 
-    /// What changed since the last call, as records of the metadata.
+    /// Returns the metadata records that changed since the last call.
     pub(super) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         let records = changed.map(|(kind, attempt)| {
@@ -260,7 +261,7 @@ impl Transactions {
         records.collect()
     }
 
-    /// Takes a record of the metadata, if it is one of these.
+    /// Restores a metadata record if it belongs to a transaction.
     pub(super) fn restore(&mut self, name: &Bytes, value: &Bytes) -> Result<bool, CorruptMeta> {
         let corrupt = || CorruptMeta { name: name.clone() };
         let kind = match name.first() {
@@ -285,7 +286,7 @@ impl Transactions {
         Ok(true)
     }
 
-    /// Checks what must always hold.
+    /// Checks the invariants.
     pub(super) fn validate(&self) -> Result<(), String> {
         for (key, holders) in &self.keys {
             let writers = holders.iter().filter(|(_, writes)| *writes).count();
@@ -309,8 +310,8 @@ fn claim(operation: &TransactionOperation) -> Option<(&Bytes, bool)> {
     }
 }
 
-/// The keys that an operation names, each with whether it writes to it; none for those that look for
-/// their keys in the range.
+/// The keys that an operation lists, each with whether it is written. Empty for operations that look up their
+/// keys in the range.
 pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
     fn of_part(part: Option<&Transaction>) -> Vec<(&Bytes, bool)> {
         let Some(Transaction {
@@ -349,7 +350,7 @@ fn attempt_of(operation: &Operation) -> Option<Attempt> {
     }
 }
 
-/// Whether a home's decision goes to the heir that has a key.
+/// If the record is a decision, returns its home key, which determines the successor that inherits it.
 pub(super) fn decided_at(name: &[u8], value: &Bytes) -> Option<Result<Bytes, CorruptMeta>> {
     if name.first() != Some(&DECIDED_PREFIX) {
         return None;
@@ -360,13 +361,13 @@ pub(super) fn decided_at(name: &[u8], value: &Bytes) -> Option<Result<Bytes, Cor
     }))
 }
 
-/// Whether a record says that a late step must do nothing: all heirs have to know.
+/// Whether a record marks a finished attempt. All successors inherit these, to reject late steps.
 pub(super) fn is_settled_record(name: &[u8]) -> bool {
     name.first() == Some(&SETTLED_PREFIX)
 }
 
-/// The least revision of an operation's entry: a transaction is decided above all that it has found,
-/// and a range goes on above what was decided.
+/// The minimum revision of an operation's entry. A transaction commits above everything that it read, and a
+/// participant continues above the commit revision.
 pub(super) fn least_revision(operation: Option<&Operation>) -> Revision {
     match operation {
         Some(Operation::Decide(decide)) if !is_planted(Bug::DecideBelow) => {
@@ -381,13 +382,13 @@ pub(super) fn least_revision(operation: Option<&Operation>) -> Revision {
 }
 
 impl Machine {
-    /// What is reserved here, and what was decided here for other ranges.
+    /// This range's reservations, and the decisions that it keeps for other ranges.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
     }
 
-    /// What was applied is complete up to here: no later entry writes at or below it, and no
-    /// transaction that was decided elsewhere does.
+    /// The revision up to which the applied state is complete: neither a later entry nor a prepared
+    /// transaction will write at or below it.
     pub fn complete(&self) -> Revision {
         let closed = self.closed();
         match self.transactions.oldest_write() {
@@ -396,7 +397,7 @@ impl Machine {
         }
     }
 
-    /// What this range has decided of an attempt whose home it is.
+    /// The status of an attempt whose home is this range.
     pub fn verdict(&self, attempt: Attempt) -> Verdict {
         match self.transactions.decided.get(&attempt) {
             Some(one) => Verdict::Decided {
@@ -409,7 +410,7 @@ impl Machine {
         }
     }
 
-    /// Whether an operation touches what a transaction has reserved: it is to come again.
+    /// Whether an operation conflicts with a reservation and must be retried.
     pub fn is_reserved(&self, operation: &Operation) -> bool {
         let taken = &self.transactions;
         if taken.is_free() {
@@ -427,12 +428,12 @@ impl Machine {
                 any(self.keys_of_leases(expire.items.iter().map(|item| item.id)))
             }
             Operation::LeaseCut(cut) => any(self.keys_of_names(cut)),
-            // It ends once nothing is reserved any more.
+            // The range can end only when no reservations remain.
             Operation::End(_) => !is_planted(Bug::EndWhileReserved),
             Operation::Absorb(_) if is_planted(Bug::AbsorbReserved) => false,
             operation => {
                 let by = attempt_of(operation);
-                // It has them, and is told the same again.
+                // A repeated `Prepare` already holds its keys, and gets the same result.
                 let has_all = matches!(operation, Operation::Prepare(_))
                     && by.is_some_and(|by| taken.has_reserved(by));
                 let mut claims = claims(operation).into_iter();
@@ -441,18 +442,19 @@ impl Machine {
         }
     }
 
-    /// Whether a key may not be written to now.
+    /// Whether a reservation blocks writes to a key.
     pub fn is_key_reserved(&self, key: &[u8]) -> bool {
         self.transactions.is_taken(key, true, None)
     }
 
-    /// As of when history must be kept for what may still be written.
+    /// Caps a garbage collection floor below the oldest write reservation.
     pub(super) fn below_reserved(&self, floor: Revision) -> Revision {
         let first = self.transactions.oldest_write();
         first.map_or(floor, |first| floor.min(Revision(first.0 - 1)))
     }
 
-    /// Reserves the keys of a part, and says what its lists find. The same again, where it has them.
+    /// Reserves the keys of this range's part, and returns the results of both branches. Idempotent while the
+    /// reservation exists.
     pub(super) fn prepare(
         &mut self,
         revision: Revision,
@@ -478,7 +480,7 @@ impl Machine {
             }
         }
         let succeeded = all_hold(&part.compare, store)?;
-        // After a failed compare the first list does not run, whatever the other ranges find.
+        // After a failed compare the `then` branch does not run, whatever the other ranges find.
         let of_then = if succeeded {
             results
         } else {
@@ -490,7 +492,7 @@ impl Machine {
         if since.is_none() {
             let mut room_bytes = 0;
             if prepare.needs_room {
-                // Where a compare fails here, the first list does not run whatever others find.
+                // If a compare fails here, the `then` branch cannot run and needs no quota.
                 let then = if succeeded { &part.then[..] } else { &[] };
                 let Some(found) = self.room_for([then, &part.otherwise], store)? else {
                     return Ok(Applied::refused(revision, ApplyRefusal::QuotaExceeded));
@@ -519,8 +521,8 @@ impl Machine {
         Ok(Applied::new(since.unwrap_or(revision), outcome))
     }
 
-    /// The leases of what may be written, by their full names: one that ends before takes along what
-    /// is attached to it afterwards.
+    /// Pins the lease of each prepared put to its grant revision. If that lease ends before the commit, the
+    /// key attached to it afterwards is still deleted.
     fn name_leases(&self, reservation: &mut Reservation) {
         let lists = reservation
             .then
@@ -537,8 +539,8 @@ impl Machine {
         }
     }
 
-    /// Decides a transaction: its own part is one of this range alone, but that it also fails where a
-    /// compare of another range has.
+    /// Decides a transaction on its home range. The local part runs as a single-range transaction, except
+    /// that it also takes the `otherwise` branch if a compare failed in another range.
     pub(super) fn decide(
         &mut self,
         revision: Revision,
@@ -572,7 +574,7 @@ impl Machine {
         Ok(applied)
     }
 
-    /// Does the part that was reserved, at the revision of the decision; or lifts it.
+    /// Releases a reservation. If the transaction committed, applies its part at the commit revision.
     pub(super) fn finish(
         &mut self,
         revision: Revision,
@@ -612,7 +614,7 @@ impl Machine {
 
     pub(super) fn forget(&mut self, forget: &Forget) -> ApplyOutcome {
         for attempt in forget.attempts.iter().map(Attempt::from) {
-            // Until then a late step could still ask for it.
+            // Keep the decision until the deadline, because a late step could still ask for it.
             if (self.last_revision > attempt.until || is_planted(Bug::ForgetEarly))
                 && self.transactions.decided.remove(&attempt).is_some()
             {
@@ -623,7 +625,8 @@ impl Machine {
     }
 }
 
-/// What the operations of a list will find, each after those before it. Puts have no revision yet.
+/// Evaluates a branch without writing, with each operation seeing the earlier ones. Puts have no revision
+/// yet.
 fn found_by(
     operations: &[TransactionOperation],
     wanted: Results,

@@ -1,8 +1,9 @@
-//! Unique indexes, as one range's log sees them. It knows no terms: a leader holds a write against all
-//! ranges before it proposes it, and the entry says what was found. The log sees to it that no put is done
-//! without that, or by a finding that no longer holds.
+//! Unique index enforcement in one range's state machine, which does not know index terms. The leader checks
+//! a write against all ranges before proposing it, and the entry carries the result. The state machine
+//! rejects puts whose check is missing or has expired.
 //!
-//! A duplicate is refused by an entry too, so that a write which was done before is answered as done.
+//! Duplicates are also rejected through the log, so that a retry of an already applied write gets its
+//! original result.
 
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::{
@@ -20,7 +21,7 @@ fn has_put(list: &[TransactionOperation]) -> bool {
 
 fn may_put(operation: &Operation) -> bool {
     match operation {
-        // What a decision puts may lie in other ranges.
+        // A decision's puts may be in other ranges.
         Operation::Put(_) | Operation::Decide(_) => true,
         Operation::Conditional(conditional) => !conditional.delete,
         Operation::Batch(batch) => has_put(&batch.operations),
@@ -29,7 +30,7 @@ fn may_put(operation: &Operation) -> bool {
     }
 }
 
-/// Whether an operation would take its first list.
+/// Whether an operation would take its `then` branch.
 fn takes_first(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
     let mut all_hold = |part: &Transaction| all_hold(&part.compare, store);
     match operation {
@@ -46,12 +47,12 @@ fn takes_first(operation: &Operation, store: &mut dyn Store) -> Result<bool, Eng
 }
 
 impl Machine {
-    /// See [`UniqueCheck::guard`]; 0: puts need no check.
+    /// See [`UniqueCheck::guard`]. 0 means that puts need no check.
     pub fn guard(&self) -> u64 {
         self.guard
     }
 
-    /// Why the puts of the entry that is applied are not done.
+    /// Why the puts of the entry being applied must be rejected, if they must.
     pub(super) fn refuses_puts(
         &self,
         operation: &Operation,
@@ -61,7 +62,7 @@ impl Machine {
         if self.guard == 0 || !may_put(operation) || self.is_reserved(operation) {
             return Ok(None);
         }
-        // Only so long has its leader shown its terms to other writers.
+        // The check is valid only while its leader's claims are visible to other writers.
         let is_in_time = |checked: &UniqueCheck| {
             checked.term == 0
                 || (checked.term == store.term() && self.last_revision.0 <= checked.until)
@@ -103,7 +104,7 @@ mod tests {
                 ..Command::default()
             };
             let outcome = machine.apply(command, &mut store).unwrap().outcome;
-            // As after a start.
+            // Simulate a restart.
             let stored = machine.clone().take_meta().into_iter();
             let stored = stored.filter_map(|(name, value)| Some((name, value?)));
             assert_eq!(Machine::restore(stored).unwrap().guard, machine.guard);

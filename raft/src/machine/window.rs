@@ -1,7 +1,8 @@
-//! The exactly-once window of a range: which writes of which client were committed, and how.
+//! A range's deduplication window, which gives writes exactly-once semantics by recording each client's
+//! committed requests and their results.
 //!
-//! A function of the log alone: every replica that applied the same entries holds the same window.
-//! Plain code over values; who stores it is not decided here.
+//! The window depends only on the log, so replicas that applied the same entries hold the same window. This
+//! is a pure data structure; persistence is handled elsewhere.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -10,23 +11,23 @@ use quorate_proto::internal::{ClientWindow, KeySpan, client_window::Result as Wi
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ClientId, KeyInterval, Revision};
 
-/// Results remembered per client when the range's options name no other number.
+/// Results kept per client, unless the range's options override it.
 pub const WINDOW_RESULTS_DEFAULT: u32 = 1024;
-/// Clients remembered per range; beyond it the ones that were silent longest are evicted.
+/// Maximum clients per range. Beyond it, the least recently active ones are evicted.
 pub const WINDOW_CLIENTS_MAX: usize = 8192;
-/// Clients kept by an eviction, which is done in bulk so that its cost is spread.
+/// Clients kept by an eviction, which is done in bulk to amortize its cost.
 const WINDOW_CLIENTS_KEPT: usize = WINDOW_CLIENTS_MAX / 4 * 3;
 
-/// How a named write ended.
+/// The recorded result of a write with a request ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remembered {
-    /// Of the entry that committed it.
+    /// The revision of the entry that committed it.
     pub revision: Revision,
-    /// A condition held, a transaction took its first list, or a key existed.
+    /// A condition held, a transaction took its `then` branch, or a key existed.
     pub succeeded: bool,
-    /// The id was closed before it was applied: it never will be.
+    /// The request ID was closed before the write was applied, so it never will be.
     pub closed: bool,
-    /// Keys removed.
+    /// The number of keys deleted or, for a put, of unseen values replaced.
     pub count: u32,
     /// Digest of the request; 0: not recorded, which matches every request.
     pub digest: u32,
@@ -52,14 +53,14 @@ pub struct Lookup {
     pub digest: u32,
 }
 
-/// What the window says of a write before it is applied.
+/// The result of looking up a write before applying it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Never seen: apply it.
     New,
-    /// Decided before; this was the result.
+    /// Already committed, with this result.
     Committed(Remembered),
-    /// Below what is remembered: it may have been applied, so it must not be again.
+    /// Older than the window. It may have been applied, so it must not be applied again.
     BelowWindow,
     /// The request ID belongs to a different write. This one was not applied and must not be.
     Reused,
@@ -68,16 +69,17 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Client {
     floor: u64,
-    /// Sorted by [`Place`], each once. Nearly all come at its end and leave at its beginning.
+    /// Sorted by [`Place`], without duplicates. Results are nearly always appended, and evicted from the
+    /// front.
     results: VecDeque<(Place, Remembered)>,
     last_used: Revision,
 }
 
-/// A write's sequence, and the part of the range that a result is of: see [`Windows::parts`].
+/// A write's sequence number, and the part of the range that its result covers. See [`Windows::parts`].
 type Place = (u64, u32);
 
 impl Client {
-    /// How many results lie before a place.
+    /// The number of results before `place`.
     fn before(&self, place: Place) -> usize {
         match self.results.back() {
             Some((last, _)) if *last >= place => {
@@ -109,10 +111,11 @@ impl Client {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Windows {
     clients: HashMap<ClientId, Client>,
-    /// Evicted clients' writes were first tried at or below it.
+    /// An upper bound on the first-attempt times of evicted clients' writes.
     floor: Revision,
-    /// Where ranges were joined: what each knew of a write is no more than of its own keys. A batch over
-    /// both may have been applied in one of them alone. Part 0 is all of the range, part 1 the first here.
+    /// The key spans of the ranges that were merged into this one. A result covers only its original range's
+    /// keys, since a batch across both may have been applied in only one. Part 0 is the whole range, and part
+    /// 1 is the first element here.
     parts: Vec<KeyInterval>,
     dirty: HashSet<ClientId>,
 }
@@ -136,17 +139,17 @@ impl Windows {
         }
     }
 
-    /// Keys that results are of, where ranges were joined.
+    /// The key spans that results cover after merges.
     pub fn parts(&self) -> Vec<KeySpan> {
         self.parts.iter().cloned().map(KeySpan::from).collect()
     }
 
-    /// First tries at or below it, of clients that are not remembered, are refused.
+    /// A write without a recorded result is rejected if its first attempt was at or below this.
     pub fn floor(&self) -> Revision {
         self.floor
     }
 
-    /// Looks a write up. `keys`: those that it is of; `None`: it was applied as a whole, or not at all.
+    /// Looks up a write. `keys` returns its key span, or `None` if it is applied all or nothing.
     pub fn verdict(&self, write: Lookup, keys: impl FnOnce() -> Option<KeyInterval>) -> Verdict {
         let Lookup {
             client,
@@ -160,7 +163,7 @@ impl Windows {
         let mut results = all().filter(|(_, result)| result.matches(digest));
         let first = results.next();
         if let Some((part, result)) = first {
-            // Parts that were joined are told apart; nearly always there are none.
+            // Results from merged ranges must be matched by key span. This is rare.
             let joined = (part > 0).then(keys).flatten();
             let Some(keys) = joined else {
                 return Verdict::Committed(*result);
@@ -177,7 +180,7 @@ impl Windows {
                 return Verdict::BelowWindow;
             }
         }
-        // A client that was evicted and has come back is known again, but not what it did before.
+        // An evicted client that returns has a new window, without its earlier writes.
         let evicted = self.floor > Revision::ZERO && first_tried <= self.floor.0;
         if evicted || known.is_some_and(|k| sequence <= k.floor) {
             Verdict::BelowWindow
@@ -197,7 +200,7 @@ impl Windows {
         }
     }
 
-    /// Remembers a decision, and forgets the oldest beyond `results_max`.
+    /// Records a result, and evicts the oldest ones beyond `results_max`.
     pub fn remember(
         &mut self,
         client: ClientId,
@@ -208,7 +211,7 @@ impl Windows {
     ) {
         let known = self.clients.entry(client).or_default();
         known.set((sequence, 0), result);
-        // Whoever first tried it may have a clock ahead of the revision's.
+        // The first-attempt time may come from a clock that is ahead of the revision.
         let used = result.revision.max(Revision(first_tried));
         known.last_used = known.last_used.max(used);
         while known.results.len() > results_max.max(1) as usize {
@@ -239,8 +242,8 @@ impl Windows {
         }
     }
 
-    /// What changed since the last call: a client's window, or `None` where it was evicted.
-    /// In the order of client ids, so that equal states give equal bytes.
+    /// Returns the windows that changed since the last call, with `None` for evicted clients. Sorted by
+    /// client ID, so that equal states produce equal bytes.
     pub fn take_dirty(&mut self) -> Vec<(ClientId, Option<ClientWindow>)> {
         let mut ids: Vec<ClientId> = self.dirty.drain().collect();
         ids.sort_unstable();
@@ -249,14 +252,14 @@ impl Windows {
             .collect()
     }
 
-    /// Checks what must always hold.
+    /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
         if self.clients.len() > WINDOW_CLIENTS_MAX {
             return Err(format!("{} clients remembered", self.clients.len()));
         }
         for (id, client) in &self.clients {
             let mut results = client.results.iter().map(|(place, _)| place);
-            // What a joined range remembered may lie below the other one's floor.
+            // After a merge, one range's results may be below the other range's floor.
             if results.any(|(sequence, part)| *sequence <= client.floor && *part == 0) {
                 return Err(format!(
                     "client {id}: a result at or below its floor {}",
@@ -308,14 +311,14 @@ impl From<ClientWindow> for Client {
     }
 }
 
-/// One client's windows in two ranges, as one. `parts`: by range, the new numbers of its parts, part 0
-/// first.
+/// Merges one client's windows from two ranges. `parts` has, for each range, the new numbers of its parts,
+/// starting with part 0.
 pub(super) fn joined(windows: [Option<ClientWindow>; 2], parts: &[Vec<u32>; 2]) -> ClientWindow {
     let mut all = ClientWindow::default();
     for (window, parts) in windows.into_iter().zip(parts) {
         let Some(window) = window else { continue };
         all.client = window.client;
-        // Results below the other range's floor stay known.
+        // Results below the other range's floor are kept.
         all.floor = all.floor.max(window.floor);
         all.last_used = all.last_used.max(window.last_used);
         all.results.extend(window.results.into_iter().map(|result| {
@@ -327,12 +330,12 @@ pub(super) fn joined(windows: [Option<ClientWindow>; 2], parts: &[Vec<u32>; 2]) 
             }
         }));
     }
-    // Both know what a common parent knew: it would double with each split and merge.
+    // Both ranges inherit a common parent's results, which would otherwise double with each split and merge.
     all.results = each_once(all.results);
     all
 }
 
-/// Results in the order of their places; of several in one place the last.
+/// Sorts results by `Place`, keeping the last of any duplicates.
 fn each_once(mut results: Vec<WireResult>) -> Vec<WireResult> {
     let place = |result: &WireResult| (result.sequence, result.part);
     results.sort_by_key(place);
@@ -346,8 +349,8 @@ fn each_once(mut results: Vec<WireResult>) -> Vec<WireResult> {
     results
 }
 
-/// The parts of two ranges that are joined, each once, and by range the new numbers of its own: of all
-/// that it had, and of the parts that it had itself.
+/// Returns the distinct parts of two merged ranges and, for each range, the new numbers of its whole span and
+/// of its existing parts.
 pub(super) fn joined_parts(ranges: [(KeySpan, Vec<KeySpan>); 2]) -> (Vec<KeySpan>, [Vec<u32>; 2]) {
     let mut all: Vec<KeySpan> = Vec::new();
     let numbers = ranges.map(|(whole, parts)| {
@@ -365,7 +368,7 @@ pub(super) fn joined_parts(ranges: [(KeySpan, Vec<KeySpan>); 2]) -> (Vec<KeySpan
     (all, numbers)
 }
 
-/// The keys from the first to the last of some; `None`: there are none.
+/// The smallest interval that contains all `keys`, or `None` if there are none.
 pub(super) fn hull<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<KeyInterval> {
     let mut keys = keys.into_iter();
     let first = keys.next()?;
@@ -445,7 +448,7 @@ mod tests {
         assert_eq!(verdict_on(&windows, 7), Verdict::Committed(digested(50, 7)));
         assert_eq!(verdict_on(&windows, 8), Verdict::Committed(digested(60, 8)));
         assert_eq!(verdict_on(&windows, 9), Verdict::Reused);
-        // The first result leaves the window: its retry must not be told that it had no effect.
+        // The first result leaves the window. Its retry must not be reported as having had no effect.
         windows.remember(ClientId(1), 6, 1, result(70), 2);
         assert_eq!(verdict_on(&windows, 7), Verdict::BelowWindow);
     }
@@ -591,7 +594,7 @@ mod tests {
 
     #[test]
     fn of_a_write_over_two_joined_ranges_each_knew_its_part() {
-        // Write 5 was a batch over both and came to the left one alone; write 6 came to both.
+        // Write 5 was a batch across both ranges that reached only the left one. Write 6 reached both.
         let mut sides = [Windows::default(), Windows::default()];
         sides[0].remember(ClientId(1), 5, 1, result(50), 100);
         for (side, revision) in sides.iter_mut().zip([60, 61]) {

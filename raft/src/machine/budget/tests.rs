@@ -1,4 +1,4 @@
-//! What entries that ask for too much read, return and write.
+//! Tests what entries that exceed their budget read, return and write.
 
 #![allow(clippy::unwrap_used)]
 
@@ -106,7 +106,7 @@ impl Replicas {
         self.stores[0].keys.0.contains_key(key.as_bytes())
     }
 
-    /// With the large rows `k0` to `k9` of an etcd keyspace.
+    /// Replicas of an etcd keyspace with the large rows `k0` to `k9`.
     fn of_etcd() -> Replicas {
         let mut replicas = Replicas::default();
         let puts = (0..ETCD_ROWS).map(|number| {
@@ -170,7 +170,7 @@ fn all_rows() -> etcd::RangeRequest {
     }
 }
 
-/// So many copies of a range, then a put of `written`.
+/// A transaction with `copies` range requests, followed by a put of `written`.
 fn ranges_and_put(range: etcd::RangeRequest, copies: usize) -> etcd::TxnRequest {
     let put = Request::RequestPut(etcd::PutRequest {
         key: "written".into(),

@@ -13,7 +13,7 @@ use quorate_proto::internal::EtcdLimits;
 use super::EtcdRefusal;
 use crate::machine::{ByteBudget, Results};
 
-/// The limits that a gateway puts into new entries; also applied to the responses of entries without.
+/// The limits that a gateway puts into new entries. They also cap the responses of entries without limits.
 pub const ETCD_LIMITS: EtcdLimits = EtcdLimits {
     read_bytes: 256 << 20,
     response_bytes: 64 << 20,
@@ -34,16 +34,16 @@ pub enum EtcdLimit {
     Response,
 }
 
-/// What a row counts for in a response.
+/// The bytes charged for a row in a response.
 pub fn response_bytes(row: &KeyValue) -> usize {
     RESPONSE_ROW_BYTES + row.key.len() + row.value.len()
 }
 
-/// What one change has spent.
+/// Tracks the bytes that one change has used.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Meter {
     limits: EtcdLimits,
-    /// The entry carries the limits.
+    /// Whether the entry carries the limits.
     is_binding: bool,
     read: ByteBudget,
     pub(super) response: ByteBudget,
@@ -52,7 +52,7 @@ pub(super) struct Meter {
 impl Meter {
     pub(super) fn new(carried: Option<EtcdLimits>, results: Results) -> Meter {
         let limits = carried.unwrap_or(ETCD_LIMITS);
-        // The verdict on carried limits depends on the results, so every replica computes them.
+        // Whether the change is refused depends on the results, so every replica computes them.
         let results = carried.map_or(results, |_| Results::Wanted);
         let budget = |bytes: u64| {
             ByteBudget::for_results(results, usize::try_from(bytes).unwrap_or(usize::MAX))
@@ -74,7 +74,7 @@ impl Meter {
         self.read.charge(bytes);
     }
 
-    /// Whether the response is lost, so that nothing more needs to be read for it.
+    /// Whether the response is dropped, so that nothing more needs to be read for it.
     pub(super) fn is_exceeded(&self) -> bool {
         self.read.is_exceeded() || self.response.is_exceeded()
     }
@@ -90,7 +90,7 @@ impl Meter {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// The limit that was exceeded, if any. `is_applied`: the change has written keys all the same.
+    /// The limit that was exceeded, if any. `is_applied` means that the change has written keys anyway.
     pub(super) fn exceeded(&self, is_applied: bool) -> Option<EtcdRefusal> {
         let (limit, limit_bytes) = if self.response.is_exceeded() {
             (EtcdLimit::Response, self.limits.response_bytes)

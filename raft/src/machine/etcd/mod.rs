@@ -1,9 +1,9 @@
-//! etcd's data model in a range of its own: one gapless counter of revisions, what each of them
-//! did, and compaction. What clients of etcd's v3 API ask for is decided here, in the log.
+//! etcd's data model within a single range: a gapless revision counter, MVCC history and compaction. Writes
+//! through the etcd v3 API are applied here.
 //!
-//! A key's value in the store is an encoded `mvccpb.KeyValue` without its key. Superseded versions
-//! stay readable until they are compacted: the range's own history holds them, by the revisions of
-//! the log, and `revisions` says which of these is which of the counter's.
+//! A stored value is an encoded `mvccpb.KeyValue` without its key. Superseded versions stay readable until
+//! they are compacted. The range's history stores them by log revision, and `revisions` maps etcd revisions
+//! to log revisions.
 
 mod meter;
 mod range;
@@ -27,59 +27,59 @@ pub use self::meter::{ETCD_LIMITS, EtcdLimit, response_bytes};
 pub use self::range::{RangeAnswer, Span};
 pub use self::revisions::Revisions;
 
-/// What came of a change of an etcd keyspace.
+/// The result of a change to an etcd keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EtcdOutcome {
-    /// The counter after it.
+    /// The etcd revision after the change.
     pub revision: i64,
-    /// The answer; `None` for a compaction.
+    /// The response, or `None` for a compaction.
     pub answer: Result<Option<Response>, EtcdRefusal>,
 }
 
-/// Why something was not done in an etcd keyspace. Nothing of it was, unless the variant says so.
+/// Why an etcd request was rejected. It had no effect, unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdRefusal {
-    /// A put that keeps what is there, of a key that is not.
+    /// A put with `ignore_value` or `ignore_lease` on a key that does not exist.
     #[error("key not found")]
     KeyNotFound,
-    /// A put with a lease that is not there.
+    /// A put with a lease that does not exist.
     #[error("requested lease not found")]
     LeaseNotFound,
-    /// As many keys as can be are attached to the lease.
+    /// The lease already has the maximum number of keys.
     #[error("too many keys of one lease")]
     LeaseFull,
-    /// A prefix has no room for it.
+    /// The change would exceed a prefix quota.
     #[error("a prefix is full")]
     PrefixFull(Box<PrefixFull>),
     /// The change reads or returns too much.
     #[error("the change exceeds its limit of {limit_bytes} bytes")]
     OverLimit {
-        /// Which limit.
+        /// The limit that was exceeded.
         limit: EtcdLimit,
-        /// Its value.
+        /// The value of that limit, in bytes.
         limit_bytes: u64,
         /// Its writes were applied, and only the response is lost: the entry carried no limits.
         is_applied: bool,
     },
-    /// A revision that was compacted.
+    /// The requested revision has been compacted.
     #[error("required revision {asked} has been compacted, up to {compacted}")]
     Compacted {
-        /// The revision.
+        /// The requested revision.
         asked: i64,
-        /// The oldest that can be read.
+        /// The oldest readable revision.
         compacted: i64,
     },
-    /// A revision that is not there yet.
+    /// The requested revision does not exist yet.
     #[error("required revision {asked} is a future revision, after {current}")]
     Future {
-        /// The revision.
+        /// The requested revision.
         asked: i64,
-        /// The newest.
+        /// The current revision.
         current: i64,
     },
 }
 
-/// Why something was not done: refused, or the store failed.
+/// A rejection or a store failure.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
     #[error(transparent)]
@@ -88,11 +88,11 @@ enum Failed {
     Store(#[from] EngineError),
 }
 
-/// A stored version of a key as etcd's clients see it.
+/// Decodes a stored version into an etcd `KeyValue`.
 ///
 /// # Errors
 ///
-/// [`EngineError::Corrupt`]: the value is none that an etcd keyspace holds.
+/// [`EngineError::Corrupt`] if the value is not an encoded `KeyValue`.
 pub fn key_value(key: Bytes, version: Version) -> Result<KeyValue, EngineError> {
     let decoded = KeyValue::decode(version.value);
     let decoded =
@@ -100,15 +100,15 @@ pub fn key_value(key: Bytes, version: Version) -> Result<KeyValue, EngineError> 
     Ok(KeyValue { key, ..decoded })
 }
 
-/// Bytes of the value that etcd's clients see of a stored version.
+/// The size of a stored version's value as etcd clients see it.
 pub(super) fn value_bytes(version: &Version) -> usize {
     let decoded = KeyValue::decode(version.value.clone());
-    // What does not decode fails whoever reads it; it takes what it takes.
+    // An undecodable value counts at its stored size. Readers will report the error.
     decoded.map_or(version.value.len(), |decoded| decoded.value.len())
 }
 
 impl Machine {
-    /// The counter of an etcd keyspace; none: no change of one was ever applied here.
+    /// The revision counter of an etcd keyspace, or `None` if no etcd change was ever applied to this range.
     pub fn etcd(&self) -> Option<&Revisions> {
         self.etcd.as_deref()
     }
@@ -128,7 +128,7 @@ impl Machine {
             .ok_or_else(|| CorruptMeta { name: name.clone() })
     }
 
-    /// Keys of an etcd keyspace were removed by an end of leases: that counts as a change.
+    /// Advances the etcd revision after keys changed, including deletions at the end of a lease.
     pub(super) fn etcd_changed(&mut self, revision: Revision) {
         if let Some(revisions) = &mut self.etcd {
             revisions.next(revision);
@@ -166,7 +166,7 @@ impl Machine {
         })))
     }
 
-    /// Runs a change to its end, and writes what it did; or nothing of it.
+    /// Evaluates a change completely, then writes all of its effects or none.
     fn change(
         &mut self,
         revision: Revision,

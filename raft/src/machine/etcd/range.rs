@@ -1,5 +1,4 @@
-//! Ranges of keys as etcd's clients ask for them: which keys, and which of them are answered, in
-//! which order.
+//! etcd range requests: key spans, filtering, sorting and limits.
 
 use std::cmp::Ordering;
 
@@ -11,17 +10,17 @@ use quorate_types::prefix_end;
 
 use super::response_bytes;
 
-/// Keys from `start` up to but without `end`; none: up to the last one.
+/// The keys in `[start, end)`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The first key.
     pub start: Bytes,
-    /// Behind the last.
+    /// The exclusive end, or `None` if unbounded.
     pub end: Option<Bytes>,
 }
 
 impl Span {
-    /// The keys that a key and an end of range mean together.
+    /// The span that etcd's `key` and `range_end` describe.
     pub fn of(key: &Bytes, range_end: &Bytes) -> Span {
         let end = match &range_end[..] {
             [] => Some([&key[..], &[0]].concat().into()),
@@ -34,17 +33,17 @@ impl Span {
         }
     }
 
-    /// Whether no key is in it.
+    /// Whether the span contains no keys.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// Whether it holds a key.
+    /// Whether the span contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
-    /// As keys are stored, behind their keyspace's prefix.
+    /// The bounds as stored keys, with the keyspace's prefix.
     pub fn stored(&self, prefix: &[u8]) -> (Bytes, Bytes) {
         let start = [prefix, &self.start[..]].concat().into();
         let end = match &self.end {
@@ -55,7 +54,7 @@ impl Span {
     }
 }
 
-/// Takes rows in the order of their keys, and makes the answer of them. Holds what it must.
+/// Builds a range response from rows in key order, buffering only the rows that it needs.
 #[derive(Clone, Debug)]
 pub struct RangeAnswer<'a> {
     request: &'a RangeRequest,
@@ -65,16 +64,16 @@ pub struct RangeAnswer<'a> {
     held_bytes: usize,
     count: i64,
     more: bool,
-    /// Nothing behind the limit is of interest.
+    /// Whether to stop at the limit instead of counting all rows.
     is_page: bool,
 }
 
 impl<'a> RangeAnswer<'a> {
-    /// The answer to a request, of which no row is known yet.
+    /// Starts an empty response to a request.
     pub fn new(request: &'a RangeRequest) -> RangeAnswer<'a> {
         let target = SortTarget::try_from(request.sort_target).unwrap_or_default();
         let order = match SortOrder::try_from(request.sort_order).unwrap_or_default() {
-            // Rows come in the order of their keys; any other target asks for some order.
+            // Rows arrive in key order. Any other sort target defaults to ascending order.
             SortOrder::None if target != SortTarget::Key => SortOrder::Ascend,
             order => order,
         };
@@ -90,8 +89,8 @@ impl<'a> RangeAnswer<'a> {
         }
     }
 
-    /// The same of a request for a page: it is done with the first row behind its limit, and counts
-    /// no more. Without a limit, or in another order than the keys', it is like any other.
+    /// Like `new`, but stops at the first row past the limit and does not count the rest. This makes no
+    /// difference if there is no limit or the rows are not sorted by ascending key.
     pub fn page(request: &'a RangeRequest) -> RangeAnswer<'a> {
         RangeAnswer {
             is_page: true,
@@ -99,12 +98,12 @@ impl<'a> RangeAnswer<'a> {
         }
     }
 
-    /// Most rows that are still of interest. None: nothing more is.
+    /// The maximum number of rows still needed. 0 means that the response is complete.
     pub fn wants(&self) -> usize {
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
         match self.is_page && limit > 0 && self.comes_sorted() {
             true if self.more => 0,
-            // One more tells that there are more.
+            // One extra row shows whether there are more.
             true => limit.saturating_add(1).saturating_sub(self.held.len()),
             false => usize::MAX,
         }
@@ -119,17 +118,17 @@ impl<'a> RangeAnswer<'a> {
         limit > 0 && self.comes_sorted() && self.held.len() >= limit
     }
 
-    /// Whether rows that follow are counted only: their versions are of no interest.
+    /// Whether further rows are only counted, so that their values need not be read.
     pub fn only_counts(&self) -> bool {
         self.request.count_only || (self.is_full() && self.more)
     }
 
-    /// Counts a row whose version is of no interest.
+    /// Counts a row without its value.
     pub fn count(&mut self) {
         self.count += 1;
     }
 
-    /// Takes a row.
+    /// Adds a row.
     pub fn take(&mut self, row: KeyValue) {
         self.count += 1;
         if self.request.count_only || !self.passes(&row) {
@@ -150,7 +149,7 @@ impl<'a> RangeAnswer<'a> {
         }
     }
 
-    /// Bytes of the rows that it holds, by [`response_bytes`]. Sorting holds up to twice the limit.
+    /// Size of the buffered rows, by [`response_bytes`]. Sorting buffers up to twice the limit.
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
@@ -175,7 +174,7 @@ impl<'a> RangeAnswer<'a> {
     fn sort_and_truncate(&mut self) {
         let (order, target) = (self.order, self.target);
         if !self.comes_sorted() {
-            // Equal ones stay in the order of their keys.
+            // The sort is stable, so ties stay in key order.
             self.held.sort_by(|left, right| {
                 let ordering = compare(target, left, right);
                 match order {
@@ -192,13 +191,13 @@ impl<'a> RangeAnswer<'a> {
         }
     }
 
-    /// The answer, at a revision of the store.
+    /// Builds the response, with `revision` in its header.
     pub fn finish(mut self, revision: i64) -> RangeResponse {
         self.sort_and_truncate();
         if self.request.keys_only {
             for row in &mut self.held {
                 row.value = Bytes::new();
-                // etcd answers from its index, which knows no leases, where it needs no values.
+                // When it needs no values, etcd responds from its index, which has no leases.
                 if self.target != SortTarget::Value {
                     row.lease = 0;
                 }

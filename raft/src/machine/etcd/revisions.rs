@@ -1,5 +1,5 @@
-//! The counter of an etcd keyspace: a gapless revision for each entry that changed a key, and the
-//! revision of the log that each of them has, back to what was compacted.
+//! The revision counter of an etcd keyspace. Each entry that changes a key gets the next gapless etcd
+//! revision, which maps to the entry's log revision until it is compacted.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,27 +10,27 @@ use quorate_types::Revision;
 
 use super::EtcdRefusal;
 
-/// Name of the counter's record in the range's metadata.
+/// Metadata key of the counter's record.
 const RECORD: &[u8] = b"E";
-/// First byte of the names of stored pages.
+/// Metadata key prefix of the stored pages.
 const PAGE_PREFIX: u8 = b'H';
-/// Revisions of one stored page: the last page is written anew with each flush.
+/// Revisions per stored page. Each flush rewrites the last page.
 const PAGE_REVISIONS: i64 = 128;
 
-/// Which revision of the log each revision of the counter is.
+/// Maps etcd revisions to log revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revisions {
     compacted: i64,
-    /// Of the first one in `moments`.
+    /// The etcd revision of the first element of `moments`.
     first: i64,
-    /// Revisions of the log, rising; never empty.
+    /// Log revisions in increasing order. Never empty.
     moments: VecDeque<u64>,
     changed: BTreeSet<i64>,
     is_changed: bool,
 }
 
 impl Default for Revisions {
-    /// An empty store has revision 1, as etcd's has.
+    /// An empty store has revision 1, as in etcd.
     fn default() -> Self {
         Revisions {
             compacted: 0,
@@ -43,7 +43,7 @@ impl Default for Revisions {
 }
 
 impl Revisions {
-    /// A counter that goes on from a revision, of which nothing earlier is known.
+    /// Creates a counter that starts at `first`, with no earlier history.
     pub(in crate::machine) fn from(first: i64, moment: Revision) -> Revisions {
         Revisions {
             compacted: first,
@@ -54,22 +54,22 @@ impl Revisions {
         }
     }
 
-    /// The newest revision.
+    /// The current etcd revision.
     pub fn current(&self) -> i64 {
         self.first + self.moments.len() as i64 - 1
     }
 
-    /// Older ones than this cannot be read; 0: all can.
+    /// The oldest readable revision, or 0 if nothing was compacted.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The revision of the log at which the newest revision can be read.
+    /// The log revision at which the current etcd revision can be read.
     pub fn moment(&self) -> Revision {
         Revision(self.moments.back().copied().unwrap_or_default())
     }
 
-    /// The revision of the log at which a revision can be read.
+    /// The log revision at which an etcd revision can be read.
     ///
     /// # Errors
     ///
@@ -89,13 +89,14 @@ impl Revisions {
         }
     }
 
-    /// The revision of the store at a revision of the log, if that is not before what is kept.
+    /// The etcd revision at a log revision, or the oldest retained one if `moment` is earlier.
     pub fn at(&self, moment: Revision) -> i64 {
         let known = self.moments.partition_point(|at| *at <= moment.0) as i64;
         self.first + (known - 1).max(0)
     }
 
-    /// An entry has changed keys, once or several times.
+    /// Assigns the next etcd revision to an entry that changed keys. Repeated calls for an entry have no
+    /// effect.
     pub(super) fn next(&mut self, moment: Revision) {
         if self.moment() == moment {
             return;
@@ -109,8 +110,7 @@ impl Revisions {
         self.is_changed = true;
     }
 
-    /// Forgets what is older than a revision. Answers which versions may go: those superseded at
-    /// or below that revision of the log.
+    /// Drops the revisions before `asked`. Returns the new garbage collection floor, as a log revision.
     pub(super) fn compact(&mut self, asked: i64) -> Result<Revision, EtcdRefusal> {
         let compacted = self.compacted;
         if asked <= compacted {
@@ -124,11 +124,11 @@ impl Revisions {
         }
         self.compacted = asked;
         self.is_changed = true;
-        // Events of the revision itself can still be told.
+        // Keep the events of the revision itself available to watches.
         Ok(Revision(moment.0.saturating_sub(1)))
     }
 
-    /// What changed since the last call.
+    /// Returns the metadata records that changed since the last call.
     pub(in crate::machine) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = Vec::new();
         if !std::mem::take(&mut self.is_changed) {
@@ -164,8 +164,7 @@ impl Revisions {
         name == RECORD || name.first() == Some(&PAGE_PREFIX)
     }
 
-    /// Takes a record of the metadata; they come in the order of their names. `None`: it is
-    /// damaged.
+    /// Restores a metadata record. Records must arrive in key order. Returns `None` if the record is corrupt.
     pub(super) fn restore(&mut self, name: &[u8], value: &Bytes) -> Option<()> {
         if name == RECORD {
             let record = EtcdRecord::decode(value.clone()).ok()?;
@@ -189,7 +188,7 @@ impl Revisions {
         is_next.then_some(())
     }
 
-    /// Checks what must always hold.
+    /// Checks the invariants.
     pub(in crate::machine) fn validate(&self) -> Result<(), String> {
         let rises = self.moments.iter().zip(self.moments.iter().skip(1));
         if self.moments.is_empty() || !rises.into_iter().all(|(left, right)| left < right) {

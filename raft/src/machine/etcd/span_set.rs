@@ -1,4 +1,4 @@
-//! A union of spans of keys: those that a running change has already deleted.
+//! A union of key spans, used for the spans that a running change has already deleted.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Span;
 
-/// Disjoint spans that do not touch: the end of each by its start, `None` for no end.
+/// Disjoint, non-adjacent spans, as a map from start to end. `None` is an unbounded end.
 #[derive(Debug, Default)]
 pub(super) struct SpanSet(BTreeMap<Bytes, Option<Bytes>>);
 

@@ -1,4 +1,4 @@
-//! What changes of an etcd keyspace do, through the machine and over a real table.
+//! Tests changes to an etcd keyspace through the state machine.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ use crate::machine::Applied;
 
 const PREFIX: &[u8] = b"\x00\x07";
 
-/// All versions of all keys; none: deleted.
+/// All versions of all keys. `None` is a deletion.
 #[derive(Default)]
 struct Kept {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Version>)>>,
@@ -226,7 +226,7 @@ fn a_transaction_sees_what_it_has_done_and_compares_what_was_there() {
     keyspace.put("a", "1");
     keyspace.put("b", "1");
     let inner = TxnRequest {
-        // Made before the transaction begins, so it holds, though `a` is 2 by then.
+        // Compares see the state before the transaction, so this holds although `a` is 2 by then.
         compare: vec![Compare {
             target: CompareTarget::Value.into(),
             key: Bytes::from_static(b"a"),
@@ -447,7 +447,7 @@ fn ranges_sort_filter_and_count_as_they_are_asked_to() {
     assert_eq!(inverted.count, 0);
 }
 
-/// Of keys below `app/`.
+/// Sets a quota on the prefix `app/`.
 fn limited(max_keys: u64, max_bytes: u64) -> Operation {
     let limits = PrefixLimits {
         prefix: [PREFIX, b"app/"].concat().into(),
@@ -492,7 +492,7 @@ fn a_prefix_takes_what_its_quota_allows_of_what_clients_see() {
     keyspace.put("b", "as long as it likes, which is much longer than that");
     keyspace.put("app/a", "1234");
     takes(&keyspace, 3, 39);
-    // One goes, and one comes; in the list that does not run, many would.
+    // One key is deleted and one is added. The branch that does not run would add many.
     let many = ["app/x", "app/y", "app/z"];
     let many = many.map(|key| operation(request_op::Request::RequestPut(put(key, "1"))));
     let delete = DeleteRangeRequest {
@@ -519,7 +519,7 @@ fn a_prefix_takes_what_its_quota_allows_of_what_clients_see() {
     let kept = meta.filter_map(|(name, value)| Some((name, value?)));
     let restored = Machine::restore(kept).unwrap();
     assert_eq!(restored.prefix_uses(), keyspace.machine.prefix_uses());
-    // A count that begins now comes to the same.
+    // Recounting from scratch gives the same result.
     keyspace.apply(Operation::Options(RangeOptions::default()));
     keyspace.apply(limited(3, 40));
     takes(&keyspace, 2, 19);

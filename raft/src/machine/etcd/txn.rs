@@ -1,6 +1,6 @@
-//! One change of an etcd keyspace: a put, a deletion, or a transaction, of which each may hold the
-//! others. First all compares are made, and all that may be refused is; then it runs, on what was
-//! there and what it has done so far. Nothing is written here.
+//! Evaluates one change to an etcd keyspace: a put, a delete, or a transaction, which may be nested. All
+//! compares and validation come first. The operations then run against the store plus their own earlier
+//! effects. Nothing is written to the store here.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,22 +27,22 @@ use super::{EtcdRefusal, Failed, key_value};
 use crate::machine::leases::Leases;
 use crate::machine::{ApplyRefusal, Store};
 
-/// A change while it runs.
+/// The state of a change during evaluation.
 pub(super) struct Run<'a> {
     prefix: &'a Bytes,
     revisions: &'a Revisions,
     leases: &'a Leases,
     store: &'a mut dyn Store,
     meter: Meter,
-    /// The rows that it has put and not deleted since.
+    /// The rows that the change has put and not deleted since.
     written: BTreeMap<Bytes, KeyValue>,
-    /// The keys that it has deleted; `written` overrides them.
+    /// The keys that the change has deleted. `written` overrides them.
     deleted: Vec<Bytes>,
-    /// The spans that it has deleted: the store's rows in them are not read again.
+    /// The spans that the change has deleted. The store's rows in them are not read again.
     cleared: SpanSet,
     /// The results of the compares so far, by their encoding.
     compared: BTreeMap<Vec<u8>, bool>,
-    /// Whether each transaction on its way takes the first branch, in the order in which they run.
+    /// Whether each executed transaction takes its success branch, in execution order.
     path: std::vec::IntoIter<bool>,
 }
 
@@ -76,7 +76,7 @@ fn continue_if(condition: bool) -> ControlFlow<()> {
     }
 }
 
-/// What ties a stored key to a lease.
+/// A write that attaches a stored key to a lease.
 pub(super) fn attachment(key: Bytes, lease: i64) -> Write {
     Write {
         key,
@@ -107,7 +107,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The limit that it has exceeded without being refused, if any.
+    /// The limit that the change has exceeded without being refused, if any.
     pub(super) fn exceeded(&self) -> Option<EtcdRefusal> {
         self.meter.exceeded(self.has_changes())
     }
@@ -116,7 +116,7 @@ impl<'a> Run<'a> {
         !self.written.is_empty() || !self.deleted.is_empty()
     }
 
-    /// What it did; none: deleted.
+    /// The change's effects by key. `None` is a deletion.
     pub(super) fn into_changes(self) -> BTreeMap<Bytes, Option<KeyValue>> {
         let mut changes: BTreeMap<_, _> = self.deleted.into_iter().map(|key| (key, None)).collect();
         changes.extend(self.written.into_iter().map(|(key, row)| (key, Some(row))));
@@ -146,7 +146,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The revision of the store as of here.
+    /// The etcd revision at this point in the change.
     fn revision(&self) -> i64 {
         self.revisions.current() + i64::from(self.has_changes())
     }
@@ -158,7 +158,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// All compares, of the transactions inside as well, are made on what was there before.
+    /// Evaluates all compares, including nested ones, against the state before the change.
     fn find_path(&mut self, txn: &TxnRequest, path: &mut Vec<bool>) -> Result<(), Failed> {
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -185,7 +185,7 @@ impl<'a> Run<'a> {
         })?;
         self.meter.check()?;
         let all_hold = all_hold.unwrap_or_else(|| {
-            // What is not there has no value, not even an empty one.
+            // A missing key has no value, not even an empty one.
             let is_value = compare.target == i32::from(CompareTarget::Value);
             !is_value && is_so(compare, &KeyValue::default())
         });
@@ -193,13 +193,13 @@ impl<'a> Run<'a> {
         Ok(all_hold)
     }
 
-    /// Whether nothing on the way is refused.
+    /// Validates every operation on the chosen path.
     fn may_run(&mut self, txn: &TxnRequest) -> Result<(), Failed> {
         let succeeded = self.path.next().unwrap_or(false);
         for operation in branch(txn, succeeded) {
             match &operation.request {
                 Some(request_op::Request::RequestPut(put)) => self.may_put(put)?,
-                // Before the first revision is read as now, until something was compacted.
+                // A negative revision reads the current state, unless the keyspace has been compacted.
                 Some(request_op::Request::RequestRange(range))
                     if range.revision < 0 && self.revisions.compacted() > 0 =>
                 {
@@ -216,7 +216,7 @@ impl<'a> Run<'a> {
     }
 
     fn may_put(&mut self, put: &PutRequest) -> Result<(), Failed> {
-        // The lease first: of two reasons, clients expect etcd's.
+        // Check the lease first, so that clients get the same error as from etcd if both checks fail.
         self.may_attach(put)?;
         if (put.ignore_value || put.ignore_lease) && self.get(&put.key)?.is_none() {
             return Err(EtcdRefusal::KeyNotFound.into());
@@ -255,7 +255,7 @@ impl<'a> Run<'a> {
             responses.push(ResponseOp { response });
         }
         Ok(TxnResponse {
-            // Of one inside another, etcd's is there and empty.
+            // etcd gives a nested transaction an empty header.
             header: Some(ResponseHeader::default()),
             succeeded,
             responses,
@@ -339,7 +339,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Where a range reads; none: the state as of here.
+    /// The log revision at which a range request reads, or `None` for the current state.
     fn moment(&self, range: &RangeRequest) -> Result<Option<Revision>, EtcdRefusal> {
         match range.revision {
             ..=0 => Ok(None),
@@ -380,8 +380,8 @@ impl<'a> Run<'a> {
         Ok(Some(row))
     }
 
-    /// The rows of a span, in the order of their keys: at a revision of the log, or as of here. Ends
-    /// early when `see` breaks, or when a limit stops reads of this purpose.
+    /// Visits the rows of a span in key order, at a log revision or in the current state. Stops early when
+    /// `see` breaks, or when a limit stops reads of this purpose.
     fn rows(
         &mut self,
         span: &Span,
@@ -451,7 +451,7 @@ fn is_so(compare: &Compare, row: &KeyValue) -> bool {
     use std::cmp::Ordering;
     let number = |found: i64, wanted: Option<i64>| found.cmp(&wanted.unwrap_or_default());
     let union = compare.target_union.as_ref();
-    // A value of another kind than the target's counts as none.
+    // An operand whose type does not match the target counts as zero or empty.
     let ordering = match CompareTarget::try_from(compare.target).unwrap_or_default() {
         CompareTarget::Value => match union {
             Some(TargetUnion::Value(value)) => row.value.cmp(value),

@@ -1,4 +1,4 @@
-//! Steps of transactions in one range's log.
+//! Tests the steps of two-phase commit within one range.
 
 use quorate_proto::internal::{
     Absorb, Command, DeleteInterval, End, Expire, Heir, RangeOptions, Tentative, Write, absorb,
@@ -79,7 +79,7 @@ fn plain_put(of: &'static str) -> Operation {
     })
 }
 
-/// A machine, its keys, and its metadata as it is stored.
+/// A state machine, its keys, and its stored metadata.
 struct Range(Machine, Plain, BTreeMap<Bytes, Bytes>);
 
 impl Range {
@@ -108,7 +108,7 @@ impl Range {
         self.2.clone().into_iter().collect()
     }
 
-    /// As after a start from what is stored.
+    /// The state machine as restored after a restart.
     fn restored(&mut self) -> Machine {
         Machine::restore(self.stored()).unwrap()
     }
@@ -135,7 +135,7 @@ fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after()
         prepared.revision
     );
     range.apply(30, plain_put("a"));
-    // Readers are told no more than what lies before it, and the log goes on.
+    // Reads are complete only below the reservation, while the log keeps advancing.
     assert_eq!((range.0.complete().0, range.0.closed().0), (19, 30));
     for taken in ["b", "c"] {
         let other = range.apply(31, plain_put(taken));
@@ -153,13 +153,13 @@ fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after()
         now.changed.clear();
         now
     });
-    // The clocks of others are ahead: what was decided is the future here.
+    // Other clocks are ahead, so the commit revision is in this range's future.
     range.apply(33, finish(1, 500));
     let version = range.1.get(&key("c")).unwrap().unwrap();
     assert_eq!((version.revision, &version.value[..]), (500, &b"new"[..]));
     assert!(range.apply(34, plain_put("b")).revision > Revision(500));
     assert_eq!(range.0.complete(), range.0.closed());
-    // A late copy of its first step reserves nothing.
+    // A late duplicate of the `Prepare` reserves nothing.
     let late = range.apply(35, prepare(1, "b", "c"));
     assert_eq!(late.outcome, refused(ApplyRefusal::Late));
 }
@@ -209,7 +209,7 @@ fn a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up
         succeeded,
     };
     assert_eq!(verdict(&home, 1), decided(71, true));
-    // Where a compare of another range has failed, the other list runs.
+    // If a compare failed in another range, the `otherwise` branch runs.
     home.apply(80, decide(2, 0));
     assert_eq!(verdict(&home, 2), decided(80, false));
     let version = home.1.get(&key("z")).unwrap().unwrap();
@@ -349,7 +349,7 @@ fn a_reserved_value_outlasts_its_time() {
 #[test]
 fn a_quota_keeps_room_for_the_larger_list_until_the_part_is_done() {
     let mut range = Range::new();
-    // Keys have 5 bytes: a part takes 8 by its first list, and 10 by the other.
+    // Keys have 5 bytes. A part needs 8 bytes for its `then` branch and 10 for `otherwise`.
     let options = RangeOptions {
         quota: 14,
         ..RangeOptions::default()
