@@ -153,7 +153,7 @@ pub(crate) struct Network {
     pub(crate) member: u64,
     pub(crate) target: NodeId,
     pub(crate) distances: Arc<Distances>,
-    /// Identifies the target's disk: the number of disks that the node had before it.
+    /// Distinguishes the target replica from earlier ones on its node, by disk and move number.
     added: u32,
     pub(crate) calls: Arc<Calls>,
     pub(super) acknowledged: Arc<Acknowledged>,

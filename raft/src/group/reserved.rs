@@ -201,7 +201,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns the outcome of an attempt whose home is this range. Requires confirmation by the leader.
+    /// Returns the outcome of an attempt whose home is this range. Only the leader can close the deadline of
+    /// an undecided attempt.
     ///
     /// # Errors
     /// As [`Group::read_barrier`].

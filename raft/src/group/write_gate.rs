@@ -28,7 +28,7 @@ pub struct WritePause {
     pub id: u64,
     /// When the scan began. Writes that began earlier are not paused.
     pub began: Instant,
-    /// When it ends at the latest; cut to [`WRITE_PAUSE_MAX`] from now.
+    /// When the pause ends at the latest. Capped at [`WRITE_PAUSE_MAX`] from now.
     pub until: Instant,
 }
 

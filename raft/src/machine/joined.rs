@@ -24,7 +24,7 @@ pub fn joined_meta(ranges: [(KeySpan, Records); 2], heir: &Heir) -> Result<Recor
     let mut windows: BTreeMap<Bytes, [Option<ClientWindow>; 2]> = BTreeMap::new();
     // Records of keys, leases and transactions. If both ranges have one, the two are identical.
     let mut others = BTreeMap::new();
-    // Both ranges have retired the old dots by now, and each new dot belongs to only one range.
+    // Both ranges have absorbed the old dots by now, and each new dot belongs to only one range.
     let mut clock: Option<Clock> = None;
     let mut spans = Vec::with_capacity(2);
     for (side, (span, stored)) in ranges.into_iter().enumerate() {

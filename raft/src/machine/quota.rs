@@ -17,7 +17,7 @@ use quorate_types::prefix_end;
 use super::operations::{all_hold, holds};
 use super::{ApplyRefusal, Machine, PrefixFull, Store, etcd};
 
-/// Keys and values of live versions, as far as quotas want to know.
+/// Usage by live keys and values, as far as quotas need it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     /// Bytes in the range, or `None` if the range has no quota and usage is not counted.

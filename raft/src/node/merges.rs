@@ -28,7 +28,7 @@ use crate::node::{Inner, StartError};
 /// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
 /// cross-range transactions are blocked meanwhile.
 const HOLD_MAX: Duration = Duration::from_secs(5);
-/// Maximum time before the hold for `mixed` ranges to retire their old dots, which involves every node.
+/// Maximum time before the hold for `mixed` ranges to absorb their old dots, which involves every node.
 const NAMES_MAX: Duration = Duration::from_secs(15);
 /// Maximum time to move both ranges onto the same nodes before the merge is aborted.
 const TOGETHER_MAX: Duration = Duration::from_secs(600);
