@@ -1,23 +1,21 @@
-//! The causal store of one range, as plain code over values: names of writes, what a replica
-//! has taken in, deltas and their joins, and the conflict policies over what is live.
+//! The causal store of one range, as pure logic: dots (unique write IDs), range clocks, deltas and their
+//! joins, and the conflict policies over live values.
 //!
-//! The rules are those of dotted version vectors with one clock for many keys (Gonçalves,
-//! Almeida, Baquero, Fonte: "DottedDB: anti-entropy without Merkle trees, deletes without
-//! tombstones", 2017) and of delta-state CRDTs (Almeida, Shoker, Baquero 2018). A write is a
-//! [`Delta`]: its own dot with its value, and the dots that it replaces. A replica of a range
-//! holds one [`Clock`], and per key a [`Record`]. The gapless part of the clock is its *base*;
-//! a dot of a key that is in the base or in the record's `beyond`, and not live, is dead for
-//! ever. So a record without live values and without dots beyond the base says nothing that
-//! the clock does not say, and is removed.
+//! It uses dotted version vectors with one clock for many keys (Gonçalves, Almeida, Baquero, Fonte:
+//! "DottedDB: anti-entropy without Merkle trees, deletes without tombstones", 2017) and delta-state CRDTs
+//! (Almeida, Shoker, Baquero 2018). A write is a [`Delta`]: its dot, its value, and the dots that it
+//! replaces. A replica of a range holds one [`Clock`], and one [`Record`] per key. The gapless prefix of the
+//! clock is its *base*. A dot of a key that is in the base or in the record's `beyond`, and is not live, is
+//! permanently dead. A record with no live values and no dots beyond the base therefore adds nothing to the
+//! clock, and is removed.
 //!
-//! Every rule is a function over one clock and one record ([`accept`], [`join_key`],
-//! [`settle`], [`expire`]), so that a store may keep its records where it likes;
-//! [`RangeStore`] keeps them in memory. What a store of many records has to do about the
-//! ones that a growing base sets free is [`Unsettled`]'s.
+//! Every rule is a function of one clock and one record ([`accept`], [`join_key`], [`settle`], [`expire`]),
+//! so a store can keep its records anywhere; [`RangeStore`] keeps them in memory. To *settle* a record is to
+//! drop the dots that the base now covers. [`Unsettled`] tracks which records need it as the base grows.
 //!
-//! Not here: who holds what, hints, quorums, repair's messages (the eventual path has them);
-//! clocks and disks. An actor's range is the one that its clock stands in; every encoding
-//! opens with a version byte, which leaves room for actors of other ranges.
+//! Not here: placement, hints, quorums and repair messages (see the `eventual` crate); wall clocks and disks.
+//! An actor implicitly belongs to the range whose clock contains it. Every encoding starts with a version
+//! byte, so actors of other ranges can be added later.
 
 mod batch;
 mod clock;
@@ -62,22 +60,22 @@ pub use store::{RangeImage, RangeStore};
 pub use unsettled::Unsettled;
 pub use write::{Limits, Planned, Seen, Update, WriteError, WriteSource, beside, plan};
 
-/// Who names writes: one start of one disk identity, in the range whose clock it stands in.
-/// A node takes a new start number, synced, each time it starts, so no dot is given twice.
+/// The issuer of dots: one incarnation of one disk identity, scoped to the range whose clock contains it. A
+/// node syncs a new incarnation number each time it starts, so no dot is issued twice.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Actor {
     /// The identity of the disk; a node that lost its disk takes a new one. Never 0.
     pub disk: u64,
-    /// The how-manieth start of a node on that disk.
+    /// The incarnation number: counts the node's starts on that disk.
     pub start: u32,
 }
 
 impl Actor {
-    /// The range's Raft log, whose dots are its own numbers.
+    /// The range's Raft log. Its counters are revisions.
     pub const LOG: Actor = Actor { disk: 0, start: 0 };
-    /// Who names the eventual values that a restore brings. No node has this id.
+    /// The actor of eventual values written by a restore. No node has this ID.
     pub const RESTORE: Actor = Actor {
         disk: 1 << 32,
         start: 1,
@@ -93,12 +91,12 @@ impl fmt::Display for Actor {
     }
 }
 
-/// The unique name of one write: the how-manieth of which actor.
+/// The unique ID of one write: an actor and a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// Who named it.
+    /// The actor that issued the dot.
     pub actor: Actor,
-    /// The actor's count of writes in the range, from 1.
+    /// The sequence number among the actor's writes in the range, starting at 1.
     pub counter: u64,
 }
 
@@ -112,7 +110,7 @@ impl Dot {
 impl FromStr for Dot {
     type Err = ParseError;
 
-    /// What [`Dot`] is shown as, but for the log's own.
+    /// Parses the display form of a [`Dot`]. Dots of the log are not accepted.
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let parts = || {
             let (actor, counter) = text.split_once(':')?;

@@ -1,12 +1,12 @@
-//! Where configuration keeps its steps: under keys of Quorate's own, in a folder for each prefix that is
-//! configured. Who may do something with keys of a prefix may do it with its steps.
+//! The keys that store configuration steps: reserved keys, in one directory per configured prefix. A
+//! permission on a prefix also applies to its steps.
 
 use bytes::Bytes;
 
-/// What stands before the folders of all prefixes.
+/// The common prefix of all step directories.
 pub const CONFIG_FOLDERS: &str = ".quorate/config/prefix/";
 
-/// Bytes as text in which a space, a line's end and a slash stand for nothing else.
+/// Percent-encodes bytes, so that the result contains no space, newline or slash.
 pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for byte in bytes {
@@ -20,12 +20,12 @@ pub fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// What the steps of configuration begin with whose keys all begin with `prefix`.
+/// The key prefixes of the steps of all configurations whose keys start with `prefix`.
 pub fn config_folders(prefix: &[u8]) -> Vec<Bytes> {
     if prefix.is_empty() || prefix.starts_with(crate::RESERVED_PREFIX.as_bytes()) {
         return Vec::new();
     }
-    // `app/` holds the folder `app`, and those below it, whose names go on with an escaped slash.
+    // `app/` covers the directory `app`, and its subdirectories, whose names continue with an escaped slash.
     let below = format!("{CONFIG_FOLDERS}{}", escape(prefix));
     let itself = prefix
         .strip_suffix(b"/")

@@ -1,5 +1,5 @@
-//! Chance that follows from a seed, the same on every machine and in every version: for simulations,
-//! loads and estimates. Not for anything secret.
+//! A seeded RNG whose sequence is the same on every machine and in every version. For simulations, workloads
+//! and estimates; not cryptographically secure.
 
 use crate::stable_hash::{GOLDEN_STEP, mix};
 
@@ -8,12 +8,12 @@ use crate::stable_hash::{GOLDEN_STEP, mix};
 pub struct Dice(u64);
 
 impl Dice {
-    /// Dice that fall the same way for the same seed.
+    /// Creates a generator. Equal seeds give equal sequences.
     pub const fn new(seed: u64) -> Dice {
         Dice(seed)
     }
 
-    /// Any number.
+    /// A uniformly distributed `u64`.
     pub const fn any(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GOLDEN_STEP);
         mix(self.0)
@@ -24,12 +24,12 @@ impl Dice {
         if bound == 0 { 0 } else { self.any() % bound }
     }
 
-    /// True in `percent` of a hundred throws.
+    /// Returns true with a probability of `percent` in 100.
     pub const fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// From 0 to below 1.
+    /// A number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
         (self.any() >> 11) as f64 / (1_u64 << 53) as f64
     }
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn a_seed_is_the_same_sequence_for_ever() {
         let mut dice = Dice::new(0);
-        // The published generator's first numbers.
+        // The first outputs of the reference implementation.
         assert_eq!(dice.any(), 0xe220_a839_7b1d_cdaf);
         assert_eq!(dice.any(), 0x6e78_9e6a_a1b9_65f4);
     }

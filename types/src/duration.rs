@@ -1,4 +1,4 @@
-//! Durations as text: one way to write them, on the command line, in files and in levels.
+//! The text format of durations, shared by the command line, files and levels.
 //!
 //! Not here: calendars and points in time (see `time`).
 

@@ -1,7 +1,7 @@
-//! The vocabulary of errors: what a request's failure did to the data, the machine-readable
-//! reasons on the wire, and the two errors that parsing and validation share.
+//! Shared error types: a failed request's effect on the data, the machine-readable reasons on the wire, and
+//! parse and validation errors.
 //!
-//! Not here: errors of one part (they live in its crate), and gRPC codes (the gateway maps).
+//! Not here: errors specific to one crate, and gRPC codes (the gateway maps them).
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use crate::limits::ERROR_INPUT_MAX_CHARACTERS;
 
-/// What a failed operation did to the data. Every error that a user sees says it.
+/// A failed operation's effect on the data. Every user-facing error reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Effect {
@@ -53,7 +53,7 @@ impl FromStr for Effect {
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident = $text:literal,)*) => {
-        /// Why a request failed, as `google.rpc.ErrorInfo.reason`. Names stay once given.
+        /// Why a request failed, as `google.rpc.ErrorInfo.reason`. These names never change.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Reason {
             $($(#[$doc])* $variant,)*
@@ -74,43 +74,43 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// The key has no bytes.
+    /// The key is empty.
     KeyEmpty = "KEY_EMPTY",
     /// The key is longer than its keyspace allows.
     KeyTooLong = "KEY_TOO_LONG",
     /// The value is longer than its keyspace allows.
     ValueTooLong = "VALUE_TOO_LONG",
-    /// A field's value is not one of those that it takes.
+    /// A field has an invalid value.
     FieldInvalid = "FIELD_INVALID",
     /// No keyspace of that name.
     KeyspaceNotFound = "KEYSPACE_NOT_FOUND",
-    /// A keyspace of that name is there already.
+    /// A keyspace with that name already exists.
     KeyspaceExists = "KEYSPACE_EXISTS",
     /// The keyspace's mode does not serve the level, or the operation at all.
     LevelNotServed = "LEVEL_NOT_SERVED",
-    /// A compared revision or value was another one.
+    /// A compared revision or value did not match.
     CompareFailed = "COMPARE_FAILED",
-    /// What was to be absent is there.
+    /// The item was required to be absent, but exists.
     AlreadyExists = "ALREADY_EXISTS",
     /// A transaction's keys lie in several ranges.
     RangesSpanned = "RANGES_SPANNED",
-    /// The revision's versions have been collected.
+    /// The versions at that revision have been garbage-collected.
     RevisionCollected = "REVISION_COLLECTED",
     /// The revision has not been reached yet.
     RevisionFuture = "REVISION_FUTURE",
     /// The page token belongs to another scan.
     PageTokenMismatch = "PAGE_TOKEN_MISMATCH",
-    /// The range has no leader that is known.
+    /// The range has no known leader.
     NoLeader = "NO_LEADER",
     /// The range's majority cannot be reached.
     NoMajority = "NO_MAJORITY",
     /// No reachable replica, or no log, has caught up with the session token.
     NotCaughtUp = "NOT_CAUGHT_UP",
-    /// Not all primaries hold, and have decided, what was named.
+    /// Not all primaries have received and committed the specified writes.
     NotConverged = "NOT_CONVERGED",
-    /// No reachable replica is as fresh as was asked.
+    /// No reachable replica meets the staleness bound.
     StalenessExceeded = "STALENESS_EXCEEDED",
-    /// The time given was used up.
+    /// The request timed out.
     TimedOut = "TIMED_OUT",
     /// A queue or budget is full: retry later.
     Overloaded = "OVERLOADED",
@@ -118,47 +118,47 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED",
     /// The response would exceed its size limit. The error's effect says whether writes were applied.
     ResponseTooLarge = "RESPONSE_TOO_LARGE",
-    /// A value does not fit the schema of its prefix.
+    /// A value does not match the schema of its prefix.
     SchemaViolated = "SCHEMA_VIOLATED",
-    /// The sequence number lies below the floor of the exactly-once window.
+    /// The sequence number is below the floor of the exactly-once window.
     BelowWindow = "BELOW_WINDOW",
     /// The request ID was already used for a different write.
     RequestIdReused = "REQUEST_ID_REUSED",
-    /// The node's clock, or a time that was sent, is too far from the others'.
+    /// The node's clock, or a received timestamp, is too far from the other nodes' clocks.
     ClockOffset = "CLOCK_OFFSET",
     /// A checksum failed and no good copy was found.
     DataLoss = "DATA_LOSS",
     /// The node is about to stop.
     NodeStopping = "NODE_STOPPING",
-    /// Too few holders of the range can be reached, or have answered.
+    /// Too few replicas or stand-ins of the range are reachable or have responded.
     HoldersMissing = "HOLDERS_MISSING",
-    /// The causal context cannot be read, or is of another key.
+    /// The causal context is malformed or belongs to another key.
     ContextInvalid = "CONTEXT_INVALID",
-    /// The keyspace's conflict policy has no such change.
+    /// The keyspace's conflict policy does not support the operation.
     PolicyMismatch = "POLICY_MISMATCH",
-    /// Too many concurrent values stand beside each other.
+    /// The key would have too many concurrent values.
     TooManySiblings = "TOO_MANY_SIBLINGS",
     /// A counter does not fit 64 bits.
     CounterOverflow = "COUNTER_OVERFLOW",
-    /// The session token cannot be read, or is of another cluster.
+    /// The session token is malformed or belongs to another cluster.
     TokenInvalid = "TOKEN_INVALID",
-    /// The key's range lives elsewhere now.
+    /// The key's range has moved.
     RangeMoved = "RANGE_MOVED",
-    /// There is no such lease: it was never granted, is revoked, or its time has come.
+    /// The lease does not exist: it was never granted, was revoked, or has expired.
     LeaseNotFound = "LEASE_NOT_FOUND",
-    /// Too many leases in a range, or keys on one.
+    /// Too many leases in a range, or too many keys attached to one lease.
     LeaseLimit = "LEASE_LIMIT",
-    /// It is not known who asks, or what proves it does not hold any more.
+    /// The caller's credentials are missing or no longer valid.
     Unauthenticated = "UNAUTHENTICATED",
     /// No role of the user allows it.
     PermissionDenied = "PERMISSION_DENIED",
     /// The keyspace has no index of that name.
     IndexNotFound = "INDEX_NOT_FOUND",
-    /// The index does not have all keys yet.
+    /// The index is still being built.
     IndexBuilding = "INDEX_BUILDING",
-    /// A mistake of ours.
+    /// An internal error: a bug in Quorate.
     Internal = "INTERNAL",
-    /// A part of the surface that this version does not have.
+    /// This version does not implement that part of the API.
     NotImplemented = "NOT_IMPLEMENTED",
 }
 
@@ -180,7 +180,7 @@ impl FromStr for Reason {
     }
 }
 
-/// An error and what it came from, in one line, for people and logs.
+/// Formats an error and its sources on one line, for users and logs.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -192,15 +192,15 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A text that is not what it should be. Not retryable as it stands; no effect.
+/// Invalid text input. No effect; not retryable with the same input.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("`{input}` is not a valid {what}; allowed: {allowed}")]
 pub struct ParseError {
-    /// What the text should have been: `level`, `duration`, ….
+    /// The expected kind of value: `level`, `duration`, ….
     pub what: &'static str,
-    /// The text, cut to [`ERROR_INPUT_MAX_CHARACTERS`].
+    /// The input, truncated to [`ERROR_INPUT_MAX_CHARACTERS`].
     pub input: String,
-    /// What would have been taken instead.
+    /// A description of the accepted values.
     pub allowed: String,
 }
 
@@ -215,7 +215,7 @@ impl ParseError {
     }
 }
 
-/// The start of a text that a user sent, short enough to repeat in an error.
+/// Truncates user input for use in an error message.
 fn shown(input: &str) -> String {
     let mut shown: String = input.chars().take(ERROR_INPUT_MAX_CHARACTERS).collect();
     if shown.len() < input.len() {
@@ -224,13 +224,13 @@ fn shown(input: &str) -> String {
     shown
 }
 
-/// One field of a request or of options, and what is wrong with it. No effect.
+/// An invalid field in a request or in options. No effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{field}: {problem}")]
 pub struct FieldError {
     /// The field's name as on the wire.
     pub field: &'static str,
-    /// What is wrong, with the limit and what is allowed.
+    /// The problem, including the limit or the allowed values.
     pub problem: String,
 }
 

@@ -1,10 +1,10 @@
-//! Byte strings as hexadecimal text, for formats that have no bytes (JSON, TOML) and for
-//! reading by eye. Not for hot paths.
+//! Hex encoding of byte strings, for formats without a bytes type (JSON, TOML) and for display. Not for hot
+//! paths.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-/// Two lower-case digits a byte.
+/// Encodes each byte as two lowercase digits.
 pub(crate) fn encode(bytes: &[u8]) -> String {
     use std::fmt::Write;
     let mut text = String::with_capacity(bytes.len() * 2);
@@ -14,7 +14,7 @@ pub(crate) fn encode(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads what [`encode`] wrote; `None` for an odd number of digits or a strange one.
+/// Decodes the output of [`encode`]. Returns `None` for an odd length or an invalid digit.
 pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
     let digits: Option<Vec<u8>> = text
         .chars()

@@ -1,6 +1,6 @@
-//! Ids as newtypes, so that no number is taken for another one.
+//! ID newtypes, so that different kinds of IDs cannot be confused.
 //!
-//! Not here: who gives ids out (the catalog does), and actors and dots (see `causal`).
+//! Not here: ID allocation (the catalog does that), and actors and dots (see `causal`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -44,26 +44,26 @@ macro_rules! decimal_id {
 }
 
 decimal_id! {
-    /// A node, as the catalog knows it. A node that lost its disk comes back under a new one.
+    /// A node's ID in the catalog. A node that lost its disk comes back under a new one.
     NodeId(u64), "node id"
 }
 
 decimal_id! {
-    /// A keyspace. Never given out twice, so a dropped keyspace's leftovers belong to nobody.
+    /// A keyspace's ID. Never reused, so data left by a dropped keyspace belongs to no other keyspace.
     KeyspaceId(u32), "keyspace id"
 }
 
 decimal_id! {
-    /// Who wrote something: the number under which the catalog keeps a user's name, also once that user
-    /// is removed.
+    /// The author of a write: the number under which the catalog keeps a user's name, even after that user is
+    /// removed.
     Author(u32), "author"
 }
 
 impl Author {
-    /// Nobody who is known: a client that is no user, or the cluster itself. It takes no room on disk.
+    /// No known author: an unauthenticated client, or the cluster itself. Takes no space on disk.
     pub const NONE: Author = Author(0);
 
-    /// Whether it is a user.
+    /// Whether the author is a user.
     pub const fn is_known(self) -> bool {
         self.0 != 0
     }
@@ -107,8 +107,8 @@ impl FromStr for ClientId {
     }
 }
 
-/// A lease of a keyspace: chosen by a client or drawn, shown as 16 hexadecimal digits. Never 0, and
-/// below 2^63, so that it fits the signed numbers of other protocols.
+/// A lease's ID within a keyspace, chosen by the client or generated, and shown as 16 hexadecimal digits.
+/// Never 0, and below 2^63 so that it fits the signed integers of other protocols.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -116,10 +116,10 @@ impl FromStr for ClientId {
 pub struct LeaseId(pub u64);
 
 impl LeaseId {
-    /// The highest one.
+    /// The highest valid lease ID.
     pub const MAX: LeaseId = LeaseId(u64::MAX >> 1);
 
-    /// The one that follows from the name of the request that grants it: the same at each attempt.
+    /// Derives a lease ID from the ID of the grant request, so that every retry gets the same one.
     pub fn drawn(request: &RequestId) -> LeaseId {
         let name = [
             request.client.0.to_be_bytes(),
@@ -161,14 +161,14 @@ impl FromStr for LeaseId {
     }
 }
 
-/// Names one request for ever: a retry carries the id of the first attempt.
+/// Permanently identifies one request: a retry carries the ID of the first attempt.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct RequestId {
-    /// Who asked.
+    /// The client that sent the request.
     pub client: ClientId,
-    /// The how-manieth request of that client, from 1.
+    /// The client's sequence number, starting at 1.
     pub sequence: u64,
 }
 
@@ -197,13 +197,13 @@ impl FromStr for RequestId {
     }
 }
 
-/// A request id with the range that remembers its outcome: what a user hands to
-/// `quorate outcome`. Text form: `r7-00c0ffee00000001-42`.
+/// A request ID with the range that stores its outcome: the argument of `quorate outcome`. Text form:
+/// `r7-00c0ffee00000001-42`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestHandle {
-    /// Whose exactly-once window answers.
+    /// The range whose exactly-once window holds the outcome.
     pub range: RangeId,
-    /// Which request.
+    /// The request to look up.
     pub request: RequestId,
 }
 

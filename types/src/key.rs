@@ -17,13 +17,15 @@ use crate::ids::KeyspaceId;
 use crate::limits::PARTITIONS_MAX;
 use crate::stable_hash::stable_hash;
 
-/// User keys that start with it are Quorate's own: the steps of configuration, their contents.
+/// User keys with this prefix are reserved for Quorate, which stores configuration steps and their contents
+/// there.
 pub const RESERVED_PREFIX: &str = ".quorate/";
 
-/// First byte of all stored rows of the eventual store. No encoded key begins so: those begin with a
-/// keyspace's id, which is far smaller.
+/// The first byte of every stored row of the eventual store. No encoded key starts with it: those start with
+/// a keyspace ID, which is far smaller.
 pub const EVENTUAL_ROWS: u8 = 0xe0;
-/// The byte behind that and a range's id (8 bytes), in the row of a key's record. The encoded key follows.
+/// Marks a row as a key's record. It follows the first byte and the range ID (8 bytes), and precedes the
+/// encoded key.
 pub const EVENTUAL_RECORD: u8 = 0;
 
 const KEYSPACE_BYTES: usize = size_of::<u32>();
@@ -36,7 +38,7 @@ pub enum Partitioning {
     /// In key order: scans and prefixes stay in few ranges.
     #[default]
     Ordered,
-    /// By hash over that many buckets, each a range from the start, each ordered within.
+    /// By hash, over that many buckets. Each bucket starts as one range and is ordered internally.
     Hash(u16),
 }
 
@@ -133,7 +135,7 @@ pub fn encode_key(keyspace: KeyspaceId, partitioning: &Partitioning, key: &[u8])
     encode_parts(keyspace, partitioning.bucket_of(key), key)
 }
 
-/// Keyspace, bucket where there is one, and the rest, in one byte string.
+/// Concatenates the keyspace ID, the bucket if there is one, and `rest`.
 fn encode_parts(keyspace: KeyspaceId, bucket: Option<u16>, rest: &[u8]) -> Bytes {
     let mut encoded = BytesMut::with_capacity(KEYSPACE_BYTES + BUCKET_BYTES + rest.len());
     encoded.put_u32(keyspace.0);
@@ -144,13 +146,13 @@ fn encode_parts(keyspace: KeyspaceId, bucket: Option<u16>, rest: &[u8]) -> Bytes
     encoded.freeze()
 }
 
-/// Where an encoded key lies within its keyspace, whichever id that has: its bucket and its user key.
-/// Both ends of a keyspace are empty.
+/// An encoded key without its keyspace ID: the bucket and the user key. Both bounds of a keyspace map to the
+/// empty position.
 pub fn position_of(encoded: &Bytes) -> Bytes {
     encoded.slice(KEYSPACE_BYTES.min(encoded.len())..)
 }
 
-/// The encoded key whose record in the eventual store a row is; none: it is another row.
+/// Extracts the encoded key from the row key of an eventual store record. Returns `None` for other rows.
 pub fn key_of_record(row: &[u8]) -> Option<&[u8]> {
     match row {
         [
@@ -193,19 +195,19 @@ pub fn decode_key(partitioning: &Partitioning, encoded: &[u8]) -> Option<(Keyspa
     Some((keyspace, Bytes::copy_from_slice(key)))
 }
 
-/// All encoded keys from `start` up to but without `end`; an empty `end` means no end.
+/// The half-open interval `[start, end)` of encoded keys. An empty `end` means unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyInterval {
     /// The first key.
     #[serde(with = "crate::hex")]
     pub start: Bytes,
-    /// The first key after the interval; empty: there is none.
+    /// The first key after the interval; empty if it is unbounded.
     #[serde(with = "crate::hex")]
     pub end: Bytes,
 }
 
 impl KeyInterval {
-    /// The keys from `start` up to but without `end`; an empty `end` means no end.
+    /// Creates the interval `[start, end)`. An empty `end` means unbounded.
     pub const fn new(start: Bytes, end: Bytes) -> Self {
         Self { start, end }
     }
@@ -281,8 +283,8 @@ pub fn partition_interval(keyspace: KeyspaceId, bucket: u16) -> KeyInterval {
     KeyInterval::new(encode_parts(keyspace, Some(bucket), &[]), end)
 }
 
-/// The encoded keys of user keys from `start` up to but without `end` in one bucket, or in
-/// a keyspace without buckets; an empty `end` means up to the end of that bucket or keyspace.
+/// The encoded interval of the user keys `[start, end)` in one bucket, or in a keyspace without buckets. An
+/// empty `end` means the end of that bucket or keyspace.
 pub fn user_interval(
     keyspace: KeyspaceId,
     bucket: Option<u16>,
@@ -300,8 +302,8 @@ pub fn user_interval(
     KeyInterval::new(encode_parts(keyspace, bucket, start), end)
 }
 
-/// The first key after all keys with this prefix; empty if there is none, which is so for a
-/// prefix of nothing but `0xff`.
+/// The first key after all keys with this prefix. Empty if there is none, that is, if the prefix consists
+/// only of `0xff` bytes.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
     kept.map_or_else(Bytes::new, |last| {

@@ -1,6 +1,6 @@
-//! Ladders: levels in order of preference, each with a budget of time.
+//! Ladders: consistency levels in order of preference, each with a time budget.
 //!
-//! Not here: climbing down one (the gateway does).
+//! Not here: falling back from one rung to the next (the gateway does that).
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,9 +16,9 @@ use crate::limits::LADDER_RUNGS_MAX;
 /// One level of a ladder, and how long it is tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rung {
-    /// What is tried.
+    /// The level to try.
     pub level: Level,
-    /// For how long; none: for what is left of the request's time.
+    /// How long to try it; `None` for the rest of the request's timeout.
     pub budget: Option<Duration>,
 }
 

@@ -1,7 +1,7 @@
-//! Consistency levels, as requests name them: what a read or a write promises.
+//! Consistency levels: the guarantee that a read or write requests.
 //!
-//! Not here: which levels a keyspace serves (see `served`), several levels with budgets
-//! (see `ladder`), and how a level is met (the gateway).
+//! Not here: which levels a keyspace serves (see `served`), several levels with budgets (see `ladder`), and
+//! how a level is met (the gateway).
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,13 +20,14 @@ const LEVELS_ALLOWED: &str = "linearizable, bounded:DURATION (above 0), session,
 /// How many nodes an eventual read asks, or an eventual write is stored on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Copies {
-    /// Any one.
+    /// Any one node.
     One,
-    /// More than half of the primaries' number.
+    /// As many nodes as a majority of the primaries.
     Quorum,
-    /// One in the own region.
+    /// One node in the local region.
     Local,
-    /// More than half of the primaries' number in the own region; without regions, in the own zone.
+    /// As many nodes as a majority of the primaries in the local region, or in the local zone if there are no
+    /// regions.
     LocalQuorum,
     /// As many as there are primaries.
     All,
@@ -35,7 +36,7 @@ pub enum Copies {
 }
 
 impl Copies {
-    /// Whether only holders in the own region count.
+    /// Whether only nodes in the local region count.
     pub const fn is_local(self) -> bool {
         matches!(self, Self::Local | Self::LocalQuorum)
     }
@@ -77,7 +78,7 @@ impl FromStr for Copies {
     }
 }
 
-/// When a node says that it has an eventual write.
+/// When a node acknowledges an eventual write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Ack {
     /// Once it is on disk.
@@ -87,14 +88,14 @@ pub enum Ack {
     Memory,
 }
 
-/// What a read promises.
+/// The guarantee of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReadLevel {
     /// The latest committed value in real-time order.
     Linearizable,
     /// Committed state at most that old.
     Bounded(Duration),
-    /// State no older than what the session token has read and written.
+    /// State no older than the reads and writes recorded in the session token.
     Session,
     /// A consistent prefix of the committed history.
     Stale,
@@ -102,28 +103,28 @@ pub enum ReadLevel {
     Eventual(Copies),
 }
 
-/// What a write promises.
+/// The guarantee of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WriteLevel {
-    /// Decided by a majority, on disk.
+    /// Committed by a majority, on disk.
     Linearizable,
-    /// Taken by some nodes.
+    /// Stored on some number of nodes, without consensus.
     Eventual {
-        /// By how many.
+        /// How many nodes must acknowledge the write.
         w: Copies,
         /// Whether only primaries count, not stand-ins.
         strict: bool,
-        /// When a node counts.
+        /// When a node acknowledges the write.
         ack: Ack,
     },
 }
 
-/// A level as a request names it, before it is known whether it is a read's or a write's.
-/// As text: `linearizable`, `bounded:5s`, `eventual:quorum,strict,memory`, ….
+/// A level as a request specifies it, not yet validated for a read or a write. As text: `linearizable`,
+/// `bounded:5s`, `eventual:quorum,strict,memory`, ….
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Level {
-    /// The latest committed value; a majority decides.
+    /// The latest committed value; requires a majority.
     Linearizable,
     /// Reads only: committed state at most that old.
     Bounded(Duration),
@@ -131,36 +132,36 @@ pub enum Level {
     Session,
     /// Reads only: a consistent prefix of the committed history.
     Stale,
-    /// Any so many nodes.
+    /// Served by some number of nodes, without consensus.
     Eventual {
-        /// How many.
+        /// How many nodes must respond.
         copies: Copies,
         /// Writes only: whether only primaries count.
         strict: bool,
-        /// Writes only: when a node counts.
+        /// Writes only: when a node acknowledges the write.
         ack: Ack,
     },
 }
 
-/// A level that the kind of request does not have. Not retryable as it stands; no effect.
+/// The level is not valid for this kind of request. No effect; not retryable unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LevelError {
     /// A write at a level that only reads have.
     #[error("`{level}` is a level of reads; writes have linearizable and eventual:W")]
     ReadOnly {
-        /// The level that was named.
+        /// The requested level.
         level: Level,
     },
     /// A read with a suffix that only writes have.
     #[error("`{level}`: strict and memory are for writes; reads have eventual:R alone")]
     WriteSuffix {
-        /// The level that was named.
+        /// The requested level.
         level: Level,
     },
 }
 
 impl Level {
-    /// `eventual` over that many copies, sloppy and on disk, as when nothing more is said.
+    /// `eventual` with that many copies and the defaults: sloppy quorum, acknowledged on disk.
     pub const fn eventual(copies: Copies) -> Self {
         Self::Eventual {
             copies,
@@ -185,11 +186,11 @@ impl Level {
         }
     }
 
-    /// As the level of a read.
+    /// Converts to a read level.
     ///
     /// # Errors
     ///
-    /// [`LevelError::WriteSuffix`] if it says `strict` or `memory`.
+    /// [`LevelError::WriteSuffix`] if it has the suffix `strict` or `memory`.
     pub const fn read(&self) -> Result<ReadLevel, LevelError> {
         match *self {
             Self::Linearizable => Ok(ReadLevel::Linearizable),
@@ -205,7 +206,7 @@ impl Level {
         }
     }
 
-    /// As the level of a write.
+    /// Converts to a write level.
     ///
     /// # Errors
     ///
@@ -313,7 +314,7 @@ impl FromStr for Level {
     }
 }
 
-/// What follows `eventual:`: copies, then each suffix at most once.
+/// Parses the text after `eventual:`: the copies, then each suffix at most once.
 fn parse_eventual(rest: &str) -> Option<Level> {
     let mut parts = rest.split(',');
     let copies = parts.next()?.parse().ok()?;

@@ -1,9 +1,8 @@
-//! The words of Quorate as types: ids, encoded keys, the hybrid clock, levels,
-//! keyspace options, the ring, and the vocabulary of errors.
+//! Quorate's core types: IDs, encoded keys, the hybrid logical clock, consistency levels, keyspace options,
+//! the hash ring, and shared errors.
 //!
-//! Everything here is a plain value or a pure function of its arguments. What is
-//! *not* here, by rule: input and output, reading a clock, drawing a random number,
-//! async. Time is always an argument.
+//! Everything here is a plain value or a pure function. This crate must not do I/O, read a clock, use a
+//! source of randomness, or be async. Time is always an argument.
 
 pub mod causal;
 pub mod config_keys;

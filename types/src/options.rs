@@ -1,7 +1,6 @@
-//! A keyspace's options, and which values they take.
+//! Keyspace options and their validation.
 //!
-//! Not here: which levels a mode serves (see `served`), and where options are kept (the
-//! catalog).
+//! Not here: which levels a mode serves (see `served`), and where options are stored (the catalog).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +18,7 @@ use crate::limits::{
     TTL_MAX, VALUE_MAX_BYTES_CAP, VALUE_MAX_BYTES_DEFAULT,
 };
 
-/// Gives an enum of plain words its text form, in both directions.
+/// Implements formatting and parsing for an enum of unit variants.
 macro_rules! words {
     ($name:ident, $what:literal, $($variant:ident = $text:literal),+) => {
         impl $name {
@@ -79,25 +78,25 @@ words!(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Api {
-    /// Quorate's own.
+    /// Quorate's native API.
     #[default]
     Quorate,
-    /// etcd's, and no others: one range, one counter of revisions.
+    /// Only etcd's API: one range and one revision counter.
     Etcd,
 }
 
 words!(Api, "api", Quorate = "quorate", Etcd = "etcd");
 
-/// Who cuts the ranges of a keyspace in two. Can be changed.
+/// Who may split the ranges of a keyspace. Can be changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Splitting {
-    /// Operators.
+    /// Only operators split ranges.
     #[default]
     ByHand,
-    /// Operators, and the cluster where a range has grown large.
+    /// Operators can split ranges, and the cluster splits large ones automatically.
     Auto,
-    /// Nobody.
+    /// Ranges are never split.
     Never,
 }
 
@@ -109,7 +108,7 @@ words!(
     Never = "never"
 );
 
-/// What a keyspace may lose as a whole, and keep its majorities. Can be changed.
+/// The failure domain that a keyspace can lose entirely without losing its majorities. Can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Survive {
     /// Any one zone.
@@ -121,8 +120,8 @@ pub enum Survive {
 words!(Survive, "survive", Zone = "zone", Region = "region");
 
 impl Survive {
-    /// Primaries of each range where a keyspace names no number, among nodes in these regions. Against the
-    /// loss of a region five (2 + 2 + 1) where they fit: then one more node may fail while it is gone.
+    /// The default replication factor, given the region of each node. To survive the loss of a region it is
+    /// five (2 + 2 + 1) if the nodes allow it, so that one more node may fail while the region is down.
     pub fn replication<'a>(self, regions: impl IntoIterator<Item = &'a str>) -> u8 {
         let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
         for region in regions {
@@ -154,7 +153,7 @@ pub enum ConflictPolicy {
 }
 
 impl ConflictPolicy {
-    /// Whether a key is the sum of many writes, of which each stands for a part.
+    /// Whether keys are counters, sets or maps, to which each write contributes one part.
     pub const fn is_typed(self) -> bool {
         match self {
             Self::Siblings | Self::LastWriteWins => false,
@@ -178,44 +177,44 @@ words!(
     Map = "map"
 );
 
-/// What the keys of a prefix may take. Neither: no quota.
+/// The quota of the keys under a prefix. There is no quota if both limits are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrefixQuota {
-    /// Most keys; 0: any number.
+    /// Most keys; 0 for no limit.
     pub max_keys: u64,
-    /// Most bytes of keys and values; 0: any number.
+    /// Most bytes of keys and values; 0 for no limit.
     pub max_bytes: u64,
 }
 
-/// What a keyspace's creator may choose.
+/// The options of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct KeyspaceOptions {
-    /// Which paths it has.
+    /// Whether it uses consensus, the eventual store, or both.
     pub mode: Mode,
     /// What happens to concurrent values.
     pub conflict: ConflictPolicy,
     /// How its keys are laid out over ranges.
     pub partitioning: Partitioning,
-    /// Primaries of each range.
+    /// The replication factor: primaries per range.
     pub replication: u8,
-    /// How long superseded committed versions stay readable; zero for not at all.
+    /// How long superseded committed versions stay readable; zero disables history.
     #[serde(with = "crate::duration::as_text")]
     pub history: Duration,
     /// Time to live of values that are put without one.
     #[serde(with = "crate::duration::as_optional_text")]
     pub ttl_default: Option<Duration>,
-    /// Longest user key.
+    /// Longest user key, in bytes.
     pub key_max_bytes: u32,
-    /// Largest value.
+    /// Largest value, in bytes.
     pub value_max_bytes: u32,
-    /// Most bytes of keys and values in all; none: no limit.
+    /// Maximum total size of keys and values, in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
-    /// By prefix, the JSON Schema that values of its keys must fit.
+    /// The JSON Schema that values must match, by key prefix.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, String>,
-    /// What the keys of a prefix may take.
+    /// Quotas, by key prefix.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub quotas: BTreeMap<String, PrefixQuota>,
     /// Which clients it serves.
@@ -242,11 +241,11 @@ impl Default for KeyspaceOptions {
 }
 
 impl KeyspaceOptions {
-    /// Whether every option is within its limits.
+    /// Checks that every option is within its limits.
     ///
     /// # Errors
     ///
-    /// [`FieldError`] naming the first option that is not, and its limits.
+    /// [`FieldError`] with the first invalid option and its limits.
     pub fn validate(&self) -> Result<(), FieldError> {
         in_limits(
             "partitioning",
@@ -280,7 +279,7 @@ impl KeyspaceOptions {
         self.validate_times()
     }
 
-    /// Their number and size; what they say is for whoever checks values by them.
+    /// Checks only the number and size of the schemas. The value validator checks their content.
     fn validate_schemas(&self) -> Result<(), FieldError> {
         if self.schemas.is_empty() {
             return Ok(());
@@ -302,7 +301,7 @@ impl KeyspaceOptions {
         Err(FieldError::new("schemas", problem))
     }
 
-    /// One log must decide what a quota counts.
+    /// A single log must commit all the writes that a quota counts.
     fn validate_quotas(&self) -> Result<(), FieldError> {
         let problem = if self.quotas.is_empty() {
             return Ok(());
@@ -368,7 +367,7 @@ impl KeyspaceOptions {
     }
 }
 
-/// Whether a number lies between 1 and `max`.
+/// Checks that a number is in `1..=max`.
 fn in_limits(field: &'static str, value: u64, max: u64) -> Result<(), FieldError> {
     if (1..=max).contains(&value) {
         return Ok(());
@@ -379,11 +378,11 @@ fn in_limits(field: &'static str, value: u64, max: u64) -> Result<(), FieldError
     ))
 }
 
-/// Whether a keyspace may be called `name`: 1 to 128 of `a-z 0-9 . _ -`, and no dot first.
+/// Checks a keyspace name: 1 to 128 characters of `a-z 0-9 . _ -`, not starting with a dot.
 ///
 /// # Errors
 ///
-/// [`FieldError`] on `keyspace`, saying what is wrong with the name.
+/// [`FieldError`] on `keyspace` that describes the problem.
 pub fn validate_keyspace_name(name: &str) -> Result<(), FieldError> {
     let strange = name
         .chars()

@@ -1,10 +1,10 @@
-//! Percentiles of durations that are all at hand: the one way in which the workspace takes them.
+//! Exact percentiles of durations held in memory, shared by the whole workspace.
 //!
-//! Not here: histograms of durations too many to keep (the bench has one).
+//! Not here: histograms, for more durations than can be kept (the benchmark has one).
 
 use std::time::Duration;
 
-/// The p-th of 1,000 of some durations, by the nearest rank; none of none.
+/// The `p`/1000 quantile by the nearest-rank method; `None` if there are no durations.
 pub fn per_mille(mut durations: Vec<Duration>, p: usize) -> Option<Duration> {
     durations.sort_unstable();
     let at = (durations.len() * p).div_ceil(1_000).saturating_sub(1);

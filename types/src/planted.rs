@@ -1,248 +1,246 @@
-//! Known bugs of this field that a build for tests makes on demand: simulations and the lab must find
-//! each of them.
+//! Planted bugs: well-known distributed systems bugs that test builds can enable. Simulations and the lab
+//! must detect each of them.
 //!
-//! The place that makes one asks [`is_planted`], in one line. In an optimized build without the feature
-//! `planted-faults` that is `false` when compiled, and nothing of any bug is in the program.
+//! Each bug is a one-line [`is_planted`] check. In an optimized build without the feature `planted-faults`
+//! the check is a constant `false`, so the bugs are compiled out.
 //!
-//! Not here: the names by which users of the lab ask for them (the command line).
+//! Not here: the names by which lab users select them (see the command line).
 
-/// One of them.
+/// A bug that a test build can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    // In consensus, and in what the log does.
-    /// A write is answered when it has been handed to the leader's log.
+    // Consensus and the state machine.
+    /// A write is acknowledged as soon as it is submitted to the leader's log.
     AcknowledgeBeforeMajority,
-    /// A write is answered before its entry is in any log, the leader's own included.
+    /// A write is acknowledged before its entry is in any log, including the leader's.
     AcknowledgeBeforeLog,
     /// Linearizable reads trust the leader's lease.
     LeaseReads,
-    /// A read joins a confirmation round that began before it came.
+    /// A read joins a confirmation round that started before the read arrived.
     JoinRunningRound,
-    /// A snapshot brings the values, and not what the log knows of writes beside them.
+    /// A snapshot contains the values but not the committed causal metadata.
     SnapshotWithoutClock,
-    /// Who thinks that it leads serves linearizable reads without asking anybody.
+    /// A node that believes it is the leader serves linearizable reads without confirming that.
     UnconfirmedReads,
     /// A leader trusts a confirmation for longer than its followers wait for it.
     StaleLease,
-    /// A read does not wait until what its round told is applied here.
+    /// A read does not wait until its read index is applied locally.
     ReadBeforeApplied,
-    /// A vote is kept in memory alone, and gone with the next start.
+    /// A vote is kept only in memory and lost on restart.
     ForgetVotes,
-    /// An entry that replaces a truncated one gets the payload of that one.
+    /// An entry that replaces a truncated one gets the truncated entry's payload.
     ReuseTruncated,
-    /// A snapshot comes without what was written last: it does not wait until the engine has it.
+    /// A snapshot lacks the latest writes, because it does not wait for the engine to have them.
     SnapshotWithoutLast,
-    /// The first entries after a start are applied twice.
+    /// The first entries after a restart are applied twice.
     ApplyTwice,
-    /// A write under a name that was committed is done again.
+    /// A write whose request ID was already committed is applied again.
     ForgetNames,
-    /// A replica says to be complete beyond what it knows nobody will write below.
+    /// A replica reports a closed timestamp that is higher than it can guarantee.
     ClosedTooFar,
-    /// A value that replaced one that expires goes with that one's time.
+    /// A value that replaced an expiring value is deleted at the old value's expiry.
     ExpireNewer,
-    /// Whether a value's time has come is judged by each replica's own clock.
+    /// Each replica decides by its own clock whether a value has expired.
     ExpireByOwnClock,
-    /// A lease whose time had come when it was looked at goes, though it was renewed since.
+    /// A lease that was found expired is revoked even though it has been renewed since.
     ExpireRenewed,
-    /// Whether a lease is over when it is renewed is judged by each replica's own clock.
+    /// Each replica decides by its own clock whether a lease has expired when it is renewed.
     RenewByOwnClock,
-    /// A leader begins with half of what the one before has left of a lease.
+    /// A new leader halves the remaining time of a lease.
     ShortenLeases,
-    /// The end of a lease takes along what lies beside its keys' values.
+    /// The end of a lease also deletes the siblings of its keys' values.
     EndSiblings,
-    /// A ladder's strong attempt replaces what its writer has not seen.
+    /// A ladder's strong attempt replaces values that its writer has not seen.
     TentativeAsPut,
-    /// Of every eighth batch the first half is applied, and all of it is answered.
+    /// Every eighth batch is only half applied, but fully acknowledged.
     HalfBatches,
-    /// Those who follow a range are not told that a snapshot has taken the place of its state.
+    /// A range's subscribers are not notified when a snapshot replaces its state.
     FeedOverSnapshot,
-    /// Do not store the counter of an etcd keyspace.
+    /// The revision counter of an etcd keyspace is not stored.
     ForgetRevisions,
-    /// Each start of a node numbers its calls as the one before did.
+    /// A restarted node reuses the call numbers of its previous incarnation.
     CallsNumberedAgain,
-    /// A leader trusts a confirmation for as long as is right, by the wall clock.
+    /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
     LeaseByWallClock,
-    /// The log is purged up to what is applied, whether the engine has it on disk or not.
+    /// The log is purged up to the applied index, even if the engine has not flushed that far.
     PurgeBeforeFlush,
-    /// A disk that has lost what it had synced takes part as if nothing were.
+    /// A node whose disk lost synced data keeps participating.
     TrustAnyDisk,
-    /// Of a transaction over several ranges, keys that are only compared are not reserved.
+    /// A cross-range transaction does not reserve the keys that it only compares.
     ReserveOnlyWrites,
-    /// Reads of the past, and watches, do not wait for what a transaction may still write.
+    /// Historical reads and watches do not wait for the pending writes of a transaction.
     IgnoreReserved,
-    /// A range goes on below the revision of a transaction that it was a part of.
+    /// A range assigns revisions below that of a transaction in which it participated.
     FinishBelow,
     /// A linearizable read of a key does not wait for the transaction that has reserved it.
     ReadReserved,
-    /// A gateway that has not heard what became of its transaction gives it up elsewhere.
+    /// A gateway that does not know its transaction's outcome aborts it in the other ranges.
     LiftUndecided,
-    /// In a `mixed` range, what a transaction has written is named by its revision, not by its entry.
+    /// In a `mixed` range, a transaction's writes get their dot from its revision, not from its entry.
     NameByDecision,
-    /// A home decides at a revision that is not above those of all reservations.
+    /// A home range commits at a revision that is not above those of all reservations.
     DecideBelow,
-    /// A home decides after the attempt's time.
+    /// A home range commits after the attempt's deadline.
     DecideLate,
-    /// A home forgets a decision though a late step may still ask for it.
+    /// A home range forgets a decision that a delayed step may still ask for.
     ForgetEarly,
-    /// A late copy of a transaction's first step reserves again what was done.
+    /// A delayed duplicate of a prepare reserves the keys of a finished transaction again.
     PrepareAgain,
-    /// A range ends while keys are reserved, and its heirs begin without them.
+    /// A range ends while keys are reserved, and its successors start without the reservations.
     EndWhileReserved,
-    /// Decisions go to the first heir, wherever their home is.
+    /// Transaction decisions go to the first successor range, wherever their home is.
     DecisionsWithFirstHeir,
-    /// Values expire under a reservation.
+    /// Values expire while their key is reserved.
     ExpireReserved,
-    /// Eventual writes are absorbed under a reservation.
+    /// Eventual writes are absorbed while their key is reserved.
     AbsorbReserved,
-    /// A quota does not count what reservations may write.
+    /// A quota does not count the pending writes of reservations.
     ReserveNoRoom,
-    /// A range that joins two goes on from the left one's revisions.
+    /// A merged range continues from the left range's revision.
     RevisionsOfLeft,
-    /// Both heirs get all leases.
+    /// Both successors of a split get all leases.
     LeasesWithBoth,
-    /// Where two ranges were joined, what one of them knew of a write is taken for all of its keys.
+    /// After a merge, one range's knowledge of a write is applied to all of the write's keys.
     NamesOfBoth,
-    /// A watch goes on in a range that joins two at the place of the one that was further.
+    /// A watch resumes in a merged range at the later of its two positions.
     WatchFurthest,
-    /// Heirs begin without the names of the writes that their parent has done.
+    /// Successor ranges start without their parent's exactly-once window.
     HeirsWithoutNames,
-    /// A range that joins two knows the names of the left one's writes alone.
+    /// A merged range keeps only the left range's exactly-once window.
     NamesOfLeft,
-    /// Heirs begin without the leases that their parent kept.
+    /// Successor ranges start without their parent's leases.
     HeirsWithoutLeases,
-    /// Heirs begin without the revisions that their parent has given out and closed.
+    /// Successor ranges start without their parent's last and closed revisions.
     HeirsWithoutRevisions,
-    /// A range that has ended still applies what its log decides.
+    /// A range that has ended keeps applying committed entries.
     ApplyAfterEnd,
-    /// Heirs begin without their parent's history.
+    /// Successor ranges start without their parent's history.
     HeirsWithoutHistory,
-    /// What became of a write is asked of the first heir alone.
+    /// A write's outcome is looked up only in the first successor range.
     OutcomeOfFirstHeir,
-    /// The catalog is replaced by a change of an older one.
+    /// A change based on an older catalog overwrites the current one.
     BlindCatalog,
-    /// A range lifts an old reservation by itself.
+    /// A participant releases an old reservation without asking the home range.
     LiftImpatiently,
-    // In the eventual store.
-    /// A hint is deleted once any primary has it, though that one was counted already.
+    // The eventual store.
+    /// A hint is deleted once any primary has it, even one that was already counted.
     AnyPrimary,
-    /// A peer's clock is taken over before its records.
+    /// A peer's clock is merged before its records.
     ClockFirst,
-    /// Repair sends the records of one moment with the clock of a later one.
+    /// Repair sends a clock that is newer than its records.
     ClockNewer,
-    /// What is in memory is said to be on disk.
+    /// A write is acknowledged as durable before it is synced.
     AcknowledgeBeforeSync,
     /// Values expire by a clock that is far from all others.
     TrustAnyClock,
-    /// Starts are closed before primaries are compared.
+    /// Incarnations are closed before the primaries are compared.
     CloseBeforeRepair,
-    /// Starts are closed of which some node keeps hints.
+    /// Incarnations are closed while a node still holds hints from them.
     CloseDespiteHints,
-    /// In a `mixed` range, starts are closed before the log has what the repair has found.
+    /// In a `mixed` range, incarnations are closed before the log has absorbed the repaired writes.
     CloseUnabsorbed,
-    /// Hash trees are not built, and so not kept up: what their upkeep costs is measured so.
+    /// Merkle trees are neither built nor updated. Used to measure the cost of maintaining them.
     LeaveTreesCold,
-    /// A retry takes a new name.
+    /// A retry gets a new dot.
     RenameRetries,
-    /// In a `mixed` range, rows go when the log is asked to absorb them.
+    /// In a `mixed` range, overlay rows are removed as soon as their absorption is proposed.
     TrimWhenProposed,
-    /// In a `mixed` range, a new row does not begin with what the log has committed.
+    /// In a `mixed` range, a new row is not seeded with the committed state.
     RowWithoutSeed,
-    /// In a `mixed` range, a peer's clock is taken over whatever the log is known to have.
+    /// In a `mixed` range, a peer's clock is merged regardless of the local committed state.
     ClockWithoutLog,
-    /// In a `mixed` range, the log takes in a base while keys of it are still to be absorbed.
+    /// In a `mixed` range, the log merges a base while keys that it covers are still waiting for absorption.
     BaseWhileFresh,
-    /// In a `mixed` range, a peer's clock is taken over beside rows that have not taken in what
-    /// the log has committed.
+    /// In a `mixed` range, a peer's clock is merged while rows have not yet joined the committed state.
     MergeBesideOldRows,
-    /// What waits beside the log of a `mixed` range is lost when the range ends.
+    /// The overlay of a `mixed` range is lost when the range ends.
     HeirsWithoutRows,
-    /// So are the hints that were kept for it.
+    /// The hints for a range are lost when the range ends.
     HeirsWithoutHints,
-    /// Two `mixed` ranges are joined while writes are on their way that both may have named alike.
+    /// Two `mixed` ranges are merged while in-flight writes of both may have the same dots.
     MergeOpenNames,
-    /// Two `mixed` ranges that are to be joined go on counting their writes apart.
+    /// Two `mixed` ranges that are about to merge keep separate dot counters.
     CountApart,
-    /// A late copy of a write that was replaced brings it back.
+    /// A late copy of a replaced write resurrects it.
     AcceptTheDead,
-    /// What a write replaces leaves the range's clock.
+    /// The dots that a write replaces are removed from the range's clock.
     ReplacedLeavesClock,
-    /// A repair puts what a peer has in place of what is here.
+    /// Repair overwrites the local state with the peer's instead of joining them.
     RepairOverwrites,
-    /// Rows that go to the log stay in the hash tree.
+    /// Absorbed rows stay in the Merkle tree.
     TreeKeepsTrimmed,
-    /// Stand-ins count where only primaries may.
+    /// Stand-ins count towards a strict quorum.
     SloppyAsStrict,
-    /// A fence asks one primary.
+    /// A fence asks only one primary.
     FenceOfOne,
-    /// Each start of a node gives out the names of the one before.
+    /// A restarted node reissues the dots of its previous incarnation.
     StartAgain,
-    /// A stand-in says that it keeps a hint, and does not.
+    /// A stand-in acknowledges a hint without storing it.
     HintsUnkept,
-    // In ranges that move.
-    /// A replica that comes back has the number of the one that had left.
+    // Replica moves.
+    /// A replica that returns to a node reuses the number of the one that left.
     NumberAgain,
-    /// A late copy of a write whose key's record has gone, since all that was written is dead and
-    /// known, is taken for a new write.
+    /// A late copy of a write is treated as new after its key's record was removed (all its dots being dead
+    /// and covered by the base).
     ReviveCollected,
-    // In what clients are told.
-    /// A compare-and-set is compared with what the leader shows before it proposes.
+    // Responses to clients.
+    /// A compare-and-set is evaluated against the leader's state before it is proposed.
     CasBeforeLog,
-    /// So are the conditions of a transaction.
+    /// A transaction's conditions are evaluated against the leader's state before it is proposed.
     TxnBeforeLog,
-    /// What a session has seen is not asked of anybody.
+    /// Session tokens are ignored.
     IgnoreTokens,
-    /// A context names what a reader was shown, and not what that had replaced.
+    /// A context contains the dots that a reader was shown, but not the dots that they replaced.
     ContextOfLive,
-    /// A context is the highest count of each node.
+    /// A context is reduced to the highest counter of each node.
     ContextOfMaxima,
-    /// The row that shows that there is another page is in neither.
+    /// The lookahead row that detects another page is returned in neither page.
     LoseBorderRow,
-    /// `bounded` is served whatever the age.
+    /// `bounded` reads are served regardless of staleness.
     ServePastBound,
-    /// Of the parts of a counter the largest is shown.
+    /// A counter returns its largest amount instead of the sum.
     CounterByMaximum,
-    /// Of siblings the latest alone is shown.
+    /// Only the latest sibling is returned.
     LatestSibling,
-    /// A write that may yet be committed is said to have had no effect.
+    /// A write that may still commit is reported as having had no effect.
     UnknownAsFailed,
-    /// A watch that has fallen behind goes on with what is recent.
+    /// A watch that has fallen behind skips ahead to recent events.
     WatchSkipsHistory,
-    /// A message of a watch that ends within a revision is taken for all of it.
+    /// A watch message that ends in the middle of a revision is treated as completing it.
     WatchWholeRevisions,
-    /// A watch that shows where it had come to begins with what comes from now on.
+    /// A resumed watch ignores its position and starts from the present.
     WatchForgetsPlaces,
-    /// A watch tells of a write as tentative that the log has committed.
+    /// A watch reports a committed write as tentative.
     WatchTellsCommitted,
-    // In indexes.
-    /// A value gets its entries when it is flushed, not when it is written.
+    // Indexes.
+    /// A value is indexed when it is flushed, not when it is written.
     IndexAfterValue,
-    /// A row that an index names is shown without a look at its value.
+    /// A row found in an index is returned without checking its value.
     TrustEntries,
-    /// A unique index is held against what is written, not against what is about to be.
+    /// A unique index is checked against existing values, but not against pending writes.
     IgnoreClaims,
 
-    // Of disks.
-    /// Log and followers acknowledge what is written 100 ms later.
+    // Disks.
+    /// The log and followers acknowledge entries 100 ms before writing them.
     AcknowledgeBeforeWrite,
-    /// Disks say that they have synced, and have not. Simulated disks do it, as with the next one; a
-    /// real one cannot be asked to.
+    /// Disks report a successful sync without syncing. Only simulated disks implement this bug and the next.
     LyingSyncs,
-    /// One sync of each start succeeds and makes nothing durable.
+    /// One sync per incarnation succeeds without making anything durable.
     LyingSync,
 }
 
-/// Some of them.
+/// A set of bugs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bugs(u128);
 
 impl Bugs {
-    /// As these, and one more.
+    /// Returns this set with `bug` added.
     #[must_use]
     pub const fn and(self, bug: Bug) -> Bugs {
         Bugs(self.0 | 1 << bug as u32)
     }
 
-    /// Whether one of them is this.
+    /// Whether the set contains `bug`.
     pub const fn has(self, bug: Bug) -> bool {
         self.0 >> bug as u32 & 1 == 1
     }
@@ -266,22 +264,21 @@ mod switches {
     }
     static OF_PROCESS: OnceLock<Bugs> = OnceLock::new();
 
-    /// Whether the code that asks is to make this mistake.
+    /// Whether `bug` is enabled in this thread or process.
     pub fn is_planted(bug: Bug) -> bool {
         OF_THREAD.get().has(bug) || OF_PROCESS.get().is_some_and(|bugs| bugs.has(bug))
     }
 
-    /// Plants bugs in what this thread does from now on, in place of those before: simulated nodes live
-    /// in one thread.
+    /// Enables `bugs` for this thread, replacing the previous set. Simulated nodes all run in one thread.
     pub fn plant_in_thread(bugs: Bugs) {
         OF_THREAD.set(bugs);
     }
 
-    /// Plants bugs in the whole process, for as long as it runs.
+    /// Enables `bugs` for the lifetime of the process.
     ///
     /// # Panics
     ///
-    /// The second time.
+    /// If called twice.
     pub fn plant_in_process(bugs: Bugs) {
         let planted = OF_PROCESS.set(bugs);
         planted.expect("bugs are planted once, when the process starts");
@@ -290,18 +287,18 @@ mod switches {
 #[cfg(any(debug_assertions, feature = "planted-faults"))]
 pub use switches::{is_planted, plant_in_process, plant_in_thread};
 
-/// Whether the code that asks is to make this mistake: never, in this build.
+/// Whether `bug` is enabled: always false in this build.
 #[cfg(not(any(debug_assertions, feature = "planted-faults")))]
 #[inline(always)]
 pub const fn is_planted(_: Bug) -> bool {
     false
 }
 
-/// Plants nothing: in this build there is nothing to plant.
+/// Does nothing: this build contains no planted bugs.
 ///
 /// # Panics
 ///
-/// If bugs are asked for.
+/// If `bugs` is not empty.
 #[cfg(not(any(debug_assertions, feature = "planted-faults")))]
 pub fn plant_in_thread(bugs: Bugs) {
     assert_eq!(

@@ -1,21 +1,19 @@
-//! The consistent-hash ring: which nodes hold a range, and who stands in for them.
+//! The consistent-hash ring: chooses the primaries and stand-ins of a range.
 //!
-//! Pure code over a set of nodes; the catalog decides when its answer is acted on.
+//! Pure code over a set of nodes; the catalog decides when to apply its result.
 //!
-//! Each node owns [`VIRTUAL_NODES_PER_WEIGHT`] tokens per unit of weight, at hashed places.
-//! A walk from a single point would leave a node's share to the luck of the gaps before its
-//! tokens: over 300 rings of ten nodes and three replicas, shares had a standard deviation of
-//! 5.2 %, the worst was 20 % off. More tokens would cost memory, and tokens moved to even out
-//! the gaps would move again with every change of membership. So a walk starts from
-//! [`WALK_PROBES`] points at the same time and takes next whichever token is nearest ahead of
-//! its point (multi-probe consistent hashing, Appleton and O'Reilly 2015, applied to virtual
-//! nodes): the distances that decide become short against the gaps, and the share follows the
-//! number of tokens (1.7 %, the worst 6.4 %). A node's distance depends on its own tokens
-//! alone, so a new node only slips into each walk's order, and the others keep theirs.
+//! Each node owns [`VIRTUAL_NODES_PER_WEIGHT`] tokens per unit of weight, at hashed positions. With a walk
+//! from a single point, a node's share would depend on the random gaps before its tokens: over 300 rings of
+//! ten nodes and three replicas, shares had a standard deviation of 5.2 %, and the worst was 20 % off. More
+//! tokens would cost memory, and tokens moved to even out the gaps would move again with every membership
+//! change. So a walk starts from [`WALK_PROBES`] points at once and always takes the token nearest ahead of
+//! any point (multi-probe consistent hashing, Appleton and O'Reilly 2015, applied to virtual nodes). The
+//! deciding distances become short compared with the gaps, and shares follow the number of tokens (1.7 %,
+//! worst 6.4 %). A node's distance depends only on its own tokens, so adding a node inserts it into each walk
+//! without reordering the others.
 //!
-//! Limits of the even shares: a range's primaries are distinct, so a node much heavier than
-//! the others gets less than its weight; and where zones are of unequal size, spreading over
-//! zones comes before even shares.
+//! Shares are not always even. A range's primaries are distinct, so a node much heavier than the others gets
+//! less than its weight. If zones differ in size, spreading over zones takes priority over even shares.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,25 +33,24 @@ const SHARE_SAMPLES: u32 = 16_384;
 /// A node as the ring knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingNode {
-    /// Who.
+    /// The node's ID, which determines its tokens.
     pub id: NodeId,
     /// The failure domain that it shares with others.
     pub zone: String,
-    /// Its capacity in relation to the others'. Zero takes it off the ring; more than
-    /// [`NODE_WEIGHT_MAX`] counts as that.
+    /// Its relative capacity. Zero takes it off the ring; values above [`NODE_WEIGHT_MAX`] are clamped.
     pub weight: u32,
 }
 
 /// Where a range lives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The nodes that hold it, in order; fewer than asked for if there are not so many.
+    /// The nodes that hold it, in order. Fewer than requested if there are not enough nodes.
     pub primaries: Vec<NodeId>,
     /// All other nodes, in the order in which they stand in.
     pub stand_ins: Vec<NodeId>,
 }
 
-/// A place on the ring, and the node (by its index) whose it is.
+/// A position on the ring, and the index of the node that owns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Token {
     position: u64,
@@ -63,9 +60,9 @@ struct Token {
 /// The ring over a set of nodes. Equal sets give equal rings, whatever the order.
 #[derive(Clone, Debug)]
 pub struct Ring {
-    /// By id; of two with the same id the later one counts.
+    /// Sorted by ID. For duplicate IDs, the later node wins.
     nodes: Vec<RingNode>,
-    /// By position.
+    /// Sorted by position.
     tokens: Vec<Token>,
 }
 
@@ -94,8 +91,8 @@ impl Ring {
         self.walk_indexes(point).map(|index| self.nodes[index].id)
     }
 
-    /// Where a range lives: primaries from as many zones as there are, or as are needed, and
-    /// otherwise in the walk's order; after them the stand-ins in the walk's order.
+    /// Places a range. Primaries are spread over as many zones as possible, and otherwise follow the walk's
+    /// order. The remaining nodes are stand-ins, in the walk's order.
     pub fn place(&self, range: RangeId, replication: u8) -> Placement {
         let wanted = usize::from(replication);
         let walk: Vec<usize> = self.walk_indexes(point_of(range)).collect();
@@ -112,8 +109,8 @@ impl Ring {
         }
     }
 
-    /// Each node's part of all first places, by id; together 1. Counted over a fixed sample
-    /// of walks, so about 1 % of the whole beside the truth at worst.
+    /// The fraction of walks that reach each node first, sorted by ID; the sum is 1. Estimated from a fixed
+    /// sample of walks, with an error of at most about one percentage point.
     pub fn shares(&self) -> Vec<(NodeId, f64)> {
         let mut firsts = vec![0_u32; self.nodes.len()];
         for sample in 0..SHARE_SAMPLES {
@@ -153,7 +150,7 @@ fn tokens_of(index: usize, node: &RingNode) -> impl Iterator<Item = Token> {
     })
 }
 
-/// One of a walk's starting points, and how far it has come.
+/// One of a walk's starting points, and its progress.
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     point: u64,
@@ -163,7 +160,7 @@ struct Probe {
     left: usize,
 }
 
-/// A walk under way: nodes by their distance from the nearest probe behind them.
+/// A walk in progress: yields nodes by their distance from the nearest preceding probe.
 struct Walk<'a> {
     ring: &'a Ring,
     probes: [Probe; WALK_PROBES],
@@ -190,8 +187,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The token nearest ahead of any probe, and that probe moved past it. Equal distances
-    /// go to the lower node id, so that they do not depend on who else is there.
+    /// Returns the token nearest ahead of any probe, and advances that probe past it. Ties go to the lower
+    /// node ID, so that the order does not depend on the other nodes.
     fn step(&mut self) -> Option<Token> {
         let tokens = &self.ring.tokens;
         let ahead = |probe: &Probe| tokens[probe.next % tokens.len()];

@@ -1,7 +1,7 @@
-//! Which operations and levels a keyspace's mode serves: the table of the design, as pure
-//! functions. A request outside it is refused; its level is never changed.
+//! Which operations and levels each keyspace mode serves, as pure functions. Any other request is rejected;
+//! its level is never changed.
 //!
-//! Not here: whether a level can be met at the moment (the gateway finds out).
+//! Not here: whether a level can be met at the moment (the gateway determines that).
 
 use std::fmt;
 
@@ -11,14 +11,14 @@ use crate::ladder::Ladder;
 use crate::level::{Copies, Level, LevelError};
 use crate::options::Mode;
 
-/// What a request does, as far as levels care.
+/// The kind of request, which determines the levels that it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
-    /// A get or scan of the present.
+    /// A get or scan of the current state.
     Read,
     /// A put, delete or increment.
     Write,
-    /// A write under a condition on one key.
+    /// A conditional write of one key.
     CompareAndSet,
     /// Compares and operations on several keys.
     Transaction,
@@ -61,7 +61,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// Why a keyspace does not serve a request. Not retryable as it stands; no effect.
+/// Why a keyspace does not serve a request. No effect; not retryable unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The operation needs consensus, which the mode does not have.
@@ -69,7 +69,7 @@ pub enum Refusal {
     Operation {
         /// The keyspace's mode.
         mode: Mode,
-        /// What was asked.
+        /// The requested operation.
         operation: Operation,
     },
     /// The operation exists in the mode, but not at this level.
@@ -79,19 +79,19 @@ pub enum Refusal {
     Level {
         /// The keyspace's mode.
         mode: Mode,
-        /// What was asked.
+        /// The requested operation.
         operation: Operation,
-        /// The level that was named.
+        /// The requested level.
         level: Level,
         /// The levels at which it is served.
         allowed: &'static str,
     },
-    /// The level is none of this kind of request, in no mode.
+    /// The level is invalid for this kind of request in every mode.
     #[error(transparent)]
     Kind(#[from] LevelError),
 }
 
-/// The levels at which a mode serves an operation, as words; `None`: at none.
+/// The levels at which a mode serves an operation, as text for error messages; `None` if there are none.
 pub const fn levels_served(mode: Mode, operation: Operation) -> Option<&'static str> {
     const STRONG_READS: &str = "linearizable, bounded:DURATION, session, stale";
     match (mode, operation) {
@@ -114,11 +114,11 @@ pub const fn levels_served(mode: Mode, operation: Operation) -> Option<&'static 
     }
 }
 
-/// Whether a mode serves an operation at a level.
+/// Checks that a mode serves an operation at a level.
 ///
 /// # Errors
 ///
-/// [`Refusal`]: which of mode, operation and level do not fit, and what would.
+/// [`Refusal`] with the unsupported combination and the allowed alternatives.
 pub fn served(mode: Mode, operation: Operation, level: &Level) -> Result<(), Refusal> {
     let Some(allowed) = levels_served(mode, operation) else {
         return Err(Refusal::Operation { mode, operation });
@@ -139,7 +139,7 @@ pub fn served(mode: Mode, operation: Operation, level: &Level) -> Result<(), Ref
     })
 }
 
-/// The table itself, for operations that the mode has and levels of their kind.
+/// Assumes that the mode supports the operation, and that the level is valid for its kind (read or write).
 const fn serves_level(mode: Mode, operation: Operation, level: &Level) -> bool {
     match (operation, level) {
         (Operation::Read | Operation::Write, Level::Eventual { .. }) => match mode {
@@ -173,8 +173,8 @@ pub fn served_ladder(mode: Mode, operation: Operation, ladder: &Ladder) -> Resul
         .try_for_each(|rung| served(mode, operation, &rung.level))
 }
 
-/// The level of a request that names none. What only consensus can do is linearizable, also
-/// where the mode then refuses it.
+/// The level of a request that specifies none. Operations that need consensus default to linearizable, even
+/// if the mode then rejects them.
 pub const fn default_level(mode: Mode, operation: Operation) -> Level {
     match (mode, operation) {
         (Mode::Eventual, Operation::Read | Operation::Write) => Level::eventual(Copies::Quorum),

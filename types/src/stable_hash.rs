@@ -1,10 +1,8 @@
-//! The hash that placement and partitioning rest on. Stored keys depend on its values, so
-//! it never changes; a test holds golden values. Not for hash maps, and not against
-//! adversaries.
+//! The hash for placement and partitioning. Stored keys depend on its values, so it must never change; a test
+//! holds golden values. Not for hash maps, and not resistant to adversarial input.
 //!
-//! FNV-1a with 64 bits (Fowler, Noll, Vo) over the bytes, finished by the mixer of
-//! splitmix64 (Steele, Lea, Flood 2014), because the high bits of FNV-1a alone hardly move
-//! on short inputs.
+//! 64-bit FNV-1a (Fowler, Noll, Vo) over the bytes, followed by the splitmix64 mixer (Steele, Lea, Flood
+//! 2014), because the high bits of FNV-1a alone barely change on short inputs.
 
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -17,7 +15,7 @@ pub fn stable_hash(bytes: &[u8]) -> u64 {
     mix(bytes.iter().fold(FNV_OFFSET_BASIS, fnv_step))
 }
 
-/// The hashes of `bytes`, and of `bytes` with `last` behind them, in one pass.
+/// The hashes of `bytes`, and of `bytes` followed by `last`, in one pass.
 pub fn stable_hash_both(bytes: &[u8], last: u8) -> (u64, u64) {
     let fnv = bytes.iter().fold(FNV_OFFSET_BASIS, fnv_step);
     (mix(fnv), mix(fnv_step(fnv, &last)))

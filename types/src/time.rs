@@ -1,12 +1,11 @@
-//! Time as Quorate counts it: hybrid timestamps, revisions, and the clock that makes them.
+//! Hybrid timestamps, revisions, and the hybrid logical clock that issues them.
 //!
-//! Not here: reading a clock. The physical time is an argument everywhere.
+//! Not here: reading a clock. The physical time is always an argument.
 //!
-//! A timestamp is one `u64` of microseconds since the Unix epoch. Its logical part is not
-//! a field of its own: where two events share a microsecond, the later one takes the next.
-//! (Hybrid logical clocks, Kulkarni et al. 2014, with counter and time in one number.) It
-//! stays below 2^53 until the year 2255, so tools that read JSON numbers as doubles keep it
-//! exact.
+//! A timestamp is one `u64` of microseconds since the Unix epoch. It has no separate logical field: if two
+//! events share a microsecond, the later one takes the next. (Hybrid logical clocks, Kulkarni et al. 2014,
+//! with counter and time in one number.) It stays below 2^53 until the year 2255, so tools that read JSON
+//! numbers as doubles keep it exact.
 
 use std::fmt;
 use std::str::FromStr;
@@ -28,12 +27,12 @@ const SECONDS_PER_DAY: u64 = 86_400;
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// No time: before all others.
+    /// No timestamp; sorts before all others.
     pub const ZERO: Timestamp = Timestamp(0);
-    /// After all others.
+    /// Sorts after all other timestamps.
     pub const MAX: Timestamp = Timestamp(u64::MAX);
 
-    /// From milliseconds since the Unix epoch; the latest timestamp if that is too much.
+    /// Converts from milliseconds since the Unix epoch, saturating on overflow.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1000))
     }
@@ -58,9 +57,9 @@ impl Timestamp {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// As RFC 3339 in UTC with microseconds: `2026-11-22T13:01:00.000042Z`.
+    /// Formats as RFC 3339 in UTC with microseconds: `2026-11-22T13:01:00.000042Z`.
     ///
-    /// Years past 9999 get more digits than the RFC has room for.
+    /// Years past 9999 get more digits than the RFC allows.
     pub fn to_rfc3339(self) -> String {
         let seconds = self.0 / MICROS_PER_SECOND;
         let (year, month, day) = civil_date(seconds / SECONDS_PER_DAY);
@@ -75,7 +74,7 @@ impl Timestamp {
     }
 }
 
-/// A duration in whole microseconds, or the most that fits.
+/// A duration in whole microseconds, saturating on overflow.
 fn saturating_micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -114,7 +113,7 @@ pub struct Revision(pub u64);
 impl Revision {
     /// No revision: that of a key that was never written.
     pub const ZERO: Revision = Revision(0);
-    /// Above all others: as a bound of a read, "the latest".
+    /// Above all other revisions. As the bound of a read it means "the latest".
     pub const MAX: Revision = Revision(u64::MAX);
 
     /// Whether there is no revision.
@@ -173,14 +172,14 @@ pub struct ClockOffsetError {
     pub now: Timestamp,
     /// How far `remote` is ahead of `now`.
     pub ahead: Duration,
-    /// How far it might have been.
+    /// The maximum allowed offset.
     pub max_offset: Duration,
 }
 
-/// A hybrid logical clock: gives out timestamps that never repeat or go back, near the
-/// physical time, and after every timestamp that it has observed.
+/// A hybrid logical clock. It issues strictly increasing timestamps that stay near the physical time and
+/// follow every timestamp that it has observed.
 ///
-/// Invariant: `last` is at least every timestamp given out or adopted.
+/// Invariant: `last` is at least every timestamp issued or adopted.
 #[derive(Clone, Debug)]
 pub struct HybridClock {
     last: Timestamp,
@@ -188,17 +187,17 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock that has given out nothing yet, and adopts times up to `max_offset` ahead.
+    /// Creates a clock that has issued nothing yet, and adopts times up to `max_offset` ahead.
     pub const fn new(max_offset: Duration) -> Self {
         Self::resume(Timestamp::ZERO, max_offset)
     }
 
-    /// A clock that goes on after `last`, which an earlier life of it has given out.
+    /// Creates a clock that continues after `last`, which was issued before a restart.
     pub const fn resume(last: Timestamp, max_offset: Duration) -> Self {
         Self { last, max_offset }
     }
 
-    /// The latest timestamp given out or adopted.
+    /// The latest timestamp issued or adopted.
     pub const fn last(&self) -> Timestamp {
         self.last
     }
@@ -208,7 +207,7 @@ impl HybridClock {
         self.max_offset
     }
 
-    /// The next timestamp: the physical time `now`, or just after the last one given out.
+    /// Issues the next timestamp: the physical time `now`, or one above the last timestamp if that is later.
     pub fn tick(&mut self, now: Timestamp) -> Timestamp {
         let next = self.last.0.checked_add(1).expect(
             "invariant: adopted times are near a physical time, far below the end of 64 bits",
@@ -217,12 +216,12 @@ impl HybridClock {
         self.last
     }
 
-    /// Adopts a time that came with a message, so that what follows is later than it.
+    /// Adopts a timestamp from a message, so that all later timestamps follow it.
     ///
     /// # Errors
     ///
-    /// [`ClockOffsetError`] when it is more than the greatest offset ahead of `now`. It is
-    /// not adopted then: one bad clock must not drag all others along.
+    /// [`ClockOffsetError`] if it is more than the maximum offset ahead of `now`. It is then not adopted, so
+    /// that one bad clock cannot drag all others forward.
     pub fn observe(&mut self, remote: Timestamp, now: Timestamp) -> Result<(), ClockOffsetError> {
         if remote > now.saturating_add(self.max_offset) {
             return Err(ClockOffsetError {

@@ -1,6 +1,6 @@
-//! What a replica has taken in of a range: one clock for all its keys.
+//! The range clock: the set of dots that a replica has received, shared by all keys of the range.
 //!
-//! Not here: the records, which a clock never runs ahead of (see `join`).
+//! Not here: the records, which a clock must never run ahead of (see `join`).
 
 use bytes::Bytes;
 
@@ -11,38 +11,37 @@ use crate::time::Revision;
 
 const VERSION: u8 = 1;
 
-/// The dots of a range that a replica has taken in. Its gapless part per actor is the base.
+/// The dots of a range that a replica has received. The gapless prefix of each actor is the base.
 ///
-/// A clock speaks for the keys of its range alone. On disk, in a fill and in a snapshot it
-/// changes in one step with the records that it speaks for, and never before them.
+/// A clock is valid only for the keys of its range. On disk, when a new replica is filled, and in a snapshot,
+/// it changes atomically with the records that it covers, never before them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clock {
     dots: Dots,
 }
 
 impl Clock {
-    /// A clock that has taken in `dots`.
+    /// Creates a clock that contains `dots`.
     pub const fn of(dots: Dots) -> Self {
         Self { dots }
     }
 
-    /// All dots that it has taken in.
+    /// All dots that the replica has received.
     pub const fn dots(&self) -> &Dots {
         &self.dots
     }
 
-    /// Whether the replica has taken in `dot`.
+    /// Whether the replica has received `dot`.
     pub fn contains(&self, dot: Dot) -> bool {
         self.dots.contains(dot)
     }
 
-    /// Whether base covers `dot`.
+    /// Whether the base covers `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.counter != 0 && dot.counter <= self.base_of(dot.actor)
     }
 
-    /// The highest counter of `actor` up to which nothing is missing; all of them if its
-    /// start is closed.
+    /// The highest counter of `actor` with no gap below it; `u64::MAX` if that incarnation is closed.
     pub fn base_of(&self, actor: Actor) -> u64 {
         if self.dots.is_closed(actor) {
             return u64::MAX;
@@ -50,24 +49,24 @@ impl Clock {
         self.dots.counters(actor).map_or(0, Intervals::gapless)
     }
 
-    /// Whether the starts of `disk` below `start` are closed.
+    /// Whether all incarnations of `disk` below `start` are closed.
     pub fn has_closed(&self, disk: u64, start: u32) -> bool {
         let last = start.checked_sub(1);
         last.is_none_or(|start| self.dots.is_closed(Actor { disk, start }))
     }
 
-    /// The base.
+    /// The gapless prefix of each actor, and the closed incarnations.
     pub fn base(&self) -> Dots {
         self.dots.gapless()
     }
 
-    /// Takes in a dot, and says whether it is new. For the rules of `join`, which do it
-    /// together with the record.
+    /// Adds a dot and returns whether it is new. Only for the join rules, which update the record at the same
+    /// time.
     pub(super) fn add(&mut self, dot: Dot) -> bool {
         self.dots.insert(dot)
     }
 
-    /// Takes in all that a range's log has named up to `revision`: what `committed` looks at.
+    /// Adds all dots of the range's log up to `revision`. Used by `committed`.
     pub(super) fn with_log(&mut self, revision: Revision) {
         let counters = Intervals::up_to(revision.0);
         self.dots.insert_all(Actor::LOG, &counters);
@@ -78,55 +77,55 @@ impl Clock {
         self.dots.remove_actor(Actor::LOG);
     }
 
-    /// Takes in all of a peer's clock, and says whether any of it is new.
+    /// Merges a peer's whole clock and returns whether this clock grew.
     ///
-    /// Allowed only after every key of the range, those that one side alone holds included,
-    /// was joined with the peer's record of it, and if `peer` was copied *no later* than the
-    /// first of those records was read. A clock that is newer than the records kills values
-    /// that were never received. A repair that leaves out equal records takes
-    /// [`Clock::merge_base`].
+    /// Allowed only after every key of the range, including keys that only one side holds, was joined with
+    /// the peer's record, and only if `peer` was copied *no later* than the first of those records was read.
+    /// A clock that is newer than the records marks values as dead that were never received. A repair that
+    /// skips equal records must use [`Clock::merge_base`].
     pub fn merge(&mut self, peer: &Self) -> bool {
         self.dots.union(&peer.dots)
     }
 
-    /// Takes in a peer's base, and says whether any of it is new: the end of a repair that
-    /// compares records, and leaves out those that are equal.
+    /// Merges a peer's base and returns whether this clock grew. This is the last step of a repair that
+    /// compares records and skips equal ones.
     ///
-    /// Allowed as [`Clock::merge`] is, where a key may have been compared instead of joined.
-    /// What the peer's clock holds above a gap stays out: if the gap closed before a record
-    /// was compared, neither record knows such a dot any more, and a clock that holds it
-    /// without its base would take a late copy for a new write.
+    /// The conditions of [`Clock::merge`] apply, except that a key may be compared instead of joined. Dots
+    /// above a gap in the peer's clock are not merged. If the gap closed before a record was compared,
+    /// neither record lists such a dot any more, and a clock that contains it outside its base would treat a
+    /// late copy as a new write.
     pub fn merge_base(&mut self, peer: &Dots) -> bool {
         self.dots.union(&peer.gapless())
     }
 
-    /// Closes the starts of `disk` below `start`, gaps and all, and says whether that is new.
+    /// Closes the incarnations of `disk` below `start`, including their gaps. Returns whether the clock
+    /// changed.
     ///
-    /// Allowed once those starts are over, no node holds a hint of theirs, and a full repair
-    /// of all primaries has ended after that.
+    /// Allowed once those incarnations have ended, no node holds a hint from them, and a full repair of all
+    /// primaries has completed after that.
     pub fn close(&mut self, disk: u64, start: u32) -> bool {
         self.dots.close(disk, start)
     }
 
-    /// Which starts still have gaps: what `status` shows until they are closed.
+    /// The incarnations that still have gaps. `status` shows them until they are closed.
     pub fn gaps(&self) -> impl Iterator<Item = (Actor, &Intervals)> {
         self.dots
             .actors()
             .filter(|(_, counters)| counters.gapless() != counters.top())
     }
 
-    /// Version byte, dots.
+    /// Encodes the clock: version byte, dots.
     pub fn encode(&self) -> Bytes {
         let mut to = Writer::versioned(VERSION);
         self.dots.encode(&mut to);
         to.finish()
     }
 
-    /// Reads what [`Clock::encode`] wrote.
+    /// Decodes the output of [`Clock::encode`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for anything else.
+    /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
         let mut from = Reader::versioned(input, "clock", VERSION)?;
         let dots = Dots::decode(&mut from)?;

@@ -1,10 +1,10 @@
-//! What a range's log has committed, as a causal replica: the second one that a primary of a
-//! `mixed` range has, beside its view.
+//! A range's committed state as a causal replica. A primary of a `mixed` range keeps it in addition to its
+//! view.
 //!
-//! The live values lie in the range's table, where strong reads find them; here is what the
-//! table does not say: the clock of absorbed writes, and per key the dots that it does not
-//! cover. A function of the log prefix alone. Not here: where the table is, and when an entry
-//! is proposed (`overlay` says of what).
+//! The live values are in the range's table, where strong reads find them. This module holds the rest: the
+//! clock of absorbed writes and, per key, the dots that its base does not cover. The state depends only on
+//! the log prefix. Not here: the table's storage, and when an entry is proposed (`overlay` describes the rows
+//! that are absorbed).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,30 +19,29 @@ use crate::ids::Author;
 use crate::time::{Revision, Timestamp};
 
 const STORED_VERSION: u8 = 1;
-/// Keys settled at a time after a change of the clock.
+/// Keys settled per batch after the clock changes.
 const SETTLE_BATCH_KEYS: usize = 1024;
 
-/// The name of the strong write of that revision: the log counts its writes by revisions, so a
-/// plain version in the table needs no name beside it. Numbers that no write has are known
-/// to be unused once the log is past them.
+/// The dot of the strong write at `revision`. The log uses revisions as counters, so a plain version in the
+/// table needs no stored dot. Numbers that no write has are known to be unused once the log is past them.
 pub const fn log_dot(revision: Revision) -> Dot {
     Dot::new(Actor::LOG, revision.0)
 }
 
-/// The live values of a key in the form of the table: a plain version, or one with `causal`.
+/// A key's live values as the table stores them: a plain version, or one with `causal` metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
     /// The payload of the only live value, or of the latest one.
     pub value: Bytes,
-    /// From when on nothing of it is shown, microseconds; none while one value lasts for ever.
+    /// When the last value expires, in microseconds since the Unix epoch. `None` if any value never expires.
     pub expiry: Option<u64>,
-    /// The dots, times and other payloads; none where the only live value is the strong write
-    /// of the version's own revision.
+    /// The encoded dots, timestamps and other payloads. `None` if the only live value is the strong write at
+    /// the version's own revision.
     pub causal: Option<Bytes>,
 }
 
 impl Stored {
-    /// Live values as of `revision`; `None` where there are none: the key is deleted.
+    /// Packs the live values as of `revision`. Returns `None` if there are none: the key is deleted.
     pub fn pack(live: &[(Dot, Value)], revision: Revision) -> Option<Self> {
         let latest = live
             .iter()
@@ -57,7 +56,7 @@ impl Stored {
             to.count(live.len());
             for (dot, value) in live {
                 to.dot(*dot);
-                // The payload of the latest one stands in the version already.
+                // The latest payload is already stored in `value`.
                 let payload = if *dot == latest.0 {
                     Bytes::new()
                 } else {
@@ -78,11 +77,11 @@ impl Stored {
         })
     }
 
-    /// The live values of a version of that revision.
+    /// Unpacks the live values of the version at `revision`.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] where `causal` is not what [`Stored::pack`] wrote.
+    /// [`DecodeError`] if `causal` was not written by [`Stored::pack`].
     pub fn unpack(&self, revision: Revision) -> Result<Vec<(Dot, Value)>, DecodeError> {
         let Some(causal) = &self.causal else {
             let value = Value {
@@ -116,7 +115,8 @@ impl Stored {
 /// The causal part of a range's committed state.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
-    /// Of absorbed writes; the log's own part is the last revision, and added when asked.
+    /// The clock of absorbed writes. The log's own dots follow from the last revision and are added on
+    /// demand.
     clock: Clock,
     /// Dots of a key that the clock's base does not cover.
     beyond: BTreeMap<Bytes, Dots>,
@@ -131,12 +131,11 @@ impl PartialEq for Committed {
     }
 }
 
-/// Where in the log something is looked at or done: the revision of the last entry, its own
-/// included.
+/// The log position of a read or change: the revision of the last entry, including the one being applied.
 type At = Revision;
 
 impl Committed {
-    /// What [`Committed::take_changes`] gave.
+    /// Restores the state from the stored output of [`Committed::take_changes`].
     pub fn restore(clock: Clock, beyond: impl IntoIterator<Item = (Bytes, Dots)>) -> Self {
         let mut restored = Self {
             clock,
@@ -149,33 +148,32 @@ impl Committed {
         restored
     }
 
-    /// Whether nothing was ever absorbed or told of: all values are the log's own.
+    /// Whether no eventual dot is known, from absorption or from a context: all values are strong writes.
     pub fn is_plain(&self) -> bool {
         self.clock.dots().is_empty() && self.beyond.is_empty()
     }
 
-    /// What the log has taken in as of `at`.
+    /// The clock as of `at`, including the log's own dots.
     pub fn clock(&self, at: At) -> Clock {
         let mut clock = self.clock.clone();
         clock.with_log(at);
         clock
     }
 
-    /// The base of the same, without a copy of what lies above it: that may be a thousand
-    /// intervals while many keys are on their way into the log.
+    /// The base of that clock. Avoids copying the dots above the base, which can be a thousand intervals
+    /// while many keys are being absorbed.
     pub fn base(&self, at: At) -> Dots {
         let mut base = self.clock.base();
         base.insert_all(Actor::LOG, &Intervals::up_to(at.0));
         base
     }
 
-    /// The dots of writes that others named, as far as the log has taken them in whole; with what
-    /// is closed.
+    /// The dots of eventual writes that the log has fully absorbed, and the closed incarnations.
     pub const fn absorbed(&self) -> &Dots {
         self.clock.dots()
     }
 
-    /// What is known of a key with these live values.
+    /// The state of a key with these live values.
     pub fn state(&self, at: At, key: &[u8], live: Vec<(Dot, Value)>) -> KeyState {
         KeyState {
             live: live.into_iter().collect(),
@@ -183,7 +181,7 @@ impl Committed {
         }
     }
 
-    /// All dots that the log knows of a key: what a reader of it has seen.
+    /// The key's context: all its dots that the log knows, and that a reader has therefore seen.
     pub fn seen(&self, at: At, key: &[u8]) -> Dots {
         let mut seen = self.base(at);
         if let Some(beyond) = self.beyond.get(key) {
@@ -192,18 +190,18 @@ impl Committed {
         seen
     }
 
-    /// The dots of a key that base does not cover; none usually.
+    /// The dots of a key that the base does not cover. Usually `None`.
     pub fn beyond(&self, key: &[u8]) -> Option<&Dots> {
         self.beyond.get(key)
     }
 
-    /// How many keys have such dots.
+    /// The number of keys with dots beyond the base.
     pub fn beyond_keys(&self) -> usize {
         self.beyond.len()
     }
 
-    /// A strong write replaced all live values of a key, and what its client had seen on
-    /// either store. What it replaced of the log's own needs no word.
+    /// Records that a strong write replaced all live values of a key, and everything that its client had seen
+    /// in either store. Replaced dots of the log itself need not be recorded.
     pub fn replaced(&mut self, at: At, key: &Bytes, seen: &Dots) {
         let mut beyond = self.beyond.get(key).cloned().unwrap_or_default();
         for (actor, counters) in seen.actors() {
@@ -217,8 +215,7 @@ impl Committed {
         self.put_beyond(key, beyond);
     }
 
-    /// Takes in a tentative write: the strong attempt of a ladder. Returns the live values,
-    /// if they are others than before.
+    /// Applies a tentative write: the strong attempt of a ladder. Returns the live values if they changed.
     pub fn accept(
         &mut self,
         at: At,
@@ -250,8 +247,7 @@ impl Committed {
         changed
     }
 
-    /// Takes in what a primary's view knows of a key: absorption. Returns the live values,
-    /// if they are others than before.
+    /// Absorbs a key's state from a primary's view. Returns the live values if they changed.
     pub fn join(
         &mut self,
         at: At,
@@ -273,8 +269,8 @@ impl Committed {
         })
     }
 
-    /// Takes in the base of a view, all of whose keys the log has taken in as they were at the
-    /// moment of that base, or later.
+    /// Merges the base of a view. The log must have absorbed all keys of that view as they were when the base
+    /// was read, or later.
     pub fn merge(&mut self, at: At, base: &Dots) {
         if self.clock.merge(&Clock::of(until(base, at).gapless())) {
             self.clock_changed = true;
@@ -282,8 +278,8 @@ impl Committed {
         }
     }
 
-    /// What changed since the last call, to be stored with the table as of the same entry: the
-    /// clock, and of each key its dots beyond base, `None`: no longer any.
+    /// Returns the changes since the last call: the clock, and each changed key's dots beyond the base
+    /// (`None` if it no longer has any). They must be stored with the table as of the same entry.
     pub fn take_changes(&mut self) -> (Option<Clock>, Vec<(Bytes, Option<Bytes>)>) {
         let clock = std::mem::take(&mut self.clock_changed).then(|| self.clock.clone());
         let keys = std::mem::take(&mut self.changed).into_iter().map(|key| {
@@ -322,12 +318,12 @@ impl Committed {
         changed
     }
 
-    /// Does something by the clock as of `at`, in place.
+    /// Runs `act` on the clock as of `at`, without copying it.
     fn with_clock<T>(&mut self, at: At, act: impl FnOnce(&mut Self, &mut Clock) -> T) -> T {
         let mut clock = std::mem::take(&mut self.clock);
         clock.with_log(at);
         let done = act(self, &mut clock);
-        // The log's part stays out: the last revision says it.
+        // The log's dots are not stored: they follow from the last revision.
         clock.without_log();
         self.clock = clock;
         done
@@ -348,8 +344,8 @@ impl Committed {
         }
     }
 
-    /// Trims what the clock's growth has set free. Ends, because each pass takes dots out of
-    /// every key that it names.
+    /// Drops the dots that the base now covers. Terminates because each pass removes dots from every key that
+    /// is due.
     fn settle(&mut self, at: At) {
         self.with_clock(at, |committed, clock| {
             loop {
@@ -367,7 +363,7 @@ impl Committed {
     }
 }
 
-/// A delta whose context and timestamp do not reach beyond the entry at `at`.
+/// Caps a delta's context and timestamp at the entry at `at`.
 fn as_of(delta: &Delta, at: At) -> Delta {
     Delta {
         context: until(&delta.context, at),
@@ -376,7 +372,7 @@ fn as_of(delta: &Delta, at: At) -> Delta {
     }
 }
 
-/// A context without writes of the log that are yet to come: it cannot have seen them.
+/// Removes log dots after `at` from a context: it cannot have seen them.
 fn until(seen: &Dots, at: At) -> Dots {
     let later = |counters: &Intervals| counters.top() > at.0;
     if !seen.counters(Actor::LOG).is_some_and(later) {

@@ -1,8 +1,8 @@
-//! A key's context as clients carry it: opaque bytes, bound to their key.
+//! A key's causal context as clients carry it: opaque bytes, bound to the key.
 //!
-//! The binding and the checksum catch mistakes: a context of another key, cut short, or sent
-//! to another cluster. They are no signature; what a forger can still claim is bounded by
-//! [`refuse_unwritten`](Context::refuse_unwritten). Not here: session tokens.
+//! The binding and the checksum catch mistakes: a context that belongs to another key, is truncated, or is
+//! sent to another cluster. They are not a signature; [`refuse_unwritten`](Context::refuse_unwritten) limits
+//! what a forged context can claim. Not here: session tokens.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use crate::stable_hash::stable_hash;
 
 const VERSION: u8 = 1;
 
-/// Longest context that is taken from a client.
+/// Maximum size of a context accepted from a client.
 pub const CONTEXT_MAX_BYTES: usize = 64 << 10;
 
 const CHECKSUM_BYTES: usize = 4;
@@ -28,15 +28,15 @@ const KEY_HASH_BYTES: usize = 8;
 #[serde(transparent)]
 pub struct Context(#[serde(with = "crate::hex")] pub Bytes);
 
-/// What a context belongs to. Bytes that differ wherever the things differ: a restored
-/// keyspace is another one.
+/// Identifies the key that a context belongs to. Different clusters and keyspaces must have different bytes;
+/// a restored keyspace counts as a different one.
 #[derive(Clone, Copy, Debug)]
 pub struct Binding<'a> {
     /// The cluster's identity.
     pub cluster: &'a [u8],
     /// The keyspace's identity and incarnation.
     pub keyspace: &'a [u8],
-    /// The key.
+    /// The key that was read.
     pub key: &'a [u8],
 }
 
@@ -50,43 +50,43 @@ pub struct ContextSource {
     pub shown: Option<Dot>,
 }
 
-/// Why a context is refused. Nothing was stored, and a retry with it fails again: read the
-/// key for a new one.
+/// Why a context was rejected. Nothing was stored, and a retry with the same context fails again: read the
+/// key to get a new one.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ContextError {
-    /// It has fewer bytes than it says.
+    /// The context is shorter than its length field states.
     #[error("the context is cut short: {found} bytes where {expected} were written")]
     Truncated {
-        /// Its length.
+        /// The actual length in bytes.
         found: usize,
-        /// The length that it should have.
+        /// The expected length in bytes.
         expected: usize,
     },
-    /// It has more bytes than any.
+    /// The context exceeds the size limit.
     #[error("the context has {found} bytes; at most {CONTEXT_MAX_BYTES} are taken")]
     TooLong {
-        /// Its length.
+        /// The actual length in bytes.
         found: usize,
     },
     /// Another version of Quorate wrote it.
     #[error("the context has version {found}, which this version of Quorate does not know")]
     Version {
-        /// Its version.
+        /// The context's version byte.
         found: u8,
     },
-    /// Its checksum fails: it was changed on its way.
+    /// The checksum does not match: the context was modified in transit.
     #[error("the context is damaged: its checksum fails")]
     Damaged,
-    /// It is of a key of another cluster.
+    /// The context belongs to another cluster.
     #[error("the context is of another cluster")]
     OtherCluster,
-    /// It is of a key of another keyspace, or of one from before a restore.
+    /// The context belongs to another keyspace, or predates a restore.
     #[error("the context is of another keyspace, or older than its restore")]
     OtherKeyspace,
-    /// It is of another key.
+    /// The context belongs to another key.
     #[error("the context is of another key")]
     OtherKey,
-    /// Its checksum is right, and what it holds is no set of dots.
+    /// The checksum matches, but the body is not a valid set of dots.
     #[error("the context does not decode")]
     Malformed(#[source] DecodeError),
     /// It claims to have seen a write that was never made.
@@ -95,8 +95,8 @@ pub enum ContextError {
 }
 
 impl Context {
-    /// Seals what a reader of a key has seen: version byte, length of all that follows,
-    /// CRC-32 of all that follows it, short hashes of cluster, keyspace and key, dots.
+    /// Encodes the dots that a reader of a key has seen. Layout: version byte, length of the rest, CRC-32 of
+    /// the bytes after the checksum, short hashes of cluster, keyspace and key, dots.
     pub fn seal(seen: &Dots, binding: &Binding<'_>) -> Self {
         Self::seal_with_source(seen, binding, None)
     }
@@ -126,11 +126,11 @@ impl Context {
         Self(sealed.finish())
     }
 
-    /// What the reader had seen.
+    /// Decodes the dots that the reader had seen.
     ///
     /// # Errors
     ///
-    /// [`ContextError`] for anything that [`Context::seal`] did not make for this binding.
+    /// [`ContextError`] unless [`Context::seal`] produced the context for this binding.
     pub fn open(&self, binding: &Binding<'_>) -> Result<Dots, ContextError> {
         let mut from = self.unsealed()?;
         let mut is_of = |length, expected: &[u8]| {
@@ -166,7 +166,7 @@ impl Context {
         decode_source(from).ok()?
     }
 
-    /// The body, after length, version and checksum were looked at.
+    /// Checks length, version and checksum, and returns the body.
     fn unsealed(&self) -> Result<Reader, ContextError> {
         let found = self.0.len();
         if found > CONTEXT_MAX_BYTES {
@@ -197,14 +197,15 @@ impl Context {
         Ok(Reader::new(&body))
     }
 
-    /// Refuses what names a write of `actor` above `last`, or of a later start of its disk.
+    /// Rejects a context that contains a dot of `actor` above `last`, or a dot of a later incarnation of its
+    /// disk.
     ///
-    /// The coordinator, which knows what it has given out, asks this of what a client has
-    /// seen: such dots would kill writes that are yet to be made.
+    /// The coordinator knows which dots it has issued and runs this check on client contexts, because such
+    /// dots would mark future writes as dead.
     ///
     /// # Errors
     ///
-    /// [`ContextError::Unwritten`] with the highest such dot.
+    /// [`ContextError::Unwritten`] with the highest such dot of the first offending actor.
     pub fn refuse_unwritten(seen: &Dots, actor: Actor, last: u64) -> Result<(), ContextError> {
         let later = |other: Actor| other.disk == actor.disk && other.start > actor.start;
         for (other, counters) in seen.actors() {

@@ -1,6 +1,6 @@
-//! One write on its way: what coordinators spread, stand-ins keep as hints, logs replay.
+//! One write in transit: coordinators replicate it, stand-ins keep it as a hint, and logs replay it.
 //!
-//! Not here: the key it is of, which its carrier names, and how it is joined (see `join`).
+//! Not here: its key, which the enclosing message carries, and how it is joined (see `join`).
 
 use bytes::Bytes;
 
@@ -15,15 +15,15 @@ const VERSION: u8 = 1;
 /// A write of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
-    /// Its name, given before it is sent for the first time, and kept by every retry.
+    /// The write's dot, assigned before the first send and reused by every retry.
     pub dot: Dot,
-    /// What it replaces. A delete's own dot is understood.
+    /// The dots that it replaces. For a delete this implicitly includes its own dot.
     pub context: Dots,
     /// The value; none for a delete.
     pub value: Option<Bytes>,
     /// When it was written.
     pub timestamp: Timestamp,
-    /// From when on its value is hidden. A delete has none.
+    /// The time from which the value is hidden. `None` for a delete.
     pub expiry: Option<Timestamp>,
     /// Who wrote it.
     pub author: Author,
@@ -40,15 +40,15 @@ impl Delta {
         })
     }
 
-    /// What a node that holds this write alone, such as a stand-in, knows of the key.
+    /// The key's state on a node that holds only this write, such as a stand-in.
     pub fn state(&self) -> KeyState {
         let mut context = self.context.clone();
         context.insert(self.dot);
         KeyState::of(self.live_value().map(|value| (self.dot, value)), context)
     }
 
-    /// Version byte, dot, context, then a byte 0 and the timestamp for a delete (a byte 2, if its
-    /// author follows), or a byte 1 and what a record holds of a value.
+    /// Encodes the delta: version byte, dot, context. A delete continues with byte 0 and the timestamp (byte
+    /// 2 if an author follows). A value continues with byte 1 and the value as a record encodes it.
     pub fn encode(&self) -> Bytes {
         let payload = self.value.as_ref().map_or(0, Bytes::len);
         let mut to = Writer::with_room(VERSION, 2 * LIVE_USUAL_BYTES + payload);
@@ -68,11 +68,11 @@ impl Delta {
         to.finish()
     }
 
-    /// Reads what [`Delta::encode`] wrote.
+    /// Decodes the output of [`Delta::encode`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for anything else.
+    /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
         let mut from = Reader::versioned(input, "delta", VERSION)?;
         let dot = from.dot()?;

@@ -1,6 +1,6 @@
-//! A set of dots, as intervals per actor, and disks whose early starts are closed.
+//! A set of dots, stored as intervals per actor plus the closed incarnations of each disk.
 //!
-//! Not here: what a set means. A clock, a context and a record's `beyond` are each one.
+//! Not here: the meaning of a set. Clocks, contexts and a record's `beyond` all use this type.
 
 use std::fmt;
 
@@ -12,24 +12,24 @@ use super::{Actor, Clock, Dot};
 
 const VERSION: u8 = 1;
 
-/// Fewest bytes that an actor takes, and a disk: what bounds the counts of an encoding.
+/// Minimum encoded size of an actor and of a disk. Bounds the counts that the decoder accepts.
 const ACTOR_MIN_BYTES: usize = 3;
 const DISK_MIN_BYTES: usize = 3;
 
 /// A set of dots.
 ///
-/// A disk's starts may be *closed* below a number: then all their dots are in the set, those
-/// that were never given out included. Only clocks close starts, and contexts repeat it.
+/// A disk's incarnations below some number may be *closed*: all their dots are then in the set, including
+/// those that were never issued. Only clocks close incarnations; contexts copy that information.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Dots {
-    /// Sorted by actor; no set is empty, and no actor is of a closed start.
+    /// Sorted by actor. No set is empty, and no actor is a closed incarnation.
     actors: Vec<(Actor, Intervals)>,
-    /// Sorted by disk; of each, the lowest start that is not closed, never 0.
+    /// The lowest open incarnation of each disk, never 0. Sorted by disk.
     closed: Vec<(u64, u32)>,
 }
 
 impl Dots {
-    /// No dots.
+    /// Creates an empty set.
     pub const fn new() -> Self {
         Self {
             actors: Vec::new(),
@@ -49,7 +49,7 @@ impl Dots {
         self.actors.is_empty() && self.closed.is_empty()
     }
 
-    /// How many dots it holds, those of closed starts left out.
+    /// The number of dots, excluding those of closed incarnations.
     pub fn len(&self) -> u64 {
         self.actors
             .iter()
@@ -64,7 +64,7 @@ impl Dots {
                 .is_some_and(|counters| counters.contains(dot.counter))
     }
 
-    /// The counters of an actor that has some, and is not closed.
+    /// The counters of `actor`; `None` if it has none or is closed.
     pub fn counters(&self, actor: Actor) -> Option<&Intervals> {
         let at = self.position(actor).ok()?;
         Some(&self.actors[at].1)
@@ -77,17 +77,17 @@ impl Dots {
             .map(|(actor, counters)| (*actor, counters))
     }
 
-    /// The disks that have closed starts, and the lowest start of each that is not.
+    /// Each disk that has closed incarnations, with its lowest open incarnation.
     pub fn closed(&self) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.closed.iter().copied()
     }
 
-    /// Whether all dots of `actor` are in the set, because its start is closed.
+    /// Whether the incarnation `actor` is closed, so that all its dots are in the set.
     pub fn is_closed(&self, actor: Actor) -> bool {
         !self.closed.is_empty() && actor.start < self.closed_below(actor.disk)
     }
 
-    /// The lowest start of `disk` that is not closed.
+    /// The lowest open incarnation of `disk`.
     fn closed_below(&self, disk: u64) -> u32 {
         self.closed
             .binary_search_by_key(&disk, |(disk, _)| *disk)
@@ -99,7 +99,7 @@ impl Dots {
             .binary_search_by_key(&actor, |(actor, _)| *actor)
     }
 
-    /// Adds a dot, and says whether it is new.
+    /// Adds a dot and returns whether it is new.
     pub fn insert(&mut self, dot: Dot) -> bool {
         if self.is_closed(dot.actor) || dot.counter == 0 {
             return false;
@@ -115,7 +115,7 @@ impl Dots {
         }
     }
 
-    /// Adds counters of one actor, and says whether any is new.
+    /// Adds counters of one actor and returns whether any is new.
     pub fn insert_all(&mut self, actor: Actor, counters: &Intervals) -> bool {
         if counters.is_empty() || self.is_closed(actor) {
             return false;
@@ -129,14 +129,14 @@ impl Dots {
         }
     }
 
-    /// Takes all counters of one actor out.
+    /// Removes all counters of one actor.
     pub(super) fn remove_actor(&mut self, actor: Actor) {
         if let Ok(at) = self.position(actor) {
             self.actors.remove(at);
         }
     }
 
-    /// Closes the starts of `disk` below `start`, and says whether that is new.
+    /// Closes the incarnations of `disk` below `start` and returns whether the set changed.
     pub(super) fn close(&mut self, disk: u64, start: u32) -> bool {
         if start <= self.closed_below(disk) {
             return false;
@@ -150,7 +150,7 @@ impl Dots {
         true
     }
 
-    /// Adds all of `other`, and says whether any is new.
+    /// Adds all dots of `other` and returns whether any is new.
     pub fn union(&mut self, other: &Self) -> bool {
         let mut grew = false;
         for (disk, start) in other.closed() {
@@ -162,8 +162,8 @@ impl Dots {
         grew
     }
 
-    /// What is in `self` and not in `other`. What `self` has closed is left out: it is not a
-    /// set from which single dots could be taken.
+    /// The set difference `self - other`. The closed incarnations of `self` are omitted, because single dots
+    /// cannot be removed from them.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let left = self.actors().filter(|(actor, _)| !other.is_closed(*actor));
@@ -177,7 +177,7 @@ impl Dots {
         }
     }
 
-    /// Whether `other` holds all of it.
+    /// Whether this set is a subset of `other`.
     pub fn is_within(&self, other: &Self) -> bool {
         let closed = self
             .closed()
@@ -185,7 +185,7 @@ impl Dots {
         closed && self.without(other).is_empty()
     }
 
-    /// What others than `actor` named. What is closed is left out, as in [`Dots::without`].
+    /// The dots of all actors except `actor`. Closed incarnations are omitted, as in [`Dots::without`].
     #[must_use]
     pub fn without_actor(&self, actor: Actor) -> Self {
         let others = self.actors.iter().filter(|(other, _)| *other != actor);
@@ -195,7 +195,7 @@ impl Dots {
         }
     }
 
-    /// What `actor` named. What is closed is left out, as in [`Dots::without`].
+    /// The dots of `actor`. Closed incarnations are omitted, as in [`Dots::without`].
     #[must_use]
     pub fn of_actor(&self, actor: Actor) -> Self {
         let own = self.actors.iter().filter(|(one, _)| *one == actor);
@@ -205,13 +205,13 @@ impl Dots {
         }
     }
 
-    /// How many intervals it takes to say the set.
+    /// The total number of intervals.
     pub fn intervals(&self) -> usize {
         let of_one = |(_, counters): &(Actor, Intervals)| counters.ranges().count();
         self.actors.iter().map(of_one).sum()
     }
 
-    /// The set with all gaps below each actor's highest number filled: one interval an actor.
+    /// The set with all gaps below each actor's highest counter filled: one interval per actor.
     #[must_use]
     pub fn without_gaps(&self) -> Self {
         let filled = self.actors.iter();
@@ -223,7 +223,7 @@ impl Dots {
         }
     }
 
-    /// What is in both.
+    /// The intersection of both sets.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         let mut both = Self::new();
@@ -248,7 +248,7 @@ impl Dots {
         both
     }
 
-    /// The gapless part of each actor, and what is closed.
+    /// The gapless prefix of each actor, and the closed incarnations.
     #[must_use]
     pub fn gapless(&self) -> Self {
         let gapless = self.actors.iter().filter_map(|(actor, counters)| {
@@ -261,8 +261,8 @@ impl Dots {
         }
     }
 
-    /// Brings what a record knows beyond `clock`'s base into its form, and says whether that
-    /// changed it (see [`Intervals::settle`]).
+    /// Normalizes a record's `beyond` against the base of `clock` and returns whether it changed (see
+    /// [`Intervals::settle`]).
     pub(super) fn settle(&mut self, clock: &Clock) -> bool {
         let closed_before = self.closed.len();
         let closed_there = |disk| clock.dots().closed_below(disk);
@@ -276,9 +276,8 @@ impl Dots {
         changed
     }
 
-    /// The number of disks, and of each: its identity, the lowest start that is not closed,
-    /// the number of actors, and of each of those the distance from the start before and the
-    /// counters.
+    /// Writes the number of disks. Per disk: its identity, its lowest open incarnation, and the number of
+    /// actors. Per actor: the distance from the lowest incarnation that could come next, and the counters.
     pub(super) fn encode(&self, to: &mut Writer) {
         let disks = self.disks();
         to.count(disks.len());
@@ -292,7 +291,7 @@ impl Dots {
             for (actor, counters) in &self.actors[from..until] {
                 to.number(u64::from(actor.start - start_min));
                 counters.encode(to);
-                // Past the last possible start there is no other actor to write.
+                // Saturating is safe: no actor can follow the highest possible incarnation.
                 start_min = actor.start.saturating_add(1);
             }
         }
@@ -306,18 +305,18 @@ impl Dots {
         disks
     }
 
-    /// The set by itself: version byte, dots.
+    /// Encodes the set on its own: version byte, dots.
     pub fn to_bytes(&self) -> Bytes {
         let mut to = Writer::versioned(VERSION);
         self.encode(&mut to);
         to.finish()
     }
 
-    /// Reads what [`Dots::to_bytes`] wrote.
+    /// Decodes the output of [`Dots::to_bytes`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for anything else.
+    /// [`DecodeError`] for any other input.
     pub fn from_bytes(input: &Bytes) -> Result<Self, DecodeError> {
         let mut from = Reader::versioned(input, "set of dots", VERSION)?;
         let dots = Self::decode(&mut from)?;
@@ -365,7 +364,7 @@ impl Dots {
     }
 }
 
-/// `1.3:1-7,9 log:12`: each actor and its counters. What is closed is not shown.
+/// Formats each actor with its counters, as in `1.3:1-7,9 log:12`. Closed incarnations are not shown.
 impl fmt::Display for Dots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (actor, counters)) in self.actors().enumerate() {

@@ -1,8 +1,8 @@
-//! Reading and writing the bytes of the causal store: varints, counts, dots.
+//! Encoding primitives of the causal store: varints, counts, dots.
 //!
-//! Every value has one encoding only: a number that could be shorter, a set out of order and
-//! bytes left over are refused. Reading takes memory in proportion to the input, whatever
-//! counts it claims. What the fields of a record or a delta are stands with those types.
+//! The encoding is canonical: the decoder rejects overlong numbers, unsorted sets and trailing bytes. Its
+//! memory use is proportional to the input size, whatever counts the input claims. The layouts of records and
+//! deltas are documented with those types.
 
 use bytes::{Buf, Bytes};
 use thiserror::Error;
@@ -10,18 +10,18 @@ use thiserror::Error;
 use super::{Actor, Dot};
 use crate::ids::Author;
 
-/// Seven bits of a number a byte, lowest first (LEB128).
+/// Maximum length of a varint: seven bits per byte, least significant first (LEB128).
 const VARINT_MAX_BYTES: usize = 10;
 
-/// Why bytes are not what they should be. Nothing was changed, and a retry changes nothing.
+/// Why decoding failed. No effect; not retryable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// Written by a later version, or not by Quorate.
     #[error("version {found} of a {what}, which this program does not know")]
     Version {
-        /// What was to be read.
+        /// The kind of value being decoded.
         what: &'static str,
-        /// Its first byte.
+        /// The version byte that was found.
         found: u8,
     },
     /// The input ends too early.
@@ -33,7 +33,7 @@ pub enum DecodeError {
     /// A number out of its bounds, or not in its shortest form.
     #[error("invalid {0}")]
     Number(&'static str),
-    /// A set that is not in its order, or holds something twice.
+    /// A set is unsorted or contains a duplicate.
     #[error("{0} out of order")]
     Order(&'static str),
 }
@@ -49,7 +49,7 @@ impl Writer {
         Self::with_room(version, 0)
     }
 
-    /// As `versioned`, with memory for so many more bytes set aside.
+    /// Like `versioned`, and reserves capacity for `bytes` more bytes.
     pub(super) fn with_room(version: u8, bytes: usize) -> Self {
         let mut out = Vec::with_capacity(1 + bytes);
         out.push(version);
@@ -68,7 +68,7 @@ impl Writer {
         self.out.push(number as u8);
     }
 
-    /// A signed number: those close to zero are short, of either sign.
+    /// Writes a signed number in zigzag encoding, so that numbers close to zero are short.
     pub(super) fn signed(&mut self, number: i64) {
         self.number(((number << 1) ^ (number >> 63)) as u64);
     }
@@ -81,7 +81,7 @@ impl Writer {
         self.out.extend_from_slice(bytes);
     }
 
-    /// Bytes with their length in front.
+    /// Writes length-prefixed bytes.
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
         self.raw(bytes);
@@ -93,7 +93,7 @@ impl Writer {
         self.number(dot.counter);
     }
 
-    /// Nothing where nobody is known.
+    /// Writes nothing if the author is unknown.
     pub(super) fn author(&mut self, author: Author) {
         if author.is_known() {
             self.number(u64::from(author.0));
@@ -109,7 +109,7 @@ impl Writer {
     }
 }
 
-/// Takes fields off a buffer; byte strings share its memory.
+/// Reads fields from a buffer. Byte strings share its memory.
 pub(super) struct Reader {
     rest: Bytes,
 }
@@ -121,7 +121,7 @@ impl Reader {
         }
     }
 
-    /// Checks the version byte in front.
+    /// Checks the leading version byte.
     pub(super) fn versioned(
         input: &Bytes,
         what: &'static str,
@@ -147,7 +147,7 @@ impl Reader {
         for (index, byte) in self.rest.iter().take(VARINT_MAX_BYTES).enumerate() {
             let bits = u64::from(byte & 0x7f);
             let shift = 7 * index as u32;
-            // The tenth byte has one bit to give; a last byte of zero could have been left out.
+            // The tenth byte may hold only one bit, and a trailing zero byte is an overlong encoding.
             if (bits << shift) >> shift != bits || (*byte == 0 && index > 0) {
                 return Err(DecodeError::Number(what));
             }
@@ -173,8 +173,8 @@ impl Reader {
         Ok((folded >> 1) as i64 ^ -((folded & 1) as i64))
     }
 
-    /// A count of things of at least `each_min_bytes`: more than the input could hold is
-    /// refused before anything is set aside for them.
+    /// Reads a count of items of at least `each_min_bytes` each. Rejects a count that the input cannot hold,
+    /// before any memory is allocated for it.
     pub(super) fn count(
         &mut self,
         what: &'static str,
@@ -209,7 +209,7 @@ impl Reader {
         Ok(Dot::new(Actor { disk, start }, counter))
     }
 
-    /// An author, where what came before says that there is one.
+    /// Reads an author if `is_there`, which an earlier field determines.
     pub(super) fn author(&mut self, is_there: bool) -> Result<Author, DecodeError> {
         if !is_there {
             return Ok(Author::NONE);
@@ -224,7 +224,7 @@ impl Reader {
         self.rest.is_empty()
     }
 
-    /// All that is left.
+    /// The unread bytes.
     pub(super) fn rest(self) -> Bytes {
         self.rest
     }

@@ -1,7 +1,7 @@
-//! What a reader is shown of a key's live values, by the conflict policy of its keyspace.
+//! Evaluates a key's live values for a reader, according to the keyspace's conflict policy.
 //!
-//! Expired values are left out before anything else, so that nothing changes for readers
-//! when they die. Not here: what is live (see `join`), and writing (see `write`).
+//! Expired values are filtered out first, so readers see no change when they are later removed. Not here:
+//! which values are live (see `join`), and writes (see `write`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,29 +17,29 @@ use crate::time::Timestamp;
 /// A live value as readers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown {
-    /// The write that put it.
+    /// The dot of the write.
     pub dot: Dot,
-    /// The value.
+    /// The bytes that were written.
     pub value: Bytes,
     /// When it was written.
     pub timestamp: Timestamp,
-    /// From when on it is hidden.
+    /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
 }
 
-/// What a key holds.
+/// The evaluated value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// Nothing that is visible.
+    /// No value is visible.
     Absent,
     /// Concurrent values, sorted by dot; one if there is no conflict.
     Siblings(Vec<Shown>),
-    /// The latest of the concurrent values, and the others, which stay live until a write
-    /// that saw them, sorted by dot.
+    /// The latest of the concurrent values, and the others. The others stay live until a write that has seen
+    /// them replaces them.
     Latest {
-        /// The value.
+        /// The value that wins.
         shown: Shown,
-        /// Those that lost.
+        /// The values that lost, sorted by dot.
         others: Vec<Shown>,
     },
     /// A counter's sum.
@@ -51,8 +51,8 @@ pub enum Reading {
 }
 
 impl Reading {
-    /// How many values stand beside each other where one was meant to be; 0 or 1 without
-    /// conflict. Counters and sets have no conflicts, a map has its fields'.
+    /// The number of concurrent values; 0 or 1 if there is no conflict. Counters and sets never conflict. A
+    /// map reports the maximum over its fields.
     pub fn siblings(&self) -> usize {
         match self {
             Self::Absent => 0,
@@ -64,19 +64,18 @@ impl Reading {
     }
 }
 
-/// What a map holds under one name. Where writers disagreed about the kind, several kinds
-/// stand beside each other, and each is right.
+/// One field of a map. If writers used different types for it, the field holds a valid value of each type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Field {
-    /// Values of which concurrent ones are siblings, sorted by dot.
+    /// Multi-value register: concurrent values are siblings, sorted by dot.
     pub registers: Vec<Shown>,
-    /// Values of which the latest is shown: that one first, then the others by dot.
+    /// Last-write-wins register: the latest value first, then the others sorted by dot.
     pub latest: Vec<Shown>,
-    /// A counter.
+    /// The sum, if the field holds a counter.
     pub counter: Option<i64>,
-    /// A set.
+    /// The elements, if the field holds a set.
     pub set: BTreeSet<Bytes>,
-    /// A map in the map.
+    /// The fields of a nested map.
     pub map: BTreeMap<Bytes, Field>,
 }
 
@@ -87,20 +86,19 @@ impl Field {
     }
 }
 
-/// A read's answer about one key.
+/// The result of reading one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyReading {
-    /// What the key holds.
+    /// The key's evaluated value.
     pub reading: Reading,
-    /// How many live values stand beside each other, see [`Reading::siblings`].
+    /// The number of concurrent values; see [`Reading::siblings`].
     pub siblings: usize,
-    /// What the reader has seen now, to be sent back with its next write. An absent key has
-    /// one too.
+    /// The causal context, which the reader sends back with its next write. An absent key has one too.
     pub context: Context,
 }
 
 impl KeyReading {
-    /// What readers at `now` are told of a key, with its context sealed for `binding`.
+    /// Evaluates a key at `now` and seals its context for `binding`.
     ///
     /// # Errors
     ///
@@ -120,22 +118,22 @@ impl KeyReading {
     }
 }
 
-/// Why live values cannot be shown. Nothing was changed.
+/// Why live values cannot be evaluated. No effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum EvaluateError {
-    /// A counter's sum is out of the bounds of 64 bits: decrement it, or delete it.
+    /// A counter's sum does not fit in 64 bits: decrement or delete the counter.
     #[error("the counter's sum, {0}, does not fit 64 bits")]
     Overflow(i128),
     /// A payload does not decode.
     #[error("the value of write {dot} cannot be read")]
     Payload {
         dot: Dot,
-        /// What is wrong with it.
+        /// The decoding error.
         #[source]
         source: PartError,
     },
-    /// A payload is of another kind than the keyspace's.
+    /// A payload's type does not match the keyspace's conflict policy.
     #[error("the value of write {dot} does not fit a keyspace of policy {policy}")]
     Misfit {
         dot: Dot,
@@ -144,7 +142,7 @@ pub enum EvaluateError {
     },
 }
 
-/// What readers at `now` are shown of a key.
+/// Evaluates a key's live values at `now`.
 ///
 /// # Errors
 ///
@@ -191,8 +189,8 @@ fn show_as(dot: Dot, value: &Value, bytes: &Bytes) -> Shown {
     }
 }
 
-/// Moves the latest value to the front: that of the greatest timestamp, of two with the
-/// same one that of the greater actor, so that all replicas choose alike.
+/// Moves the value with the highest timestamp to the front. The higher dot breaks ties, so that all replicas
+/// choose the same value.
 fn latest_first(mut values: Vec<Shown>) -> Vec<Shown> {
     let latest = (0..values.len()).max_by_key(|at| (values[*at].timestamp, values[*at].dot));
     if let Some(at) = latest {
@@ -202,8 +200,8 @@ fn latest_first(mut values: Vec<Shown>) -> Vec<Shown> {
     values
 }
 
-/// The parts of a typed key, or of a field, put together. Sums are kept wide, so that their
-/// order does not matter.
+/// Accumulates the parts of a typed key or of a field. Sums use 128 bits, so the order of addition does not
+/// matter.
 #[derive(Default)]
 struct Gathered {
     registers: Vec<Shown>,

@@ -1,14 +1,14 @@
-//! A set of an actor's counters: the gapless part from 1, and islands above it.
+//! A set of one actor's counters: a gapless prefix starting at 1, and separate intervals (islands) above it.
 //!
-//! Not here: whose counters they are (see `dots`).
+//! Not here: which actor they belong to (see `dots`).
 
 use super::encoding::{DecodeError, Reader, Writer};
 
 /// A union inserts up to this many intervals one by one, instead of rebuilding the set.
 const INSERTED_INTERVALS_MAX: usize = 8;
 
-/// A set of numbers from 1, as sorted, disjoint, not adjacent intervals. A set without gaps,
-/// which is the usual one, takes no memory of its own.
+/// A set of positive integers, stored as sorted, disjoint, non-adjacent intervals. A set without gaps, the
+/// usual case, does not allocate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Intervals {
     /// All of `1..=gapless` are in the set; 0 for none.
@@ -26,7 +26,7 @@ impl Intervals {
         }
     }
 
-    /// The highest number to which nothing is missing; 0 if 1 is missing.
+    /// The highest number with no gap below it; 0 if 1 is missing.
     pub const fn gapless(&self) -> u64 {
         self.gapless
     }
@@ -65,7 +65,7 @@ impl Intervals {
         after > 0 && number <= self.islands[after - 1].1
     }
 
-    /// Adds a number, and says whether it is new; 0 is not added.
+    /// Adds a number and returns whether it is new. Ignores 0.
     pub fn insert(&mut self, number: u64) -> bool {
         if number == 0 || self.contains(number) {
             return false;
@@ -90,7 +90,7 @@ impl Intervals {
         true
     }
 
-    /// The first island may have come to touch the gapless part.
+    /// Merges the first island into the gapless prefix if they now touch.
     fn absorb_first_island(&mut self) {
         if let Some((first, last)) = self.islands.first().copied()
             && first - 1 == self.gapless
@@ -100,7 +100,7 @@ impl Intervals {
         }
     }
 
-    /// Adds all of `other`, and says whether any was new. Linear in the intervals of both.
+    /// Adds all numbers of `other` and returns whether any was new. Linear in the intervals of both.
     pub fn union(&mut self, other: &Self) -> bool {
         if self.islands.is_empty() && other.islands.is_empty() {
             let grew = other.gapless > self.gapless;
@@ -160,7 +160,7 @@ impl Intervals {
         builder.finish()
     }
 
-    /// What is in `self` and not in `other`. Linear in the intervals of both.
+    /// The set difference `self - other`. Linear in the intervals of both.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         let mut builder = Builder::default();
@@ -188,7 +188,7 @@ impl Intervals {
         builder.finish()
     }
 
-    /// What is in both. Linear in the intervals of both.
+    /// The intersection. Linear in the intervals of both.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         let mut builder = Builder::default();
@@ -207,7 +207,7 @@ impl Intervals {
         builder.finish()
     }
 
-    /// What lies above `floor`.
+    /// The numbers above `floor`.
     #[must_use]
     pub fn above(&self, floor: u64) -> Self {
         if floor == 0 {
@@ -222,10 +222,10 @@ impl Intervals {
         builder.finish()
     }
 
-    /// Brings the set into the form that a record keeps of it beside a base: what lies above
-    /// `base`, but one interval from 1 where that reaches without a gap from the base up. So
-    /// a base that grows by one changes the form only when it comes to the end of such an
-    /// interval, or to the beginning of the next. Says whether the form changed.
+    /// Normalizes the set as a record stores it relative to `base`: only the numbers above `base`, except
+    /// that an interval adjacent to the base is extended down to 1. A growing base therefore changes the set
+    /// only when it reaches the end of that interval or the start of the next. Returns whether the set
+    /// changed.
     pub(super) fn settle(&mut self, base: u64) -> bool {
         if self.settles_at().is_none_or(|threshold| threshold > base) {
             return false;
@@ -237,7 +237,7 @@ impl Intervals {
         true
     }
 
-    /// The base from which on a settled set has another form; none for an empty one.
+    /// The lowest base at which a settled set changes again; `None` if the set is empty.
     pub(super) fn settles_at(&self) -> Option<u64> {
         match self.gapless {
             0 => self.islands.first().map(|(first, _)| first - 1),
@@ -251,8 +251,8 @@ impl Intervals {
         gapless.into_iter().chain(self.islands.iter().copied())
     }
 
-    /// `gapless`, the number of islands, and of each its distance to what is below it and
-    /// its length, both less than they can be at least.
+    /// Writes `gapless` and the number of islands. Per island: its distance from the previous interval minus
+    /// 2, and its length minus 1 (their minimum values).
     pub(super) fn encode(&self, to: &mut Writer) {
         to.number(self.gapless);
         to.count(self.islands.len());
@@ -284,7 +284,7 @@ impl Intervals {
     }
 }
 
-/// Puts intervals together that come sorted by their first number, and may touch or overlap.
+/// Builds a set from intervals sorted by their first number. They may touch or overlap.
 #[derive(Default)]
 struct Builder {
     done: Intervals,

@@ -1,37 +1,34 @@
-//! The rules by which a replica takes in what others wrote, as functions of its clock and
-//! one record.
+//! The CRDT join rules: how a replica applies writes, as functions of its clock and one record.
 //!
-//! Joins never fail and have no limits: those bind new client writes (see `write`). Each
-//! function changes the clock in place and returns what becomes of the record; the caller
-//! stores both in one step, and tells [`super::Unsettled`]. Not here: how repair compares
-//! two replicas, and which keys it sends.
+//! Joins never fail and enforce no limits; limits apply only to new client writes (see `write`). Each
+//! function updates the clock in place and returns the new record. The caller must store both atomically and
+//! notify [`super::Unsettled`]. Not here: how repair compares two replicas, and which keys it sends.
 
 use super::record::{KeyState, Live, Record};
 use super::{Actor, Clock, Delta, Dots};
 use crate::time::Timestamp;
 
-/// What taking something in changed.
+/// The changes that a join made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the record is to be stored in one step with the clock"]
 pub struct Outcome {
-    /// The record as it is now, if it is another one than before: to be stored, or to be
-    /// removed if it is gone.
+    /// The new record, if it changed. The caller stores it, or removes it if `is_gone` is true.
     pub record: Option<Record>,
-    /// Whether the clock took in a dot that is new to it.
+    /// Whether the clock gained a dot.
     pub clock_grew: bool,
 }
 
 impl Outcome {
-    /// Whether there is anything to store; a late copy has nothing.
+    /// Whether there is anything to store. False for a duplicate of a known write.
     pub const fn is_news(&self) -> bool {
         self.record.is_some() || self.clock_grew
     }
 }
 
-/// Takes in a write: a delta, a hint, or another copy of one, in any order.
+/// Applies a write: a delta, a hint, or a duplicate of either, in any order.
 ///
-/// The value is taken unless its dot is known; what the delta's context holds is no longer
-/// live, and is known from now on.
+/// The value is added unless its dot is known. The dots in the delta's context stop being live and become
+/// known.
 pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
     let known = record.knows(clock, delta.dot);
     let mut live: Live = record
@@ -58,10 +55,10 @@ pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
     )
 }
 
-/// Takes in what another replica, or several, know of the key: repair of one key.
+/// Joins the key's state from one or more other replicas: the repair of one key.
 ///
-/// What either side knows and does not show as live is dead. The clock takes in the values
-/// that are new to it, but for the log's own, and nothing else.
+/// A dot that either side knows but does not have live is dead. The clock gains only the dots of new values,
+/// excluding those of the log.
 pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome {
     let kept = record
         .live()
@@ -72,8 +69,8 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome 
     let live_changed = live.iter().len() != record.live().len() || !fresh.is_empty();
     let mut clock_grew = false;
     for (dot, value) in fresh {
-        // Between two writes of the log lie numbers that no write has: an overlay's clock
-        // would keep each for ever. The record knows them from the peer's context.
+        // Log dots are sparse, so an overlay's clock would keep an interval for each of them forever. The
+        // record learns them from the peer's context instead.
         if dot.actor != Actor::LOG {
             clock_grew |= clock.add(dot);
         }
@@ -91,14 +88,13 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome 
     )
 }
 
-/// Joins a whole replica of the range: each key that either side holds, with our record of
-/// it and what the peer knows of it, and then the peer's clock. Hands every key that changed
-/// to `store`.
+/// Joins a whole replica of the range: first each key that either side holds, given as the local record and
+/// the peer's state, then the peer's clock. Passes every changed record to `store`.
 ///
-/// `peer` is the peer's clock as of the same moment as its keys, or of an earlier one (see
-/// [`Clock::merge`]). Keys whose records are equal may be left out if all is of one moment; a
-/// repair that takes its time over hash trees ends with [`Clock::merge_base`] instead.
-/// Returns whether the clock grew; what it sets free is [`super::Unsettled`]'s.
+/// `peer` is the peer's clock from the same moment as its keys, or earlier (see [`Clock::merge`]). Keys with
+/// equal records may be skipped if everything was read at one moment; a repair that compares Merkle trees
+/// over time must end with [`Clock::merge_base`] instead. Returns whether the clock grew, in which case the
+/// caller settles the records that [`super::Unsettled`] reports.
 pub fn join_range<K>(
     clock: &mut Clock,
     peer: &Clock,
@@ -116,10 +112,10 @@ pub fn join_range<K>(
     grew | clock.merge(peer)
 }
 
-/// The record without what base covers by now, if that is another one than before.
+/// Drops the dots that the base now covers. Returns the new record if it changed.
 ///
-/// A clock that grew covers dots of many keys. Their records stay right, only larger than
-/// need be, until this settles them.
+/// A growing clock covers dots of many keys. Until they are settled, their records are correct but larger
+/// than necessary.
 pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
     let mut beyond = record.beyond.clone();
     beyond.settle(clock).then(|| Record {
@@ -128,11 +124,11 @@ pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
     })
 }
 
-/// The record without values that expired at or before `deadline`, if there are any: they
-/// are dead from now on, here, and wherever this record is joined.
+/// Removes the values that expired at or before `deadline`, and returns the new record if there were any.
+/// They are then dead here and on every replica that joins this record.
 ///
-/// `deadline` is the node's own clock less `CLOCK_OFFSET_MAX`, and that clock is known to be
-/// within bounds. Reads hide expired values earlier, without this.
+/// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
+/// bounds. Reads hide expired values earlier, independently of this function.
 pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
     let left: Live = record
         .live()
@@ -142,7 +138,7 @@ pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Rec
     keep_only(clock, record, left)
 }
 
-/// The record with only `left` of its values; `None` if those are all of them.
+/// The record with only the values in `left`; `None` if that removes nothing.
 pub(super) fn keep_only(clock: &Clock, record: &Record, left: Live) -> Option<Record> {
     if left.iter().len() == record.live().len() {
         return None;
@@ -152,7 +148,7 @@ pub(super) fn keep_only(clock: &Clock, record: &Record, left: Live) -> Option<Re
     Some(Record { live: left, beyond })
 }
 
-/// Adds a context to `beyond`, settles it, and compares with the record before.
+/// Adds a context to `beyond`, settles it, and compares the result with the previous record.
 fn finish(
     clock: &Clock,
     before: &Record,
@@ -172,8 +168,8 @@ fn finish(
 
 /// Adds a context to `beyond`, and settles it.
 pub(super) fn learn(clock: &Clock, beyond: &mut Dots, context: &Dots) {
-    // Where a start is closed, all its dots were known to all primaries of that time. A replica
-    // that is being filled knows few of them, and must not take for new what was replaced.
+    // When an incarnation was closed, all primaries at that time knew all its dots. A replica that is being
+    // filled knows few of them, and must not treat a replaced write as new.
     for (disk, start) in context.closed() {
         if !clock.has_closed(disk, start) {
             beyond.close(disk, start);

@@ -1,22 +1,21 @@
-//! The view of a primary of a `mixed` range: what its log has committed, and beside it the rows of
-//! keys that took in writes which the log may not have committed yet.
+//! The view of a primary of a `mixed` range: the committed state plus an overlay. The overlay has a row for
+//! each key with writes that the log may not have committed yet.
 //!
-//! A row speaks relative to the overlay's own clock, as in an `eventual` range, and it stays
-//! until the log's state *on this node's disk* knows all that the row knows ([`is_absorbed`]).
-//! Where there is no row, the log's state alone is the view, and nothing is claimed of the
-//! overlay's clock: that clock may cover dots which only the log's state shows. Hence
+//! A row is relative to the overlay's own clock, as in an `eventual` range. It stays until the committed
+//! state *on this node's disk* knows everything that the row knows ([`is_absorbed`]). For a key without a
+//! row, the view is the committed state alone and the overlay's clock is ignored, because that clock may
+//! cover dots that are live only in the committed state. Therefore:
 //!
-//! - a new row begins with the live values of the log's state ([`seed`]): otherwise the clock
-//!   would claim them dead;
-//! - a peer's clock is merged only when the log's state on this disk is as new as the peer's
-//!   was at the end of the comparison: what the peer has no row of, that state has.
+//! - a new row starts with the committed live values ([`seed`]); otherwise the clock would mark them as dead;
+//! - a peer's clock is merged only when the committed state on this disk is as new as the peer's was at the
+//!   end of the comparison, because that state holds the keys for which the peer has no row.
 //!
-//! Not here: the rows, and the log's state (see `committed`).
+//! Not here: row storage, and the committed state (see `committed`).
 
 use super::record::Record;
 use super::{Clock, Dots, KeyState};
 
-/// What the view shows of a key: the row, if there is one, and what the log has committed.
+/// A key's state in the view: the join of its row, if any, and its committed state.
 pub fn view(clock: &Clock, row: Option<&Record>, committed: KeyState) -> KeyState {
     let Some(row) = row else {
         return committed;
@@ -26,7 +25,7 @@ pub fn view(clock: &Clock, row: Option<&Record>, committed: KeyState) -> KeyStat
     view
 }
 
-/// A new row of a key: what the log has committed, in the terms of the overlay's clock.
+/// Creates a key's row from its committed state, relative to the overlay's clock.
 pub fn seed(clock: &Clock, committed: &KeyState) -> Record {
     let mut beyond = committed.context.clone();
     beyond.settle(clock);
@@ -36,15 +35,15 @@ pub fn seed(clock: &Clock, committed: &KeyState) -> Record {
     }
 }
 
-/// Whether the log's state of a key knows all that a row knows, so that the row may go once that
-/// state is on this disk.
+/// Whether a key's committed state knows everything that its row knows. If so, the row may be removed once
+/// that state is on this node's disk.
 ///
-/// `base` is the base of the overlay's clock from a moment after the row's last change (a row
-/// that was settled has changed: what it knew itself, an earlier base may not say), and after
-/// the last merge of a peer's clock.
+/// `base` is the base of the overlay's clock, read after the row's last change and after the last merge of a
+/// peer's clock. Settling counts as a change, because an earlier base may not cover the dots that it dropped
+/// from the row.
 pub fn is_absorbed(row: &Record, base: &Dots, committed: &KeyState) -> bool {
     let covers = |dots: &Dots| dots.is_within(&committed.context);
-    // The log may know the dot that replaced a value, from a base, and still show the value.
+    // The log may know the replacing dot from a merged base, yet still have the replaced value live.
     let is_dead = |dot| (base.contains(dot) || row.beyond.contains(dot)) && !row.live.contains(dot);
     covers(base)
         && covers(&row.beyond)

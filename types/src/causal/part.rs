@@ -1,8 +1,8 @@
-//! The payloads of typed keys: what one live dot stands for in a counter, a set or a map.
+//! The payloads of typed keys: the contribution of one live dot to a counter, set or map CRDT.
 //!
-//! A typed key is the sum of its live dots: each adds an amount, an element, or a field's
-//! part. So a join of records joins counters, sets and maps as well, and knows nothing of
-//! them. Not here: adding up (see `evaluate`), and which dots a write replaces (see `write`).
+//! A typed key combines its live dots: each adds an amount, an element, or a part of a field. Joining records
+//! therefore also joins counters, sets and maps, without knowing their type. Not here: combining the parts
+//! (see `evaluate`), and which dots a write replaces (see `write`).
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -10,7 +10,7 @@ use thiserror::Error;
 use super::Dot;
 use super::encoding::{DecodeError, Reader, Writer};
 
-/// Deepest nesting of maps in a map.
+/// Maximum nesting depth of maps.
 pub const MAP_DEPTH_MAX: usize = 8;
 
 const AMOUNT: u8 = 1;
@@ -20,18 +20,18 @@ const LATEST: u8 = 4;
 const FIELD: u8 = 5;
 const LINKED: u8 = 6;
 
-/// Where a part was written that a link has brought from another cluster. No increment here folds such
-/// an amount: the one that it stands for may be folded there at the same time.
+/// The origin of a part that a link replicated from another cluster. Local increments never fold such an
+/// amount, because the source cluster may fold the original at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
-    /// The incarnation of the keyspace there.
+    /// The keyspace's incarnation in the source cluster.
     pub keyspace: u64,
-    /// The name of the write there.
+    /// The write's dot in the source cluster.
     pub dot: Dot,
 }
 
 impl Origin {
-    /// What a payload says of its origin, if anything, and the encoded part without that.
+    /// Splits a payload into its origin, if it has one, and the encoded part.
     pub fn of(payload: &Bytes) -> (Option<Origin>, Bytes) {
         let mut from = Reader::new(payload);
         let mut read = || {
@@ -46,7 +46,7 @@ impl Origin {
         }
     }
 
-    /// The payload of an encoded part from there: a byte 6, the keyspace, the dot, the part.
+    /// Prefixes an encoded part with this origin: byte 6, keyspace, dot, part.
     pub fn mark(self, part: &[u8]) -> Bytes {
         let mut to = Writer::default();
         to.byte(LINKED);
@@ -57,7 +57,7 @@ impl Origin {
     }
 }
 
-/// What one live dot of a typed key adds.
+/// The contribution of one live dot to a typed key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
     /// An amount of a counter.
@@ -68,23 +68,23 @@ pub enum Part {
     Register(Bytes),
     /// A value of a map's field; reads show the latest of concurrent ones.
     Latest(Bytes),
-    /// A part of what a map's field holds.
+    /// A part nested in the named field of a map.
     Field(Bytes, Box<Part>),
 }
 
-/// Why a payload is no part.
+/// Why a payload is not a valid part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PartError {
-    /// Its bytes are not what a part's are.
+    /// The bytes do not decode.
     #[error("the payload of a typed key does not decode")]
     Malformed(#[source] DecodeError),
-    /// Maps lie in maps too deep.
+    /// Maps are nested too deeply.
     #[error("maps are nested deeper than {MAP_DEPTH_MAX}")]
     Depth,
 }
 
 impl Part {
-    /// How many maps it lies in.
+    /// The number of maps that contain the part.
     pub fn depth(&self) -> usize {
         match self {
             Self::Amount(_) | Self::Element(_) | Self::Register(_) | Self::Latest(_) => 0,
@@ -102,8 +102,8 @@ impl Part {
         (path, self)
     }
 
-    /// For each field that it lies in a byte 5 and the name with its length in front; then a
-    /// byte 1 and a signed number, or a byte 2 to 4 and the bytes up to the end.
+    /// Encodes the part. Each enclosing field is byte 5 and the length-prefixed name. The leaf is byte 1 and
+    /// a signed number, or a byte from 2 to 4 followed by the remaining bytes.
     pub fn encode(&self) -> Bytes {
         let mut to = Writer::default();
         self.write(&mut to);
@@ -132,11 +132,11 @@ impl Part {
         to.raw(bytes);
     }
 
-    /// Reads what [`Part::encode`] wrote, with an [`Origin`] before it or without.
+    /// Decodes the output of [`Part::encode`], with or without an [`Origin`] prefix.
     ///
     /// # Errors
     ///
-    /// [`PartError`] for anything else.
+    /// [`PartError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, PartError> {
         Self::read(Reader::new(&Origin::of(input).1), 0)
     }

@@ -1,7 +1,6 @@
-//! What a replica holds of one key, and the self-contained form that repair and reads send.
+//! A replica's record of one key, and the self-contained key state that repair and reads send.
 //!
-//! Not here: the rules that change a record (see `join`), and what its values mean (see
-//! `evaluate`).
+//! Not here: the rules that change a record (see `join`), and the meaning of its values (see `evaluate`).
 
 use bytes::Bytes;
 
@@ -17,21 +16,21 @@ const STATE_VERSION: u8 = 1;
 const HAS_EXPIRY: u8 = 1;
 const HAS_AUTHOR: u8 = 2;
 
-/// Fewest bytes that a live value takes with its dot: what bounds the count of an encoding.
+/// Minimum encoded size of a live value with its dot. Bounds the count that the decoder accepts.
 const LIVE_MIN_BYTES: usize = 6;
-/// What a live value usually takes beside its payload, at most.
+/// Usual upper bound on the encoded size of a live value, excluding its payload.
 pub(super) const LIVE_USUAL_BYTES: usize = 48;
 
 /// The value of a live dot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Value {
-    /// What was put; in keyspaces of typed keys, an encoded [`super::Part`].
+    /// The bytes that were written. For typed keys, an encoded [`super::Part`].
     pub payload: Bytes,
-    /// When it was written. Chooses among concurrent values only.
+    /// The time of the write. It never overrides causality: it only orders concurrent values.
     pub timestamp: Timestamp,
-    /// From when on it is hidden.
+    /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
-    /// Who wrote it. Of the log's own writes the table says that.
+    /// The user who wrote it. For strong writes, the table records the author instead.
     pub author: Author,
 }
 
@@ -41,8 +40,7 @@ impl Value {
         self.expiry.is_none_or(|expiry| now < expiry)
     }
 
-    /// Timestamp, a byte of flags, expiry and author where the flags say so, the payload with its
-    /// length in front.
+    /// Writes the timestamp, a flags byte, expiry and author if flagged, and the length-prefixed payload.
     pub(super) fn encode(&self, to: &mut Writer) {
         to.number(self.timestamp.0);
         let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
@@ -91,7 +89,7 @@ impl Live {
         self.0.binary_search_by_key(&dot, |(dot, _)| *dot).is_ok()
     }
 
-    /// Adds a value unless its dot is there.
+    /// Adds a value unless its dot is already present.
     pub(super) fn insert(&mut self, dot: Dot, value: Value) {
         if let Err(at) = self.0.binary_search_by_key(&dot, |(dot, _)| *dot) {
             self.0.insert(at, (dot, value));
@@ -106,7 +104,7 @@ impl Live {
         }
     }
 
-    /// Bytes of the encoding, with some to spare for what usually stands beside it.
+    /// Estimates the encoded size, with spare capacity for the fields that usually follow.
     fn room(&self) -> usize {
         let values = self.0.iter();
         let bytes = values.map(|(_, value)| LIVE_USUAL_BYTES + value.payload.len());
@@ -136,11 +134,10 @@ impl FromIterator<(Dot, Value)> for Live {
     }
 }
 
-/// What a replica holds of one key. The record of a key that is not stored is the default.
+/// A replica's record of one key. A key that is not stored has the default record.
 ///
-/// Two replicas hold the same of a key if their records are equal: hash trees take the
-/// whole encoding, `beyond` included, since equal live values alone leave out what a record
-/// knows to be dead.
+/// Two replicas agree on a key if their records are equal. Merkle trees hash the whole encoding, including
+/// `beyond`, because the live values alone do not show which dots a record knows to be dead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) live: Live,
@@ -153,19 +150,19 @@ impl Record {
         self.live.iter()
     }
 
-    /// The dots of the key, live, replaced or told by a context, that base did not cover
-    /// when the record was last settled; as one interval from 1 where no gap is between them
-    /// and the base. Empty if base covers all.
+    /// The key's dots (live, replaced, or learned from a context) that the base did not cover when the record
+    /// was last settled. Dots adjacent to the base are stored as one interval from 1. Empty if the base
+    /// covers them all.
     pub const fn beyond(&self) -> &Dots {
         &self.beyond
     }
 
-    /// Whether the clock says all that this record could say: it is not stored.
+    /// Whether the record adds nothing to the clock. Such a record is not stored.
     pub fn is_gone(&self) -> bool {
         self.live.iter().len() == 0 && self.beyond.is_empty()
     }
 
-    /// Whether `dot` was taken in or told of: if so and it is not live, it is dead.
+    /// Whether `dot` was received or learned from a context. A known dot that is not live is dead.
     pub fn knows(&self, clock: &Clock, dot: Dot) -> bool {
         clock.covers(dot) || self.beyond.contains(dot)
     }
@@ -177,7 +174,7 @@ impl Record {
         context
     }
 
-    /// What repair and reads send of the key.
+    /// The key's self-contained state, which repair and reads send.
     pub fn state(&self, clock: &Clock) -> KeyState {
         KeyState {
             live: self.live.clone(),
@@ -185,8 +182,8 @@ impl Record {
         }
     }
 
-    /// Whether the record keeps its own rules and its clock's: each live dot is known. A
-    /// record of a store is also settled: [`super::settle`] has nothing to do.
+    /// Checks the invariant that every live dot is known. A stored record is also settled: [`super::settle`]
+    /// does not change it.
     ///
     /// # Errors
     ///
@@ -198,7 +195,7 @@ impl Record {
         }
     }
 
-    /// Version byte, the number of live values, of each its dot and value, `beyond`.
+    /// Encodes the record: version byte, number of live values, each dot and value, `beyond`.
     pub fn encode(&self) -> Bytes {
         let mut to = Writer::with_room(RECORD_VERSION, self.live.room());
         self.live.encode(&mut to);
@@ -206,11 +203,11 @@ impl Record {
         to.finish()
     }
 
-    /// Reads what [`Record::encode`] wrote. Payloads share the memory of `input`.
+    /// Decodes the output of [`Record::encode`]. Payloads share the memory of `input`.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for anything else.
+    /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
         let mut from = Reader::versioned(input, "record", RECORD_VERSION)?;
         let live = Live::decode(&mut from)?;
@@ -220,8 +217,8 @@ impl Record {
     }
 }
 
-/// What some nodes know of one key, without a clock to expand it: live values and context.
-/// A read joins those of several nodes; repair of a key sends one.
+/// The state of one key, independent of any clock: live values and context. A read joins the states from
+/// several nodes; the repair of a key sends one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
     pub(super) live: Live,
@@ -229,7 +226,7 @@ pub struct KeyState {
 }
 
 impl KeyState {
-    /// These live values, and all dots known of the key. Live dots are known.
+    /// Creates a state from live values and a context. Adds the live dots to the context.
     pub fn of(live: impl IntoIterator<Item = (Dot, Value)>, mut context: Dots) -> Self {
         let live: Live = live.into_iter().collect();
         for (dot, _) in live.iter() {
@@ -248,12 +245,12 @@ impl KeyState {
         self.live.contains(dot)
     }
 
-    /// All dots known of the key.
+    /// All known dots of the key.
     pub const fn context(&self) -> &Dots {
         &self.context
     }
 
-    /// Takes in what others know: what one side knows and does not show is dead.
+    /// Joins another state. A dot that either side knows but does not have live is dead.
     pub fn join(&mut self, other: &Self) {
         let mine = self
             .live
@@ -267,7 +264,7 @@ impl KeyState {
         self.context.union(&other.context);
     }
 
-    /// Version byte, live values as in a record, context.
+    /// Encodes the state: version byte, live values as in a record, context.
     pub fn encode(&self) -> Bytes {
         let mut to = Writer::with_room(STATE_VERSION, self.live.room());
         self.live.encode(&mut to);
@@ -275,11 +272,11 @@ impl KeyState {
         to.finish()
     }
 
-    /// Reads what [`KeyState::encode`] wrote. Payloads share the memory of `input`.
+    /// Decodes the output of [`KeyState::encode`]. Payloads share the memory of `input`.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] for anything else, also for a live value outside its context.
+    /// [`DecodeError`] for any other input, including a live dot that is not in the context.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
         let mut from = Reader::versioned(input, "key state", STATE_VERSION)?;
         let live = Live::decode(&mut from)?;

@@ -1,7 +1,6 @@
-//! A causal replica of a range in memory: the reference for stores that keep their records
-//! elsewhere, and what tests run.
+//! An in-memory causal replica of a range: the reference implementation for other stores, also used by tests.
 //!
-//! Not here: durability, and who is asked to hold what.
+//! Not here: durability and placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +12,10 @@ use super::{
 };
 use crate::time::Timestamp;
 
-/// How many keys are settled at a time after a change of the clock.
+/// Keys settled per batch after the clock changes.
 const SETTLE_BATCH_KEYS: usize = 1024;
 
-/// All records of a range and its clock, as of one moment: what repair of a range and the
-/// filling of a new replica send.
+/// A consistent snapshot of a range's records and clock, sent to repair a range or to fill a new replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeImage {
     /// The records, by key.
@@ -30,7 +28,7 @@ pub struct RangeImage {
 #[derive(Clone, Debug)]
 pub struct RangeStore {
     actor: Actor,
-    /// The last counter that the actor gave out.
+    /// The last counter that the actor issued.
     counter: u64,
     clock: Clock,
     records: BTreeMap<Bytes, Record>,
@@ -38,12 +36,12 @@ pub struct RangeStore {
 }
 
 impl RangeStore {
-    /// An empty replica, which names its writes by `actor`: a start that was never used.
+    /// Creates an empty replica that issues dots as `actor`, which must be an unused incarnation.
     pub fn new(actor: Actor) -> Self {
         Self::filled(actor, RangeImage::default())
     }
 
-    /// A replica filled from a peer's image in one step, under a name of its own.
+    /// Creates a replica from a peer's image, with its own actor.
     pub fn filled(actor: Actor, image: RangeImage) -> Self {
         let mut unsettled = Unsettled::default();
         for (key, record) in &image.records {
@@ -58,12 +56,12 @@ impl RangeStore {
         }
     }
 
-    /// Who names this replica's writes.
+    /// The actor that issues this replica's dots.
     pub const fn actor(&self) -> Actor {
         self.actor
     }
 
-    /// What it has taken in.
+    /// The dots that this replica has received.
     pub const fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -78,12 +76,12 @@ impl RangeStore {
         self.records.iter()
     }
 
-    /// What a read and a repair of one key send.
+    /// The key's state, as reads and the repair of one key send it.
     pub fn state(&self, key: &[u8]) -> KeyState {
         self.record(key).state(&self.clock)
     }
 
-    /// The range as of now.
+    /// A snapshot of the range.
     pub fn image(&self) -> RangeImage {
         RangeImage {
             records: self.records.clone(),
@@ -91,13 +89,13 @@ impl RangeStore {
         }
     }
 
-    /// A name for a new write, never given out again.
+    /// Issues a new, unique dot.
     pub const fn next_dot(&mut self) -> Dot {
         self.counter += 1;
         Dot::new(self.actor, self.counter)
     }
 
-    /// Takes in a write; see [`accept`].
+    /// Applies a write; see [`accept`].
     pub fn accept(&mut self, key: &Bytes, delta: &Delta) -> Outcome {
         let before = self.record(key);
         let outcome = accept(&mut self.clock, &before, delta);
@@ -105,7 +103,7 @@ impl RangeStore {
         outcome
     }
 
-    /// Takes in what others know of a key; see [`join_key`].
+    /// Joins a peer's state of a key; see [`join_key`].
     pub fn join_key(&mut self, key: &Bytes, peer: &KeyState) -> Outcome {
         let before = self.record(key);
         let outcome = join_key(&mut self.clock, &before, peer);
@@ -113,7 +111,7 @@ impl RangeStore {
         outcome
     }
 
-    /// Takes in a peer's whole replica; see [`join_range`]. Says whether anything was new.
+    /// Joins a peer's whole replica; see [`join_range`]. Returns whether anything changed.
     pub fn join_range(&mut self, peer: &RangeImage) -> bool {
         let keys: BTreeSet<Bytes> = self
             .records
@@ -143,24 +141,24 @@ impl RangeStore {
         news
     }
 
-    /// Takes in a peer's base at the end of a repair that compared records; see
-    /// [`Clock::merge_base`] for when that is allowed.
+    /// Merges a peer's base at the end of a repair that compared records; see [`Clock::merge_base`] for when
+    /// that is allowed.
     pub fn merge_base(&mut self, peer: &Dots) -> bool {
         let grew = self.clock.merge_base(peer);
         self.settle();
         grew
     }
 
-    /// Takes in a peer's clock at the end of a repair of each key; see [`Clock::merge`] for
-    /// when that is allowed.
+    /// Merges a peer's clock at the end of a repair that joined every key; see [`Clock::merge`] for when that
+    /// is allowed.
     pub fn merge_clock(&mut self, peer: &Clock) -> bool {
         let grew = self.clock.merge(peer);
         self.settle();
         grew
     }
 
-    /// Kills the values that expired at or before `deadline`; see [`expire`]. Returns how
-    /// many records changed.
+    /// Removes the values that expired at or before `deadline`; see [`expire`]. Returns how many records
+    /// changed.
     pub fn expire(&mut self, deadline: Timestamp) -> usize {
         let expired: Vec<_> = self
             .records
@@ -176,18 +174,18 @@ impl RangeStore {
         expired.len()
     }
 
-    /// Closes starts of a disk; see [`Clock::close`].
+    /// Closes incarnations of a disk; see [`Clock::close`].
     pub fn close(&mut self, disk: u64, start: u32) -> bool {
         let closed = self.clock.close(disk, start);
         self.settle();
         closed
     }
 
-    /// Whether every record keeps its rules, is settled, and says something.
+    /// Checks that every record is valid, settled and not empty.
     ///
     /// # Errors
     ///
-    /// The key of the first that does not.
+    /// The key of the first record that fails.
     pub fn validate(&self) -> Result<(), Bytes> {
         let bad = self.records.iter().find(|(_, record)| {
             record.validate(&self.clock).is_err()
@@ -215,8 +213,8 @@ impl RangeStore {
         }
     }
 
-    /// Trims the records that the clock's growth set free. Ends, because each pass takes
-    /// dots out of every record that it names.
+    /// Drops the dots that the base now covers. Terminates because each pass removes dots from every record
+    /// that is due.
     fn settle(&mut self) {
         loop {
             let due = self.unsettled.due(&self.clock, SETTLE_BATCH_KEYS);

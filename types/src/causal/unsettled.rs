@@ -1,22 +1,19 @@
-//! Which records a growing base sets free.
+//! An index of the records that must be settled as the base grows.
 //!
-//! A record keeps the dots that base does not cover. When base comes to cover them, the
-//! record has less to say, and that of a deleted key nothing: it is to be removed. Looking
-//! for such records by scanning would cost too much, waiting for their next access would
-//! leave deleted keys behind; so this index names them. Not here: the records.
+//! A record keeps the dots that the base does not cover. Once the base covers them the record can shrink, and
+//! the record of a deleted key can be removed. Scanning for such records would be too expensive, and waiting
+//! for their next access would leak deleted keys, so this index tracks them. Not here: the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Actor, Clock, Dots, Record};
 
-/// The keys whose records know dots beyond base, by the base of each actor at which they are
-/// to be settled: a record is touched when a gap before or behind its dots has closed, not
-/// each time that base grows.
+/// The keys whose records have dots beyond the base, indexed by actor and by the base at which they must be
+/// settled. A record is rewritten when a gap before or after its dots closes, not every time the base grows.
 ///
-/// A store of many records tells it of every record that it writes ([`Unsettled::note`]),
-/// and after each change of the clock settles the keys that are due
-/// ([`Unsettled::due`], [`super::settle`]). It is small while deltas arrive in order,
-/// is kept in memory, and rebuilt at a start from the records whose `beyond` is not empty.
+/// A store reports every record that it writes ([`Unsettled::note`]), and after each change of the clock
+/// settles the keys that are due ([`Unsettled::due`], [`super::settle`]). The index is small while deltas
+/// arrive in order. It is kept in memory and rebuilt at startup from the records whose `beyond` is not empty.
 #[derive(Clone, Debug)]
 pub struct Unsettled<K> {
     thresholds: BTreeMap<Actor, BTreeSet<(u64, K)>>,
@@ -31,12 +28,12 @@ impl<K> Default for Unsettled<K> {
 }
 
 impl<K: Ord + Clone> Unsettled<K> {
-    /// Notes that the record of `key` was `before` and is `after`.
+    /// Records that the record of `key` changed from `before` to `after`.
     pub fn note(&mut self, key: &K, before: &Record, after: &Record) {
         self.note_beyond(key, before.beyond(), after.beyond());
     }
 
-    /// As [`Unsettled::note`], of what the records know beyond base.
+    /// Like [`Unsettled::note`], given only the records' dots beyond the base.
     pub(super) fn note_beyond(&mut self, key: &K, before: &Dots, after: &Dots) {
         if before == after {
             return;
@@ -55,9 +52,8 @@ impl<K: Ord + Clone> Unsettled<K> {
         }
     }
 
-    /// The keys, at most `keys_max`, whose records can be settled with this clock. Each
-    /// stays due until [`Unsettled::note`] hears of its settled record; the caller goes on
-    /// until none is due.
+    /// Returns up to `keys_max` keys whose records can be settled with this clock. A key stays due until its
+    /// settled record is passed to [`Unsettled::note`]; the caller repeats until no key is due.
     pub fn due(&self, clock: &Clock, keys_max: usize) -> BTreeSet<K> {
         let due = self.thresholds.iter().flat_map(|(actor, keys)| {
             let base = clock.base_of(*actor);
@@ -68,7 +64,7 @@ impl<K: Ord + Clone> Unsettled<K> {
         due.take(keys_max).collect()
     }
 
-    /// Whether no record knows a dot beyond base.
+    /// Whether no record has a dot beyond the base.
     pub fn is_empty(&self) -> bool {
         self.thresholds.is_empty()
     }
@@ -79,8 +75,8 @@ impl<K: Ord + Clone> Unsettled<K> {
     }
 }
 
-/// The bases of actors at which a record is to be settled. What it knows to be closed is settled
-/// once the clock has closed it: then the base of the last start below is the highest number.
+/// The base of each actor at which a record must be settled. The record's closed incarnations are settled
+/// once the clock has closed them too, which makes the base of the last one `u64::MAX`.
 fn thresholds(beyond: &Dots) -> impl Iterator<Item = (Actor, u64)> {
     let open = beyond
         .actors()

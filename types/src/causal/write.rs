@@ -1,7 +1,7 @@
-//! What a client's write becomes: the contexts and payloads of its deltas, and the limits
-//! that bind it. Plain rules for the coordinator; joins have no limits.
+//! Plans a client write: the contexts and payloads of its deltas, and the limits that apply. Only the
+//! coordinator enforces limits; joins have none.
 //!
-//! Not here: naming the dots, storing and spreading (the coordinator does).
+//! Not here: assigning dots, storing and replicating (the coordinator does that).
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,8 +21,8 @@ use crate::limits::KEY_VALUES_MAX_BYTES;
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
 
-/// Most dots that are cut out of a context so that it can say what else was seen. Past it a
-/// write of a part names only the dots that it replaces.
+/// Maximum number of live dots that are excluded from a context so that it can list everything else that was
+/// seen. Above this, a write of a part lists only the dots that it replaces.
 const CONTEXT_HOLES_MAX: usize = 64;
 /// Most deltas of one write whose context repeats what else was seen. The others name only the
 /// dots that they replace.
@@ -30,7 +30,7 @@ const FULL_CONTEXTS_MAX: usize = 64;
 /// Most deltas of one write, deletes of fields included.
 const DELTAS_MAX: usize = 65_536;
 
-/// Limits of new writes of one key.
+/// Limits on new writes to one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Most concurrent values of a key, or of a register in a map.
@@ -57,29 +57,29 @@ impl Default for Limits {
     }
 }
 
-/// What a client asks of a key.
+/// A change that a client requests for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// A value in place of what was seen. In a field: a register with siblings.
+    /// Replaces the seen values. In a field: a register with siblings.
     Put(Bytes),
-    /// In a field only: a register of which reads show the latest value.
+    /// In a field only: sets a last-write-wins register.
     PutLatest(Bytes),
-    /// The key without what was seen. In a field: the field without it.
+    /// Removes the seen values of the key or field.
     Delete,
-    /// A counter by so much.
+    /// Adds this amount to a counter.
     Increment(i64),
-    /// Elements into a set.
+    /// Adds elements to a set.
     Add(Vec<Bytes>),
-    /// Elements out of a set, as far as they were seen.
+    /// Removes the seen additions of these elements from a set.
     Remove(Vec<Bytes>),
-    /// Updates of a map's fields, each on its own.
+    /// Updates fields of a map independently.
     Fields(Vec<(Bytes, Update)>),
-    /// A payload as another cluster has it, in place of exactly what was seen: what a link writes.
+    /// Replaces exactly the seen values with a payload from another cluster. Used by links.
     Linked(Bytes),
 }
 
 impl Update {
-    /// Bytes of the values in it.
+    /// The total size of its values, elements and field names, in bytes.
     pub fn value_bytes(&self) -> usize {
         match self {
             Self::Put(value) | Self::PutLatest(value) | Self::Linked(value) => value.len(),
@@ -92,8 +92,8 @@ impl Update {
         }
     }
 
-    /// Whether doing it twice comes to the same as doing it once, but for a sibling, as long as
-    /// nobody else changes the key meanwhile. False wherever a counter is incremented.
+    /// Whether the update is idempotent, apart from an extra sibling, provided that no other write changes
+    /// the key in between. False for increments and linked payloads.
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Increment(_) | Self::Linked(_) => false,
@@ -104,7 +104,7 @@ impl Update {
         }
     }
 
-    /// Its word in errors.
+    /// The operation's name in error messages.
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Put(_) => "put",
@@ -119,19 +119,19 @@ impl Update {
     }
 }
 
-/// What the client says to have seen.
+/// The causal context of a write.
 #[derive(Clone, Copy, Debug)]
 pub enum Seen<'a> {
-    /// Nothing was said: the write replaces what its coordinator sees.
+    /// The client sent no context: the write replaces the values that its coordinator sees.
     Coordinator,
-    /// A context, which may be empty.
+    /// The client's context, which may be empty.
     Client(&'a Dots),
 }
 
-/// Who makes a write, and when.
+/// The context, actor and time of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteSource<'a> {
-    /// What the write replaces.
+    /// The dots that the write replaces.
     pub seen: Seen<'a>,
     /// The actor whose dots the deltas get.
     pub actor: Actor,
@@ -139,22 +139,22 @@ pub struct WriteSource<'a> {
     pub now: Timestamp,
 }
 
-/// One delta to be: a name and a time are missing.
+/// A planned delta, which has no dot or timestamp yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Planned {
-    /// What it replaces.
+    /// The dots that it replaces.
     pub context: Dots,
     /// Its payload; none for a delete.
     pub value: Option<Bytes>,
-    /// Whether it folds amounts that were acknowledged: it is synced first, whatever the
-    /// client asked for.
+    /// Whether it folds acknowledged amounts into one. If so, it must be synced before it is replicated,
+    /// whatever `ack` the client requested.
     pub folds: bool,
     /// For an increment of an existing counter: overrides the timestamp and expiry of the write.
     pub inherited: Option<Lifetime>,
 }
 
 impl Planned {
-    /// The delta, with its name and time, by nobody who is known. A delete has no expiry.
+    /// Builds the delta, with an unknown author. A delete has no expiry.
     pub fn delta(self, dot: Dot, timestamp: Timestamp, expiry: Option<Timestamp>) -> Delta {
         let Lifetime { timestamp, expiry } =
             self.inherited.unwrap_or(Lifetime { timestamp, expiry });
@@ -173,36 +173,36 @@ impl Planned {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum WriteError {
-    /// The keyspace's keys are of another kind.
+    /// The update does not match the keyspace's conflict policy.
     #[error("{update} is not for {holder} of a keyspace of policy {policy}")]
     Misfit {
-        /// What was asked.
+        /// The requested operation.
         update: &'static str,
-        /// Of what: a key or a field.
+        /// Its target: a key or a field.
         holder: &'static str,
         /// The keyspace's policy.
         policy: ConflictPolicy,
     },
-    /// The write names nothing to do.
+    /// The update has no elements or fields.
     #[error("{0} names nothing")]
     Empty(&'static str),
-    /// A field is named twice, so that its updates would not see each other.
+    /// A field appears twice; its updates would not see each other.
     #[error("a field is named twice in one map update")]
     Twice,
-    /// Too many values stand beside each other: read them, and write with that context.
+    /// Too many siblings: read them, and write with the context of that read.
     #[error(
         "{found} concurrent values would stand beside each other, at most {max}: \
          read the key, merge them, and write with the context of that read"
     )]
     Siblings {
-        /// How many there would be.
+        /// The number of siblings after the write.
         found: usize,
         max: usize,
     },
     /// A set or map would have too many parts.
     #[error("the key would have {found} parts, at most {max}")]
     Parts {
-        /// How many there would be.
+        /// The number of parts after the write.
         found: usize,
         max: usize,
     },
@@ -218,17 +218,17 @@ pub enum WriteError {
     /// An element, or the name of a field, is too long.
     #[error("an element or field name of {found} bytes, at most {max}")]
     ElementBytes {
-        /// Its length.
+        /// The length in bytes.
         found: usize,
         max: usize,
     },
-    /// Maps lie in maps too deep.
+    /// Maps are nested too deeply.
     #[error("maps are nested deeper than {MAP_DEPTH_MAX}")]
     Depth,
-    /// A counter would leave 64 bits.
+    /// A counter would overflow 64 bits.
     #[error("the counter would be {0}, which does not fit 64 bits")]
     Overflow(i128),
-    /// Too many gaps are open in the range's clock for a context of a bounded size.
+    /// The context is too large, because the range's clock has too many gaps.
     #[error(
         "the context would have {found} bytes, at most {max}: write without a context, \
          or wait until repair has closed the gaps"
@@ -236,7 +236,7 @@ pub enum WriteError {
     ContextBytes { found: usize, max: usize },
 }
 
-/// What stays the same over the deltas of one write.
+/// State shared by the deltas of one write.
 struct Plan<'a> {
     policy: ConflictPolicy,
     limits: &'a Limits,
@@ -244,8 +244,8 @@ struct Plan<'a> {
     /// Empty unless the key is typed.
     parts: PartIndex<'a>,
     source: WriteSource<'a>,
-    /// The dots that a write of parts can replace. Of a client's context only what the coordinator
-    /// knows counts: of the rest it cannot tell whose parts they are.
+    /// The dots that a write of parts can replace. A client's context is limited to the dots that the
+    /// coordinator knows, because it cannot tell which parts the others belong to.
     replaceable: Cow<'a, Dots>,
     /// How many of the planned deltas have a value.
     added: usize,
@@ -254,16 +254,14 @@ struct Plan<'a> {
     planned: Vec<Planned>,
 }
 
-/// The deltas of a write, in the order in which they are named and stored, all together or
-/// none.
+/// Plans the deltas of a write, in the order in which they get their dots. They must be stored atomically.
 ///
-/// `view` is what the coordinator sees of the key.
-/// From the reading of `view` until the deltas are stored, no other write of the key is
-/// planned by the same actor: two that fold the same amount would count it twice.
+/// `view` is the key's state at the coordinator. Between reading `view` and storing the deltas, the same
+/// actor must not plan another write of the key: two writes that fold the same amount would count it twice.
 ///
 /// # Errors
 ///
-/// [`WriteError`] naming the limit, or what does not fit the keyspace.
+/// [`WriteError`] with the exceeded limit, or the update that does not match the keyspace.
 pub fn plan(
     policy: ConflictPolicy,
     limits: &Limits,
@@ -292,11 +290,11 @@ pub fn plan(
     Ok(plan.planned)
 }
 
-/// The live values that the deltas of a typed key were planned beside and that a log lacks which
-/// knows `known`: as deltas that replace nothing, to be taken in before them.
+/// The live values of a typed key that `deltas` leave in place and that a log with the dots `known` lacks.
+/// They are returned as deltas that replace nothing, and must be applied before `deltas`.
 ///
-/// A context holds what those values have replaced. A log that took the deltas in by themselves
-/// would lose that, and show nothing in its place until it is told of the values.
+/// The contexts of `deltas` include the dots that those values replaced. A log that applied only `deltas`
+/// would drop the replaced values, and show nothing in their place until it received the newer ones.
 pub fn beside(
     policy: ConflictPolicy,
     view: &KeyState,
@@ -332,7 +330,7 @@ pub fn beside(
 }
 
 impl Plan<'_> {
-    /// An update of the whole key.
+    /// Plans an update of the whole key.
     fn key(&mut self, update: &Update) -> Result<(), WriteError> {
         match (self.policy, update) {
             (_, Update::Delete) => self.push(self.seen_whole(), None),
@@ -366,7 +364,7 @@ impl Plan<'_> {
         }
     }
 
-    /// An update of what lies at a path of fields, or of the whole typed key at an empty one.
+    /// Plans an update of the field at `path`, or of the whole typed key if `path` is empty.
     fn typed(&mut self, path: &[Bytes], update: &Update) -> Result<(), WriteError> {
         match update {
             Update::Put(value) => self.register(path, Part::Register(value.clone())),
@@ -440,10 +438,10 @@ impl Plan<'_> {
         self.push(self.scoped(removed), None)
     }
 
-    /// An increment folds the actor's own amounts, so that a counter takes one dot an actor.
-    /// Amounts of others are not replaced: they would be counted again where theirs grow. Nor are
-    /// their earlier sums named, though they are known to be replaced: who takes this increment in
-    /// may have to wait for what replaced them, and would miss all that they stand for.
+    /// An increment folds the actor's own amounts, so a counter has one dot per actor. It does not replace
+    /// other actors' amounts, which would be counted again when those actors fold them. Its context also
+    /// omits their earlier sums, although these are known to be replaced: a replica may receive this
+    /// increment before the sums that replaced them, and would lose those amounts until then.
     ///
     /// The new amount inherits the counter's expiry, and replaces all amounts that have expired.
     fn increment(&mut self, path: &[Bytes], amount: i64) -> Result<(), WriteError> {
@@ -469,7 +467,7 @@ impl Plan<'_> {
         let sum = i128::from(amount) + own.clone().map(|at| amounts[*at].1).sum::<i128>();
         let folded = set_of(own.map(|at| amounts[*at].0));
         let (mut context, amount) = match i64::try_from(sum) {
-            // With what was folded earlier: a late copy of an early sum must be known as one.
+            // Include the dots folded earlier, so that a late copy of an old sum is recognized.
             Ok(sum) if !folded.is_empty() => {
                 let mine = self.view.context().of_actor(actor);
                 (self.narrowed(&mine, folded), sum)
@@ -487,7 +485,7 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// What a write of the whole key replaces.
+    /// The dots that a write of the whole key replaces.
     fn seen_whole(&self) -> Dots {
         match self.source.seen {
             Seen::Coordinator => self.view.context().clone(),
@@ -495,15 +493,14 @@ impl Plan<'_> {
         }
     }
 
-    /// What a write of some parts replaces: all that was seen, but for the live dots of other
-    /// parts.
+    /// The dots that a write of some parts replaces: all seen dots except the live dots of other parts.
     fn scoped<'p>(&self, mine: impl IntoIterator<Item = &'p LivePart<'p>>) -> Dots {
         let mine = mine.into_iter().map(|part| part.dot);
         let mine = set_of(mine.filter(|dot| self.replaceable.contains(*dot)));
         self.narrowed(&self.replaceable, mine)
     }
 
-    /// What was seen, but for the live dots beside `mine`, which are live themselves.
+    /// Removes from `seen` all live dots except `mine`, which must be live.
     fn narrowed(&self, seen: &Dots, mine: Dots) -> Dots {
         let others = (self.view.live().len() as u64).saturating_sub(mine.len());
         if others > CONTEXT_HOLES_MAX as u64 || self.planned.len() >= FULL_CONTEXTS_MAX {
@@ -511,7 +508,7 @@ impl Plan<'_> {
         }
         let live = self.view.live().map(|(dot, _)| *dot);
         let others: Dots = live.filter(|dot| !mine.contains(*dot)).collect();
-        // What is closed goes: of it only live dots matter any more.
+        // This drops closed incarnations: only their live dots still matter.
         let mut context = seen.without(&others);
         context.union(&mine);
         context
@@ -566,8 +563,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Checks what the key would come to. A key that is over a limit takes any write that does not
-    /// make it larger.
+    /// Checks the key's size after the write. A key that already exceeds a limit accepts any write that does
+    /// not make it larger.
     fn check_sizes(&self, update: &Update) -> Result<(), WriteError> {
         let replaced = union_of(self.planned.iter().map(|planned| &planned.context));
         let parts = self.parts.under(&[]);
@@ -576,7 +573,7 @@ impl Plan<'_> {
         if found > parts.len() && found > max {
             return Err(WriteError::Parts { found, max });
         }
-        // The other cluster has acknowledged it.
+        // The source cluster has already acknowledged this write.
         if matches!(update, Update::Linked(_)) {
             return Ok(());
         }
@@ -596,7 +593,7 @@ impl Plan<'_> {
     }
 }
 
-/// What a value counts towards [`Limits::values_max_bytes`].
+/// The size that a value counts towards [`Limits::values_max_bytes`].
 fn stored_bytes(payload: &Bytes) -> usize {
     payload.len() + LIVE_USUAL_BYTES
 }

@@ -1,4 +1,4 @@
-//! The small language in which indexes and aggregates say what they take of a key and its value.
+//! The expression language with which indexes and aggregates extract a term from a key and its value.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -11,12 +11,12 @@ use super::{Term, json};
 use crate::error::ParseError;
 use crate::limits::EXPRESSION_MAX_BYTES;
 
-/// So a term has at most so many times the bytes of its key or value.
+/// Bounds the size of a term to this multiple of the size of its key or value.
 const OPERANDS_MAX: usize = 8;
 const ALLOWED: &str = "$.field, $.a.b[0], $.\"a name\", $, key, value, 'text', lower(X), \
      split_part(X, '/', N), substr(X, FROM, LENGTH), X || Y; at most 8 fields and texts, 512 bytes";
 
-/// Gives a term of a key and its value, or none. Shown as it was written.
+/// Computes an optional term from a key and its value. Displays as it was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expression {
     text: String,
@@ -31,7 +31,7 @@ enum Node {
     Text(String),
     Lower(Box<Node>),
     SplitPart(Box<Node>, String, i64),
-    /// Characters to pass, and to take.
+    /// The number of characters to skip, and to take.
     Substr(Box<Node>, usize, usize),
     Joined(Vec<Node>),
 }
@@ -42,7 +42,7 @@ enum Step {
     Element(usize),
 }
 
-/// A key and its value. Its JSON is read once for all expressions.
+/// A key and its value. The value's JSON is parsed once for all expressions.
 #[derive(Debug)]
 pub struct Row<'a> {
     key: &'a [u8],
@@ -51,7 +51,7 @@ pub struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// Of a user's key.
+    /// Creates a row from a user key and its value.
     pub fn new(key: &'a [u8], value: &'a [u8]) -> Row<'a> {
         let members = OnceCell::new();
         Row {
@@ -86,12 +86,12 @@ impl<'a> Row<'a> {
 }
 
 impl Expression {
-    /// The one that gives a member at the top of a JSON object; none: its name is too long.
+    /// The expression that selects a top-level member of a JSON object; `None` if the name is too long.
     pub fn of_field(name: &str) -> Option<Expression> {
         format!("$.\"{}\"", name.replace('"', "\"\"")).parse().ok()
     }
 
-    /// The member at the top of a JSON object that it gives, if it is no more than that.
+    /// The member's name, if the expression only selects a top-level member of a JSON object.
     pub fn field(&self) -> Option<&str> {
         match &self.node {
             Node::Path(path) => match &path[..] {
@@ -102,12 +102,13 @@ impl Expression {
         }
     }
 
-    /// What it gives; none where a field is missing or `null`, or the value is no JSON.
+    /// Evaluates the expression. Returns `None` if a field is missing or `null`, or is selected from a value
+    /// that is not JSON.
     pub fn term(&self, row: &Row<'_>) -> Option<Term> {
         self.node.term(row)
     }
 
-    /// Whether it looks at values.
+    /// Whether the expression depends on the value, not only on the key.
     pub fn reads_values(&self) -> bool {
         self.node.reads_values()
     }
@@ -121,7 +122,7 @@ impl Node {
             Node::Value => Term::text(row.value),
             Node::Path(path) => Term::of_json(row.at(path)?)?,
             Node::Text(text) => Term::text(text),
-            // Only ASCII: Unicode's tables change from year to year, and indexes would not.
+            // ASCII only: Unicode's case tables change between versions, but stored index entries do not.
             Node::Lower(of) => Term::Text(text(of)?.to_ascii_lowercase().into()),
             Node::SplitPart(of, separator, number) => {
                 Term::text(split_part(&text(of)?, separator.as_bytes(), *number))
@@ -148,7 +149,8 @@ impl Node {
     }
 }
 
-/// The part of a text between separators, counted from 1, or from -1 at its end; empty: there is none.
+/// Splits `text` at `separator` and returns part `number`, counted from 1, or from -1 at the end. Empty if
+/// there is no such part.
 pub fn split_part<'a>(text: &'a [u8], separator: &[u8], number: i64) -> &'a [u8] {
     let mut rest = Some(text);
     let mut parts = std::iter::from_fn(|| {
@@ -169,8 +171,8 @@ pub fn split_part<'a>(text: &'a [u8], separator: &[u8], number: i64) -> &'a [u8]
     part.unwrap_or_default()
 }
 
-/// The bytes of the first so many characters, counted as SQLite does: also of what is no UTF-8, and no
-/// further than a zero.
+/// The length in bytes of the first `count` characters, counted as SQLite does: invalid UTF-8 is accepted,
+/// and a NUL byte ends the text.
 fn characters_bytes(text: &[u8], count: usize) -> usize {
     let mut at = 0;
     for _ in 0..count {
@@ -279,7 +281,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// A comma, and the number behind it.
+    /// Parses a comma and the number after it.
     fn argument<T: FromStr>(&mut self) -> Option<T> {
         self.symbol(",")?;
         self.word().parse().ok()
@@ -297,7 +299,7 @@ impl<'a> Parser<'a> {
         &text[..text.len() - self.rest.len()]
     }
 
-    /// What stands in quotes; two of them within it are one.
+    /// Parses a quoted string. A doubled quote inside it stands for one quote.
     fn quoted(&mut self, quote: char) -> Option<String> {
         self.rest = self.rest.trim_start().strip_prefix(quote)?;
         let mut text = String::new();

@@ -1,6 +1,6 @@
-//! A secondary index as a node keeps it: which stored rows it is of, and under which terms each stands.
+//! A secondary index on a node: which stored rows it covers, and the terms of each row.
 //!
-//! Not here: its name and its state (the catalog), and its entries (the engine).
+//! Not here: its name and state (the catalog), and its entries (the engine).
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -12,34 +12,34 @@ use crate::key::{EVENTUAL_ROWS, KeyInterval, Partitioning, key_of_record, keyspa
 use crate::options::validate_keyspace_name;
 use crate::time::Revision;
 
-/// What an index is of.
+/// The definition of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
-    /// No other index of its cluster ever has it.
+    /// Unique within the cluster, and never reused.
     pub id: u64,
-    /// Whose keys.
+    /// The indexed keyspace.
     pub keyspace: KeyspaceId,
-    /// That keyspace's.
+    /// The partitioning of that keyspace.
     pub partitioning: Partitioning,
     /// Whether that keyspace has rows in the eventual store.
     pub is_eventual: bool,
     /// Only user keys that begin with it are indexed.
     pub prefix: Bytes,
-    /// What they are found by.
+    /// The expression that computes the indexed term.
     pub on: Expression,
 }
 
-/// A place in an index: entries stand in the order of their terms, and then of their keys.
+/// A position in an index. Entries are sorted by term, then by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IndexPlace {
-    /// As [`Term::stored`] gives it.
+    /// The term, as [`Term::stored`] encodes it.
     pub term: Bytes,
-    /// A key.
+    /// The key, which orders entries with the same term.
     pub key: Bytes,
 }
 
 impl IndexPlace {
-    /// In one byte string, which is never empty.
+    /// Encodes the position. The result is never empty.
     pub fn encode(&self) -> Bytes {
         let length = u16::try_from(self.term.len()).expect("stored terms are short");
         [&length.to_be_bytes(), &self.term[..], &self.key]
@@ -47,7 +47,7 @@ impl IndexPlace {
             .into()
     }
 
-    /// What [`IndexPlace::encode`] has made; none: anything else.
+    /// Decodes the output of [`IndexPlace::encode`]; `None` if the input is malformed.
     pub fn decode(encoded: &Bytes) -> Option<IndexPlace> {
         let mut key = encoded.clone();
         let length = usize::from(key.try_get_u16().ok()?);
@@ -57,20 +57,20 @@ impl IndexPlace {
 }
 
 impl Index {
-    /// The term of a user's key and one of its values; none: the index does not have it.
+    /// The term of a user key with one of its values; `None` if the pair is not indexed.
     pub fn term(&self, key: &[u8], value: &[u8]) -> Option<Term> {
         let row = key.starts_with(&self.prefix).then(|| Row::new(key, value));
         self.on.term(&row?)
     }
 
-    /// The user's key in an encoded key, if the index is of it.
+    /// The user key within an encoded key, if the index covers it.
     pub fn user_key<'a>(&self, encoded: &'a [u8]) -> Option<&'a [u8]> {
         let is_ours = encoded.starts_with(&self.keyspace.0.to_be_bytes());
         let key = encoded.get(self.partitioning.prefix_bytes()..)?;
         (is_ours && key.starts_with(&self.prefix)).then_some(key)
     }
 
-    /// The keys of stored rows among which those lie that it is of, in their order.
+    /// The sorted intervals of row keys that contain all rows covered by the index.
     pub fn row_intervals(&self) -> Vec<KeyInterval> {
         let mut intervals = vec![keyspace_interval(self.keyspace)];
         if self.is_eventual {
@@ -79,7 +79,7 @@ impl Index {
         intervals
     }
 
-    /// Whether it is of the stored row with this key, in either store.
+    /// Whether the index covers the stored row with this key, in either store.
     pub fn is_of(&self, row: &[u8]) -> bool {
         self.user_key(key_of_record(row).unwrap_or(row)).is_some()
     }
@@ -109,7 +109,7 @@ impl Index {
         terms
     }
 
-    /// As the engine's files hold it: docs/FORMAT-ENGINE.md.
+    /// Encodes the definition for the engine's files; see docs/FORMAT-ENGINE.md.
     pub fn encode(&self) -> Vec<u8> {
         let mut encoded = Vec::new();
         encoded.put_u64_le(self.id);
@@ -125,7 +125,7 @@ impl Index {
         encoded
     }
 
-    /// What [`Index::encode`] has made; none: anything else.
+    /// Decodes the output of [`Index::encode`]; `None` if the input is malformed.
     pub fn decode(mut encoded: &[u8]) -> Option<Index> {
         let id = encoded.try_get_u64_le().ok()?;
         let keyspace = KeyspaceId(encoded.try_get_u32_le().ok()?);
@@ -147,11 +147,11 @@ impl Index {
     }
 }
 
-/// Whether an index may be called `name`: as a keyspace may.
+/// Checks an index name. The rules are those for keyspace names.
 ///
 /// # Errors
 ///
-/// [`FieldError`] on `index`, saying what is wrong with the name.
+/// [`FieldError`] on `index` that describes the problem.
 pub fn validate_index_name(name: &str) -> Result<(), FieldError> {
     validate_keyspace_name(name).map_err(|error| FieldError::new("index", error.problem))
 }

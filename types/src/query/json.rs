@@ -1,4 +1,4 @@
-//! The members of a value that is a JSON object, each as it was written.
+//! Reads the members of a JSON object as raw, unparsed JSON.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,7 +8,8 @@ use serde_json::value::RawValue;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Calls `each` with the name and the JSON of each member, and says whether all of it was one object.
+/// Calls `each` with the name and raw JSON of each member. Returns whether `value` is exactly one valid
+/// object.
 pub fn members<'a>(value: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a str)) -> bool {
     struct Members<F>(F);
 
@@ -37,7 +38,7 @@ pub fn members<'a>(value: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a str)) -> 
         && reader.end().is_ok()
 }
 
-/// The JSON that a value is, without the blanks around it; none: it is no JSON.
+/// The value without surrounding whitespace; `None` if it is not valid JSON.
 pub(super) fn whole(value: &[u8]) -> Option<&str> {
     let raw: &RawValue = serde_json::from_slice(unmarked(value)).ok()?;
     Some(raw.get())

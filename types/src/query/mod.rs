@@ -1,8 +1,7 @@
-//! What nodes compute from keys and values: expressions, the terms that they give, indexes on them,
-//! and summaries of many terms.
+//! Computations over keys and values: expressions, their terms, indexes on them, and aggregates.
 //!
-//! Indexes on disk hold what these functions gave when a value was written: what one of them gives for
-//! a value never changes.
+//! Indexes on disk store the results of these functions from when a value was written, so the result for a
+//! given value must never change.
 
 mod expression;
 mod index;

@@ -1,25 +1,25 @@
-//! What many terms come to: their number, their sum, the lowest and the highest.
+//! Aggregates over terms: count, sum, minimum and maximum.
 
 use super::Term;
 
-/// Of the terms that an expression gave for some rows. Summaries of other rows can be joined to it.
+/// The aggregates of one expression over some rows. Summaries of disjoint rows can be merged.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Summary {
-    /// Rows that gave a term.
+    /// The number of rows that had a term.
     pub count: u64,
-    /// Those of them that gave a number.
+    /// The number of rows whose term was a number.
     pub numbers: u64,
     /// The lowest term.
     pub min: Option<Term>,
-    /// The highest one.
+    /// The highest term.
     pub max: Option<Term>,
     whole: i128,
-    /// The sum of the other numbers, and what rounding has taken from it (Neumaier, 1974).
+    /// The sum of the numbers that are not 64-bit integers, and its rounding compensation (Neumaier, 1974).
     real: Option<(f64, f64)>,
 }
 
 impl Summary {
-    /// As another one has told it.
+    /// Rebuilds a summary from its reported fields.
     pub fn told(
         (count, numbers): (u64, u64),
         sum: Option<Term>,
@@ -40,8 +40,8 @@ impl Summary {
         }
     }
 
-    /// The sum of the numbers: whole and exact while all are whole and fit 64 bits. None: there is no
-    /// number, or there are both infinities.
+    /// The sum of the numbers. It is an exact integer if all are integers that fit in 64 bits. `None` if
+    /// there are no numbers, or if both infinities occur.
     pub fn sum(&self) -> Option<Term> {
         let Some((sum, lost)) = self.real else {
             return (self.numbers > 0).then_some(Term::Integer(self.whole));
@@ -63,7 +63,7 @@ impl Summary {
         self.bound(term);
     }
 
-    /// Counts the terms of other rows.
+    /// Merges the summary of other rows.
     pub fn join(&mut self, other: &Summary) {
         self.count += other.count;
         self.numbers += other.numbers;
@@ -77,7 +77,7 @@ impl Summary {
         }
     }
 
-    /// About what it takes in memory, bytes.
+    /// Approximate memory use, in bytes.
     pub fn size(&self) -> usize {
         let terms = self.min.iter().chain(&self.max);
         size_of::<Summary>() + terms.map(Term::size).sum::<usize>()

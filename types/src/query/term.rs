@@ -1,4 +1,4 @@
-//! What an expression gives, in what order terms stand, and the bytes that sort as they do.
+//! Terms, the results of expressions: their ordering and their order-preserving encoding.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,39 +11,39 @@ use crate::limits::TERM_STORED_MAX_BYTES;
 const NUMBER: u8 = 1;
 const TEXT: u8 = 2;
 
-/// A number or a text. Numbers stand before texts, and are equal where their values are, as `1` and
-/// `1.0`; texts are compared by their bytes. JSON's `true` and `false` are 1 and 0, as in SQLite.
+/// A number or a text. Numbers sort before texts and compare by value, so `1` equals `1.0`. Texts compare
+/// bytewise. JSON's `true` and `false` are 1 and 0, as in SQLite.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Term {
-    /// A whole number.
+    /// An integer.
     Integer(i128),
     /// Any other number; never NaN.
     Real(f64),
-    /// Any bytes.
+    /// A text, which need not be valid UTF-8.
     Text(Bytes),
 }
 
 impl Term {
-    /// A text.
+    /// Creates a text term by copying the bytes.
     pub fn text(text: impl AsRef<[u8]>) -> Term {
         Term::Text(Bytes::copy_from_slice(text.as_ref()))
     }
 
-    /// The number that a text is by JSON's rules; none: it is none.
+    /// Parses a JSON number; `None` if the text is not one.
     pub fn number(text: &str) -> Option<Term> {
         let begins = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
         let is_json = begins && super::json::whole(text.as_bytes()) == Some(text);
         is_json.then(|| Term::of_json(text))?
     }
 
-    /// Of valid JSON; none of `null`. Objects and arrays are their text.
+    /// Converts valid JSON; `None` for `null`. Objects and arrays become their JSON text.
     pub(super) fn of_json(json: &str) -> Option<Term> {
         Some(match json.as_bytes().first()? {
             b'n' => return None,
             b't' => Term::Integer(1),
             b'f' => Term::Integer(0),
             b'"' if !json.contains('\\') => Term::text(&json[1..json.len() - 1]),
-            // Half of a surrogate pair is no text: it stays as it was written.
+            // A string with a lone surrogate does not decode, so it is kept as written.
             b'"' => serde_json::from_str::<String>(json).map_or(Term::text(json), Term::text),
             b'{' | b'[' => Term::text(json),
             _ => match json.parse() {
@@ -64,7 +64,7 @@ impl Term {
         }
     }
 
-    /// About what it takes in memory, bytes.
+    /// Approximate memory use, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Term::Text(text) => size_of::<Term>() + text.len(),
@@ -72,7 +72,7 @@ impl Term {
         }
     }
 
-    /// How it stands to another term.
+    /// Compares two terms in index order.
     pub fn compare(&self, other: &Term) -> Ordering {
         match (self, other) {
             (Term::Integer(one), Term::Integer(other)) => one.cmp(other),
@@ -83,15 +83,15 @@ impl Term {
         }
     }
 
-    /// Bytes that sort as terms do, and are equal where terms are.
+    /// An order-preserving encoding. Equal terms have equal encodings.
     pub fn encode(&self) -> Bytes {
-        // The nearest real, and for whole numbers that no real holds how far they are from it.
+        // The nearest float, and the remainder for an integer that no float represents exactly.
         let (nearest, rest) = match self {
             Term::Text(text) => return [&[TEXT], &text[..]].concat().into(),
             Term::Integer(whole) => (*whole as f64, whole - (*whole as f64) as i128),
             Term::Real(real) => (*real, 0),
         };
-        // Adding zero makes one of both zeros.
+        // Adding zero turns -0.0 into 0.0.
         let bits = (nearest + 0.0).to_bits();
         let sorted = if bits >> 63 == 1 {
             !bits
@@ -107,7 +107,7 @@ impl Term {
         encoded.into()
     }
 
-    /// What an index holds of it: long texts that begin alike stand together there.
+    /// The truncated encoding that an index stores. Long texts with the same prefix get the same bytes.
     pub fn stored(&self) -> Bytes {
         cut(self.encode())
     }
@@ -115,13 +115,13 @@ impl Term {
 
 fn cut(encoded: Bytes) -> Bytes {
     match encoded.get(..=TERM_STORED_MAX_BYTES) {
-        // A copy, so that it does not keep the long one in memory.
+        // Copy, so that the long buffer can be freed.
         Some(head) => Bytes::copy_from_slice(head),
         None => encoded,
     }
 }
 
-/// For people: texts in quotes.
+/// Human-readable form, with texts in quotes.
 impl fmt::Display for Term {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.clone().into_text();
@@ -133,18 +133,18 @@ impl fmt::Display for Term {
     }
 }
 
-/// The terms between two, both included. With one end open it has only numbers, or only texts, as its
-/// other end is; with both open all terms.
+/// An inclusive range of terms. With one open end it contains only terms of the other end's type (numbers or
+/// texts). With both ends open it contains all terms.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TermSpan {
-    /// The lowest.
+    /// The inclusive lower bound.
     pub from: Option<Term>,
-    /// The highest.
+    /// The inclusive upper bound.
     pub to: Option<Term>,
 }
 
 impl TermSpan {
-    /// One term alone.
+    /// The span that contains only `term`.
     pub fn equal(term: Term) -> TermSpan {
         TermSpan {
             from: Some(term.clone()),
@@ -152,12 +152,12 @@ impl TermSpan {
         }
     }
 
-    /// The first encoded term in it, and the first behind it.
+    /// The span as a half-open interval of encoded terms.
     pub fn encoded(&self) -> (Bytes, Bytes) {
         self.bounds(Term::encode)
     }
 
-    /// The same of what indexes hold of these terms.
+    /// The span as a half-open interval of the truncated terms that indexes store.
     pub fn stored(&self) -> (Bytes, Bytes) {
         self.bounds(Term::stored)
     }
