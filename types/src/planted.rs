@@ -120,7 +120,7 @@ pub enum Bug {
     OutcomeOfFirstHeir,
     /// A change based on an older catalog overwrites the current one.
     BlindCatalog,
-    /// A participant releases an old reservation without asking the home range.
+    /// A participant releases an old reservation without a decision from the home range.
     LiftImpatiently,
     // The eventual store.
     /// A hint is deleted once any primary has it, even one that was already counted.

@@ -25,7 +25,7 @@ pub struct Delta {
     pub timestamp: Timestamp,
     /// The time from which the value is hidden. `None` for a delete.
     pub expiry: Option<Timestamp>,
-    /// Who wrote it.
+    /// The user who wrote it.
     pub author: Author,
 }
 

@@ -27,8 +27,8 @@ impl Outcome {
 
 /// Applies a write: a delta, a hint, or a duplicate of either, in any order.
 ///
-/// The value is added unless its dot is known. The dots in the delta's context stop being live and become
-/// known.
+/// The value is taken unless its dot is known; what the delta's context holds is no longer
+/// live, and is known from now on.
 pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
     let known = record.knows(clock, delta.dot);
     let mut live: Live = record
