@@ -1,8 +1,8 @@
-//! Absorption: what the nodes of a `mixed` range took in on this path is taken to the range's log
-//! by whoever leads it, so that all replicas decide it alike; and rows go that the log knows.
+//! Absorption: the leader of a `mixed` range proposes its eventual writes to the Raft log, so that all
+//! replicas commit them identically. Overlay rows are trimmed once the log has them.
 //!
-//! The lowest priority of all writes: an entry at a time, with a pause after each round. Not
-//! here: what a log does with it, and what a row is (`replica`).
+//! Absorption has the lowest priority of all writes: one entry at a time, with a pause after each round. Not
+//! here: how the log applies an entry, and the overlay rows (`replica`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ use crate::node::Inner;
 use crate::replica::{Replica, Trimming};
 use crate::seam::Proposal;
 
-/// How often a range is looked at.
+/// Pause between absorption rounds.
 const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
-/// An entry is given this long.
+/// Timeout for committing one entry.
 const ABSORB_TIMEOUT: Duration = Duration::from_secs(5);
-/// Entries of one range in a row, before others have their turn.
+/// Most consecutive entries of one range before it yields to others.
 const ENTRIES_PER_ROUND: usize = 64;
-/// Ranges whose entries are under way at once: one that cannot decide holds up few others.
+/// Ranges absorbed concurrently, so that a range that cannot commit delays few others.
 const RANGES_AT_ONCE: usize = 16;
 
-/// Rows go after a flush, which costs the same for one range as for many. So ranges look for them at the same
-/// time, after a pause of this for each that has rows, and well before a comparison would be due.
+/// Trimming needs a flush, which costs the same for one range as for many. So all ranges trim together, after
+/// a pause of this length per range that has rows, and well before a repair would be due.
 const TRIM_PAUSE_A_RANGE: Duration = Duration::from_millis(50);
 const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Starts the work in the background.
+/// Starts the background absorption task.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
@@ -65,15 +65,15 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     task.abort_handle()
 }
 
-/// Says how much of each range is beside its log, and for how long. `shown`: ranges of which
-/// anything was said to be.
+/// Updates the gauges for the size and age of each range's overlay. `shown`: the ranges whose last reported
+/// overlay was not empty.
 fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
     let set = |range: RangeId, rows: usize, age: Duration| {
         let range = range.0.to_string();
         metrics::gauge!("quorate_overlay_rows", "range" => range.clone()).set(rows as f64);
         metrics::gauge!("quorate_overlay_age_seconds", "range" => range).set(age.as_secs_f64());
     };
-    // A range that has ended, or moved away, has nothing here any more.
+    // Reset the gauges of ranges that have ended or moved away.
     let mut gone = shown.clone();
     for replica in replicas {
         let (range, rows) = (replica.range, replica.overlay_rows());
@@ -95,7 +95,7 @@ fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
     }
 }
 
-/// Keys that wait to be absorbed, with what is known of them.
+/// Keys that wait for absorption, with their encoded states.
 #[derive(Default)]
 struct Waiting {
     items: Vec<(Bytes, Bytes)>,
@@ -114,8 +114,8 @@ impl Inner {
         absorbed
     }
 
-    /// Takes to the log what it can take in now: a transaction may have reserved keys for as long as
-    /// another range has no majority, and others do not wait for them.
+    /// Absorbs the keys that are not reserved. A transaction can hold a reservation for as long as another
+    /// range has no majority, and other keys must not wait for that.
     async fn absorb_free(
         &self,
         replica: &Replica,
@@ -145,7 +145,7 @@ impl Inner {
                 list.items.push(item);
                 list.since.push(since);
             }
-            // The base says that the log knows all.
+            // The base asserts that the log has all keys, so omit it if any were skipped.
             let base = next.base.filter(|_| reserved.items.is_empty());
             let base = base.map(|base| base.to_bytes());
             if let Err(error) = self.commit_keys(replica.range, &small, &large, base).await {

@@ -16,7 +16,7 @@ use crate::node::Inner;
 /// Bytes of the states in one entry; the key that crosses it is the last. A key of this size is
 /// large.
 const ENTRY_BYTES_MAX: usize = 512 << 10;
-/// What a value takes in an encoded state besides its payload, at most.
+/// Maximum encoded size of a value in a state, excluding its payload.
 const VALUE_OVERHEAD_BYTES: usize = 64;
 
 /// The keys of one entry, each with its encoded state.

@@ -1,8 +1,8 @@
-//! Copies of writes on their way to other nodes. While a message to a node is under way, what is
-//! to follow of the same range waits, and then goes in one message: under load one message, one
-//! request to the receiver's log and one answer serve many writes.
+//! Batches the replication of writes to other nodes. While a message to a node is in flight, further writes
+//! of the same range queue up and then go in one message. Under load, many writes share one message, one WAL
+//! append at the receiver, and one response.
 //!
-//! Not here: which nodes a write goes to, and when it has enough holders (`replicate`).
+//! Not here: which nodes a write goes to, and when it has enough copies (`replicate`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -19,28 +19,28 @@ use crate::node::Inner;
 use crate::replicate::Replication;
 use crate::seam::PeerFailure;
 
-/// A holder that has not stored a write after this is taken for unreachable.
+/// A node that has not stored a write within this time is treated as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Messages of one lane that are under way at once.
+/// Most messages in flight per lane.
 const MESSAGES_UNDER_WAY_MAX: usize = 16;
-/// A message follows the one that is under way if it would be full, or if that one takes this
-/// long: the node is far then, rather than busy.
+/// Another message is sent without waiting if it is full, or if the previous one has been in flight for this
+/// long: the node is then distant rather than busy.
 const FAR_AFTER: Duration = Duration::from_millis(10);
-/// A write whose client waits for no other holder waits so long for others to go with it: each
-/// message costs its receiver a sync.
+/// How long a write waits for others to batch with, if its client needs no remote acknowledgement. Each
+/// message costs the receiver a sync.
 const COMPANY_PATIENCE: Duration = Duration::from_millis(1);
-/// Writes in one message: their receiver takes them in while others wait for the replica.
+/// Most writes in one message. The receiver holds the replica's lock while it applies them.
 const BATCH_STORES_MAX: usize = 128;
-/// Bytes in one message; the write that crosses it is the last.
+/// Target size of one message; the write that crosses it is the last.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Writes that wait for one lane; past it a node is taken for unreachable.
+/// Most writes queued per lane. Beyond this the node is treated as unreachable.
 const WAITING_STORES_MAX: usize = 16_384;
-/// Bytes of them.
+/// Most bytes queued per lane.
 const WAITING_BYTES_MAX: usize = 32 << 20;
-/// Answers that are handed on before others get their turn.
+/// Acknowledgements delivered before yielding to other tasks.
 const ANSWERS_AT_ONCE_MAX: usize = 64;
 
-/// Whose writes go together: those of one range to one node that are answered at one moment.
+/// Identifies a lane: the queue of writes with the same destination, range and acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct LaneName {
     to: NodeId,
@@ -53,7 +53,7 @@ struct Waiting {
     since: Instant,
 }
 
-/// When a sender takes what waits.
+/// When a sender takes its first batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Start {
     Now,
@@ -66,9 +66,9 @@ struct Lane {
     waiting: VecDeque<Waiting>,
     bytes: usize,
     senders: usize,
-    /// A sender has begun, and not looked yet.
+    /// A sender has been spawned but has not taken a batch yet.
     coming: Option<Start>,
-    /// When the last message went.
+    /// When the last message was sent.
     sent: Option<Instant>,
 }
 
@@ -77,7 +77,7 @@ impl Lane {
         self.waiting.len() < WAITING_STORES_MAX && self.bytes < WAITING_BYTES_MAX
     }
 
-    /// Whether one more sender is to begin.
+    /// Registers another sender if one is needed, and returns whether it did.
     fn begin_sender(&mut self, start: Start) -> bool {
         let is_coming = self.coming == Some(Start::Now) || self.coming == Some(start);
         let is_full = self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX;
@@ -101,18 +101,18 @@ impl Lane {
             batch.push(next);
         }
         self.bytes -= bytes;
-        // Without gaps in between, the receiver's clock covers each as it comes.
+        // Sorted dots leave no gaps, so the receiver's base covers each one as it is applied.
         batch.sort_by_key(|waiting| waiting.write.dot);
         batch
     }
 }
 
-/// All lanes of a node. One that is not used takes no room.
+/// All lanes of a node. Idle lanes are removed.
 #[derive(Default)]
 pub(crate) struct Lanes(Mutex<HashMap<LaneName, Lane>>);
 
 impl Lanes {
-    /// What the next message carries; nothing: the sender ends.
+    /// Takes the next batch. If it is empty, the sender must stop.
     fn next(&self, name: LaneName) -> Vec<Waiting> {
         let mut lanes = self.0.lock();
         let Some(lane) = lanes.get_mut(&name) else {
@@ -132,7 +132,7 @@ impl Lanes {
 }
 
 impl Inner {
-    /// Sends a write to a node, which is told to it when it has answered, or does not.
+    /// Queues a write for a node. The write is notified of the acknowledgement or the failure.
     pub(crate) fn send_store(self: &Arc<Self>, to: NodeId, write: Arc<Replication>) {
         let name = LaneName {
             to,
@@ -160,9 +160,9 @@ impl Inner {
         }
     }
 
-    /// Sends what waits, message by message, until nothing does.
+    /// Sends batches until the queue is empty.
     async fn send_stores(self: Arc<Self>, name: LaneName, start: Start) {
-        // Writes whose sync ended together come one after the other: all take the same message.
+        // Writes that shared a sync arrive in quick succession: wait so that they share a message too.
         match start {
             Start::Now => tokio::task::yield_now().await,
             Start::Soon => tokio::time::sleep(COMPANY_PATIENCE).await,
@@ -201,7 +201,7 @@ impl Inner {
         }
     }
 
-    /// Tells writes what became of their copies.
+    /// Reports the outcome of a message to each of its writes.
     async fn tell(
         self: &Arc<Self>,
         LaneName { to, range, .. }: LaneName,

@@ -1,8 +1,8 @@
-//! Serving writes of clients: this node takes a write in, spreads it, and answers once as many
-//! holders have it as the level wants.
+//! The write coordinator: applies a client's write locally, replicates it, and responds once as many nodes
+//! have it as the level requires.
 //!
-//! The parts of Dynamo (DeCandia et al. 2007, sections 4.5 and 4.6): sloppy quorums, hinted
-//! hand-off; with names of writes instead of vector clocks. Not here: reads (`read`).
+//! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
+//! instead of vector clocks. Not here: reads (`read`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ use crate::replica::{Replica, Stamp, Written};
 use crate::replicate::{Progress, Replication, Stored, Waiter};
 use crate::seam::RangePlacement;
 
-/// Where a level still lacks holders after this, and the way to their regions, stand-ins are asked as well.
+/// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
+/// also sent to stand-ins.
 const STAND_IN_PATIENCE: Duration = Duration::from_millis(50);
 /// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
 const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -37,59 +38,59 @@ const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
 /// One rung of an eventual write.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteRung {
-    /// By how many holders.
+    /// How many nodes must acknowledge the write.
     pub copies: Copies,
     /// Whether only primaries count.
     pub strict: bool,
-    /// When a holder counts.
+    /// When a node acknowledges the write.
     pub ack: Ack,
-    /// Until when this rung is waited for.
+    /// The deadline for meeting this rung.
     pub deadline: Instant,
 }
 
-/// What the session of a write has seen of the range.
+/// The writes of the range that a write's session has seen.
 #[derive(Clone, Debug, Default)]
 pub struct SeenBefore {
-    /// Names of writes, those of the log included. Empty: nothing, or there is no session.
+    /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
     pub dots: Dots,
-    /// They say what a holder must know, but not what was seen: some names stand for others.
+    /// `dots` is not exact: it specifies what a replica must have, not what the write may replace.
     pub is_coarse: bool,
 }
 
 /// A client's write.
 #[derive(Clone, Debug)]
 pub struct WriteRequest {
-    /// Of which range.
+    /// The range that contains the key.
     pub range: RangeId,
     /// The encoded key.
     pub key: Bytes,
-    /// What.
+    /// The change to apply.
     pub update: Update,
-    /// What the client has seen; `None`: it did not say.
+    /// The client's causal context; `None` if it sent none.
     pub seen: Option<Dots>,
-    /// What its session has seen of the range: replaced as well, where the client did not say.
+    /// The writes that its session has seen. They are replaced too if the client sent no context.
     pub session: SeenBefore,
-    /// When another gateway sent it here for a session. It may come late, when that one has had it done
-    /// elsewhere and the session goes on: what was written since then stays.
+    /// When another gateway forwarded it here for a session. It may arrive late, after that gateway has
+    /// retried elsewhere and the session has moved on, so values written after this time are not replaced.
     pub sent_at: Option<Timestamp>,
-    /// Hidden from then on.
+    /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.
     pub timestamp: Timestamp,
-    /// Who wrote it.
+    /// The user who wrote it.
     pub author: Author,
-    /// The client's name for it, and when it was first tried.
+    /// The client's request ID, and the time of its first attempt.
     pub name: Option<(RequestId, Timestamp)>,
     /// Digest of the client's request, which tells a retry from a reused request ID; 0: none.
     pub digest: u32,
-    /// Until when the log of the range is tried first, in a ladder that begins with it.
+    /// The deadlines of the ladder's leading strong rungs, which try the range's Raft log first.
     pub strong: Vec<Instant>,
-    /// The preferred rung first; at least one.
+    /// The eventual rungs, the preferred one first; at least one.
     pub rungs: Vec<WriteRung>,
 }
 
 impl WriteRequest {
-    /// When the time of the first of its rungs is up.
+    /// The earliest deadline of any rung.
     fn first_deadline(&self) -> Instant {
         let eventual = self.rungs.iter().map(|rung| rung.deadline);
         let all = self.strong.iter().copied().chain(eventual);
@@ -97,38 +98,38 @@ impl WriteRequest {
     }
 }
 
-/// What became of a write.
+/// The result of a successful write.
 #[derive(Clone, Debug)]
 pub struct WriteDone {
     /// The range that issued the write's dots.
     pub range: RangeId,
     /// What a delete removed; `None` for other writes.
     pub removal: Option<Removal>,
-    /// Which rung was met: the strong ones first.
+    /// The index of the rung that was met, counting the strong rungs first.
     pub rung: usize,
-    /// Where the log has committed it, as which revision.
+    /// The revision, if the Raft log committed the write.
     pub committed: Option<Revision>,
-    /// Why rungs above the one that was met were not.
+    /// Why each earlier rung failed.
     pub failed: Vec<&'static str>,
-    /// The write's name; of several parts the first one's.
+    /// The write's dot; the first one if it has several deltas.
     pub dot: Dot,
-    /// The names of all its parts.
+    /// The dots of all its deltas.
     pub dots: Dots,
-    /// Who had it when the rung was met.
+    /// The nodes that had acknowledged it when the rung was met.
     pub tally: Tally,
-    /// What the coordinator knows of the key now.
+    /// The key's state at the coordinator after the write.
     pub state: KeyState,
-    /// An earlier attempt had been taken in already.
+    /// Whether an earlier attempt had already been applied.
     pub replayed: bool,
     /// Time until it was stored here.
     pub stored_after: Duration,
 }
 
 impl EventualNode {
-    /// Takes a write in, spreads it, and waits for the first rung that is met.
+    /// Applies a write locally, replicates it, and waits for the first rung that is met.
     ///
     /// # Errors
-    /// [`EventualError`], which says what it did to the data.
+    /// [`EventualError`], which reports its effect on the data.
     pub async fn write(&self, request: &WriteRequest) -> Result<WriteDone, EventualError> {
         let inner = &self.inner;
         let place = inner.place(request.range)?;
@@ -193,7 +194,7 @@ impl EventualNode {
             pending_sync,
         };
         let waiter = Replication::begin(inner, stored, spread);
-        // What the log has committed travels on, too: clocks stay without gaps.
+        // Replicate even a committed write, so that the replicas' clocks have no gaps.
         let met = match strong.met {
             Some((at, _)) => Some(at),
             None => wait_for_rung(&waiter, &rungs, patience)
@@ -226,9 +227,8 @@ impl EventualNode {
         })
     }
 
-    /// What the session has seen of the key, asked of those who have it: where its names do not say
-    /// what that is, and for a change of a typed key, which replaces parts: of parts a coordinator
-    /// can only replace what it knows.
+    /// Fetches the key's state from replicas that have the session's writes. This is needed if the session's
+    /// dots are coarse, and for typed keys, because a coordinator can replace only the parts that it knows.
     async fn caught_up(
         &self,
         request: &WriteRequest,
@@ -263,7 +263,7 @@ impl EventualNode {
         Ok(found.map(|found| found.state).unwrap_or_default())
     }
 
-    /// Names a write and takes it in; a retry finds the name of its earlier attempt.
+    /// Assigns dots to a write and applies it. A retry reuses the dots of its earlier attempt.
     fn take_in(
         &self,
         (request, known): (&WriteRequest, &KeyState),
@@ -350,8 +350,8 @@ impl EventualNode {
         })
     }
 
-    /// What the log may have to learn before it takes in these deltas, as far as this node knows
-    /// what it knows.
+    /// The values that the log may need before it can apply these deltas, judged by the local committed
+    /// state.
     fn beside(
         &self,
         request: &WriteRequest,
@@ -361,7 +361,7 @@ impl EventualNode {
     ) -> Result<Vec<Bytes>, EventualError> {
         let committed_state = &self.inner.committed_state;
         let committed = match committed_state.committed(request.range, &request.key) {
-            // The write is stored by now: refused for a range that has just ended, it would be made again.
+            // The write is already stored. Failing it because the range just ended would cause a duplicate.
             Err(EventualError::NoRange(_) | EventualError::Filling(_)) => None,
             committed => committed?,
         };
@@ -375,13 +375,13 @@ impl EventualNode {
 }
 
 impl Inner {
-    /// Whom this node asks of a range, and in which order.
+    /// The nodes that this node contacts for a range, in order.
     pub(crate) fn spread(&self, holders: &Holders) -> Spread {
         let spread = holders.spread(self.node, |node| self.reach(node));
         holders.nearest_first(spread, |node| self.peers.distance(node))
     }
 
-    /// What is known of the way to another node.
+    /// The reachability of another node.
     pub(crate) fn reach(&self, node: NodeId) -> Reach {
         match (self.peers.reachable(node), self.peers.steady(node)) {
             (false, _) => Reach::Away,
@@ -391,18 +391,18 @@ impl Inner {
     }
 }
 
-/// A write that was taken in here.
+/// A write that was applied locally.
 struct Taken {
     written: Written,
-    /// Deltas that the log is to take in first.
+    /// Deltas that the log must apply first.
     beside: Vec<Bytes>,
     /// What a delete removed.
     removal: Option<Removal>,
-    /// By an earlier attempt.
+    /// Whether an earlier attempt had applied it.
     replayed: bool,
 }
 
-/// Takes in another copy of a write that was named before: if it is there, nothing changes.
+/// Applies a retried write with its original dots. Changes nothing if it is already present.
 fn take_in_again(
     request: &WriteRequest,
     replica: &Replica,
@@ -439,13 +439,13 @@ fn take_in_again(
     })
 }
 
-/// The names of a write's parts.
+/// The dots of a write's deltas.
 fn dots_of(deltas: &[Bytes]) -> Result<Dots, EventualError> {
     let named = deltas.iter().map(|delta| Ok(Delta::decode(delta)?.dot));
     named.collect()
 }
 
-/// The names of values that were written after a session's write was sent here.
+/// The dots of values written after a session's write was forwarded here.
 fn written_since(request: &WriteRequest, held: &KeyState) -> Dots {
     let Some(sent_at) = request.sent_at else {
         return Dots::new();
@@ -454,7 +454,7 @@ fn written_since(request: &WriteRequest, held: &KeyState) -> Dots {
     later.map(|(dot, _)| *dot).collect()
 }
 
-/// The deltas of a write.
+/// Plans the deltas of a write.
 fn planned(
     request: &WriteRequest,
     place: &RangePlacement,
@@ -465,7 +465,7 @@ fn planned(
     let limits = Limits::default();
     let session;
     let later = written_since(request, held);
-    // Where it is coarse, what it stands for is held by now.
+    // For a coarse session, `held` already includes the writes that it has seen.
     let is_held = request.session.dots.is_empty() || request.session.is_coarse;
     let seen = match &request.seen {
         None if is_held && later.is_empty() => Seen::Coordinator,
@@ -493,7 +493,7 @@ fn planned(
 
 /// A rung that can be met now.
 struct Meetable {
-    /// Its place in the request.
+    /// Its index in the request.
     at: usize,
     copies: Copies,
     wanted: usize,
@@ -502,7 +502,7 @@ struct Meetable {
     deadline: Instant,
 }
 
-/// The rungs that can be met with who is reachable.
+/// The rungs that can be met with the reachable nodes.
 fn meetable(
     place: &RangePlacement,
     me: NodeId,
@@ -546,8 +546,8 @@ fn meetable(
     }
 }
 
-/// Waits until a rung is met: the first one until its deadline, then the next one. Stand-ins are
-/// asked where primaries are slow.
+/// Waits until a rung is met, trying each in turn until its deadline. Sends the write to stand-ins if
+/// primaries are slow.
 async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable], patience: Duration) -> Option<usize> {
     for rung in rungs {
         let mut impatient = Instant::now()
@@ -578,7 +578,7 @@ async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable], patience: Duration) 
     None
 }
 
-/// Why the eventual rungs above the one that was met were not.
+/// Why each eventual rung before `rung` failed.
 fn unmet_above(rung: usize, request: &WriteRequest, rungs: &[Meetable]) -> Vec<&'static str> {
     let above = 0..rung.saturating_sub(request.strong.len());
     let why = |at| {

@@ -84,7 +84,7 @@ impl CopyStats {
         recent.map(|sample| sample.latency).collect()
     }
 
-    /// What a peer has not acknowledged.
+    /// The writes that a peer has not acknowledged.
     pub(crate) fn unacknowledged(&self, node: NodeId) -> Unacknowledged {
         let peers = self.0.lock();
         let Some(peer) = peers.get(&node) else {

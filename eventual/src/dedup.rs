@@ -1,5 +1,5 @@
-//! The names that clients gave their writes, and what a coordinator named them: a retry finds the
-//! dot of its earlier attempt, as long as the coordinator runs.
+//! Deduplicates retried writes: maps request IDs to the dots that this coordinator assigned, so that a retry
+//! reuses them. The map is kept in memory and lost on restart.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -10,34 +10,34 @@ use quorate_types::{RangeId, RequestId, Timestamp};
 
 use crate::removal::Removal;
 
-/// Writes whose names a coordinator remembers for retries.
+/// Most writes that a coordinator remembers for retries.
 const REMEMBERED_WRITES_MAX: usize = 65_536;
 
-/// What an earlier attempt of a write came to here.
+/// The local result of an earlier attempt of a write.
 #[derive(Clone, Debug)]
 pub(crate) struct Remembered {
     pub(crate) dot: Dot,
     pub(crate) deltas: Vec<Bytes>,
-    /// As in `coordinator`.
+    /// Deltas that the log must apply first; see `coordinator`.
     pub(crate) beside: Vec<Bytes>,
     /// What a delete removed.
     pub(crate) removal: Option<Removal>,
 }
 
-/// What a name of a client's is known for.
+/// The result of looking up a request ID.
 #[derive(Debug)]
 pub(crate) enum Begun {
-    /// Nothing: the caller names the write, and says so.
+    /// The ID is unknown. The caller assigns dots and must then call `end`.
     New,
-    /// A write that was taken in.
+    /// The write was already applied.
     Known(Remembered),
-    /// Another attempt is about to take it in.
+    /// Another attempt is applying the write.
     Busy,
-    /// A different write.
+    /// The ID belongs to a different write.
     Reused,
 }
 
-/// A name that a client gave a write.
+/// A request ID within a range.
 type Name = (RangeId, RequestId);
 
 /// The write that a request ID belongs to.
@@ -49,25 +49,25 @@ struct Known {
     written: Option<Remembered>,
 }
 
-/// The writes that this start has named, for retries: the oldest are forgotten first.
+/// The writes that this incarnation has coordinated, for retries. The oldest are evicted first.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     known: HashMap<Name, Known>,
-    /// With the time of the first attempt.
+    /// Eviction order, with the time of each write's first attempt.
     order: VecDeque<(Name, Timestamp)>,
-    /// Attempts that began up to here may have been forgotten.
+    /// Writes first tried at or before this time may have been evicted.
     floor: Option<Timestamp>,
 }
 
 impl Names {
-    /// The range under which a name is known: the one that had the key when the write was first tried.
+    /// The range under which a request ID is recorded: the one that had the key at the first attempt.
     pub(crate) fn range_of(&self, range: RangeId, before: &[RangeId], id: RequestId) -> RangeId {
         let former = before.iter().rev().copied();
         let mut former = former.filter(|former| self.known.contains_key(&(*former, id)));
         former.next().unwrap_or(range)
     }
 
-    /// An attempt of a write begins. After [`Begun::New`] it must end.
+    /// Begins an attempt of a write. After [`Begun::New`] the caller must call `end`.
     pub(crate) fn begin(&mut self, range: RangeId, id: RequestId, digest: u32) -> Begun {
         let differs = |known: &Known| known.digest != digest && known.digest != 0 && digest != 0;
         match self.known.entry((range, id)) {
@@ -86,12 +86,12 @@ impl Names {
         }
     }
 
-    /// Whether an attempt that began then would still be known.
+    /// Whether a write first tried at that time would still be remembered.
     pub(crate) fn would_know(&self, first_tried: Timestamp) -> bool {
         self.floor.is_none_or(|floor| first_tried > floor)
     }
 
-    /// The attempt has named the write; `None`: it was refused.
+    /// Records the result of an attempt; `None` if the write was rejected.
     pub(crate) fn end(&mut self, name: Name, first_tried: Timestamp, written: Option<Remembered>) {
         if written.is_none() {
             self.known.remove(&name);

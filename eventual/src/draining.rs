@@ -1,8 +1,8 @@
-//! A `mixed` range that is about to end lets its log catch up first.
+//! Drains the overlay of a `mixed` range into its log before a split or merge ends the range.
 //!
-//! Rows that are left at the end are written again for the heirs, compared, and absorbed once more: several
-//! times the work that they were. Under a bulk load one split would leave more for the next, and so on. So the
-//! leader waits until few are left, and writes wait while there are many.
+//! Rows that remain are rewritten for the successor ranges, repaired and absorbed again, which costs several
+//! times the original work. Under a bulk load each split would leave a larger backlog for the next. So the
+//! leader waits until few rows remain, and writes are throttled while there are many.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use crate::node::{EventualNode, Inner};
 use crate::replica::Replica;
 use crate::seam::RangePlacement;
 
-/// Beside more rows than this a write waits.
+/// Writes wait while the overlay has more rows than this.
 const ROWS_MAX: usize = 256;
-/// What one write waits at the most.
+/// Maximum time that one write waits.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
 
 impl Inner {
-    /// Holds a write back while a range drains, for at most half of the time until `deadline`. Without a
-    /// majority nothing is absorbed, and nothing waits.
+    /// Delays a write while a range drains, for at most half of the time until `deadline`. Without a majority
+    /// nothing can be absorbed, so writes do not wait.
     pub(crate) async fn await_drained(
         &self,
         replica: &Replica,
@@ -42,7 +42,7 @@ impl Inner {
 }
 
 impl EventualNode {
-    /// Whether a range that is about to end need not wait for this node's rows any longer.
+    /// Whether this node's overlay is small enough for the range to end.
     pub fn is_drained(&self, range: RangeId) -> bool {
         let replica = self.inner.replicas.read().get(&range).cloned();
         replica.is_none_or(|replica| {

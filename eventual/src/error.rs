@@ -1,4 +1,4 @@
-//! Why the eventual path did not do what was asked, and what that did to the data.
+//! Errors of the eventual path, and their effect on the data.
 
 use std::sync::Arc;
 
@@ -24,65 +24,65 @@ pub enum EventualError {
     /// The range is not one of this node's, or has no eventual store. No effect.
     #[error("range {0} has no eventual store here")]
     NoRange(RangeId),
-    /// The level names more holders than there are. No effect.
+    /// The level requires more copies than the range has primaries. No effect.
     #[error(transparent)]
     TooMany(#[from] TooMany),
-    /// Fewer nodes than the level wants can be reached. No effect.
+    /// Fewer nodes are reachable than the level requires. No effect.
     #[error(
         "{wanted} holders of range {range} are wanted, {reachable} can be reached; not reachable: {missing:?}"
     )]
     Unreachable {
         range: RangeId,
-        /// What the level wants.
+        /// The number of nodes that the level requires.
         wanted: usize,
-        /// Who counts and can be reached.
+        /// The number of reachable nodes that count towards the level.
         reachable: usize,
-        /// Primaries that cannot.
+        /// The unreachable primaries.
         missing: Vec<NodeId>,
     },
-    /// The write is stored, but on fewer nodes than the level wants: it may prevail.
+    /// The write is stored, but on fewer nodes than the level requires. It may still take effect.
     #[error(
         "the write is on {stored} of the {wanted} holders that the level wants; it is kept, and will spread"
     )]
     TooFewHolders {
-        /// What the level wants.
+        /// The number of copies that the level requires.
         wanted: usize,
-        /// Who has it.
+        /// The number of copies that were acknowledged.
         stored: usize,
     },
-    /// Too few nodes answered a read in time. No effect.
+    /// Too few nodes responded to a read in time. No effect.
     #[error("{answered} of {wanted} holders of range {range} answered in time")]
     TooFewAnswers {
         range: RangeId,
-        /// What the level wants.
+        /// The number of responses that the level requires.
         wanted: usize,
-        /// Who answered.
+        /// The number of responses received.
         answered: usize,
     },
-    /// Those who answered do not know all that the session has seen. No effect.
+    /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
         "no reachable holder of range {range} knows all that the session has seen: missing {missing}; asked: {asked:?}"
     )]
     SessionBehind {
         range: RangeId,
-        /// Names of writes that nobody who was asked knows.
+        /// The dots that none of them knows.
         missing: Box<Dots>,
-        /// Who was asked.
+        /// The nodes that responded.
         asked: Vec<NodeId>,
     },
-    /// No primary could be asked, and no stand-in knows the key: it may exist. No effect.
+    /// No primary responded and no stand-in has a value, so it is unknown whether the key exists. No effect.
     #[error(
         "no primary of range {range} can be reached, and no stand-in has seen the key: whether it exists is unknown"
     )]
     AbsenceUnknown {
-        /// Whose primaries.
+        /// The range of the key.
         range: RangeId,
     },
     /// This primary is new, and is being filled. No effect.
     #[error("this replica of range {0} is being filled from its peers")]
     Filling(RangeId),
-    /// An earlier attempt of this write went to a start of this node that has ended. It may have
-    /// been applied.
+    /// This node cannot tell whether an earlier attempt was applied, for example because it restarted since.
+    /// The outcome is unknown.
     #[error("the write was tried before this node started: whether it was applied is unknown")]
     RetryUnknown,
     /// The request ID belongs to a different write. No effect.
@@ -91,10 +91,10 @@ pub enum EventualError {
     /// The context cannot be used. No effect.
     #[error("context: {0}")]
     Context(#[from] ContextError),
-    /// The write breaks a rule of its policy or a limit. No effect.
+    /// The write violates the conflict policy or a limit. No effect.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The live values cannot be read as the policy wants. No effect.
+    /// The live values cannot be evaluated under the conflict policy. No effect.
     #[error(transparent)]
     Evaluate(#[from] EvaluateError),
     /// Concurrent writes have made a key larger than a response. No effect.
@@ -106,37 +106,37 @@ pub enum EventualError {
     /// Space for hints is used up. No effect.
     #[error("the space for hints is used up ({limit_bytes} bytes)")]
     HintsFull { limit_bytes: u64 },
-    /// The log did not decide in time what it was told; it may do so late.
+    /// The Raft log did not commit a proposal in time. It may still do so later.
     #[error("the log of range {range} has not committed: {why}")]
     NotCommitted {
-        /// Whose log.
+        /// The range of the proposal.
         range: RangeId,
         why: String,
     },
-    /// Another node sent what this one cannot read. No effect.
+    /// A peer's message was malformed or unexpected. No effect.
     #[error("what a peer sent does not decode: {0}")]
     Peer(String),
-    /// Another node did not do what it was asked. No effect here.
+    /// A request to another node failed. No effect on this node.
     #[error(transparent)]
     PeerFailed(#[from] PeerFailure),
-    /// A newer start of this node's identity is known: this is an old copy of its disk.
+    /// Peers know a later incarnation of this node: its disk is an old copy.
     #[error(
         "a later start of this node is known to its peers: this disk is an old copy; replace the node"
     )]
     OldCopy,
-    /// The node's folder is new, or must not be used: it takes no part. No effect.
+    /// The node's data directory is new or must not be used, so the node does not participate. No effect.
     #[error("this node does not take part in its cluster, or not yet")]
     NotTakenIn,
-    /// The log refuses. The outcome of a write is unknown.
+    /// The WAL failed. The outcome of a write is unknown.
     #[error("the log has failed")]
     Log(#[source] Arc<LogError>),
-    /// The engine refuses. No effect.
+    /// The storage engine failed. No effect.
     #[error("the engine has failed")]
     Engine(#[source] Arc<EngineError>),
-    /// A row or entry does not decode: damage that no checksum found. No effect.
+    /// A row or entry does not decode: corruption that no checksum detected. No effect.
     #[error("a stored {0} is damaged")]
     DamagedRow(&'static str),
-    /// A stored record does not decode: damage that no checksum found. No effect.
+    /// A stored record does not decode: corruption that no checksum detected. No effect.
     #[error("a stored record is damaged: {0}")]
     Damaged(#[from] DecodeError),
 }
@@ -144,7 +144,7 @@ pub enum EventualError {
 impl From<EngineError> for EventualError {
     fn from(error: EngineError) -> Self {
         match error {
-            // It was here a moment ago, and others have its keys.
+            // The range has just ended or was dropped; this is not an engine failure.
             EngineError::Ended { range } | EngineError::Dropped { range } => {
                 EventualError::NoRange(range_of_plane(range).unwrap_or(RangeId(range)))
             }
@@ -154,7 +154,7 @@ impl From<EngineError> for EventualError {
 }
 
 impl EventualError {
-    /// What the request did to the data.
+    /// The failed request's effect on the data.
     pub fn effect(&self) -> Effect {
         match self {
             Self::TooFewHolders { .. }

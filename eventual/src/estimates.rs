@@ -1,6 +1,6 @@
-//! Estimates of staleness for the receipts of reads: made once in a while, and remembered between.
+//! A cache of the staleness estimates that read receipts report.
 //!
-//! Not here: how one is made (`staleness`).
+//! Not here: how an estimate is computed (`staleness`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use crate::node::Inner;
 use crate::quorum::Holders;
 use crate::staleness::{from_latencies, with_unacknowledged};
 
-/// After this an estimate is made anew: an estimate costs as much as some twenty reads.
+/// How long an estimate is cached. Computing one costs about as much as twenty reads.
 const AGE_MAX: Duration = Duration::from_secs(1);
-/// Estimates that are remembered; past it all are forgotten.
+/// Most cached estimates. A full cache is cleared.
 const REMEMBERED_MAX: usize = 16_384;
 
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +24,12 @@ struct Estimate {
     visible_after: Option<Duration>,
 }
 
-/// What was estimated lately: of a range, for reads of so many holders.
+/// Recent estimates, by range and number of replicas read.
 #[derive(Debug, Default)]
 pub(crate) struct Estimates(Mutex<HashMap<(RangeId, usize), Estimate>>);
 
 impl Estimates {
-    /// What is remembered, or else what `make` says.
+    /// Returns the cached estimate, or computes one with `make`.
     fn recall(
         &self,
         of: (RangeId, usize),
@@ -40,7 +40,7 @@ impl Estimates {
         if let Some(known) = known.filter(|known| now < known.made + AGE_MAX) {
             return known.visible_after;
         }
-        // Without the lock: others may make the same one meanwhile, and come to the same.
+        // Compute without the lock. Concurrent callers may repeat the work, with the same result.
         let visible_after = make();
         let mut all = self.0.lock();
         if all.len() == REMEMBERED_MAX {
@@ -59,10 +59,10 @@ impl Estimates {
 }
 
 impl Inner {
-    /// An estimate: 999 of 1,000 reads of `reads` holders through this node see what was
-    /// acknowledged with one copy this long before they began. `None` as in
-    /// [`crate::staleness::visible_after`]. Unreachable primaries and unacknowledged copies are checked
-    /// on every call; only the part that depends on latencies is cached.
+    /// Estimates the time after which 99.9 % of reads of `reads` replicas through this node see a write that
+    /// was acknowledged with one copy. `None` as in [`crate::staleness::visible_after`]. Unreachable
+    /// primaries and unacknowledged copies are checked on every call; only the part that depends on latencies
+    /// is cached.
     pub(crate) fn visible_after(
         &self,
         range: RangeId,

@@ -1,14 +1,13 @@
-//! Fences: what a majority of a range's primaries shows of a key is brought into the range's log,
-//! so that a read of the log that starts afterwards sees every write that a majority of primaries
-//! had acknowledged before.
+//! Fences: collect a key's state from a majority of the range's primaries and commit it to the Raft log. A
+//! strong read that starts afterwards sees every write that a majority of primaries had acknowledged before.
 //!
-//! Fences of one range share rounds, as linearizable reads do: one that comes while a round is
-//! under way waits for the next, since the round may have asked before a write that the fence must
-//! not miss. A round asks each primary once for all its keys, and hears of those alone of which
-//! there is something; what is news to the log goes there in one entry. A key whose state
-//! does not fit the shared round gets rounds of its own, so that it delays no other key.
+//! Fences of one range share rounds, as linearizable reads do. A fence that arrives during a round waits for
+//! the next one, because the running round may have collected before a write that the fence must see. A round
+//! sends each primary one request for all its keys, and receives only the keys that have overlay rows; states
+//! that are new to the log are committed together. A key whose state does not fit the shared round gets
+//! rounds of its own, so that it delays no other key.
 //!
-//! Not here: the log (`seam::Decisions`), and who leads it (`propose`).
+//! Not here: the log (`seam::CommittedState`), and finding its leader (`propose`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,13 +33,13 @@ use crate::propose::{Unmet, differs};
 use crate::replica::Replica;
 use crate::seam::Proposal;
 
-/// A primary that has not told a round what it shows after this is left out.
+/// A round continues without a primary that has not responded within this time.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A round that is not done by then is given up: others wait behind it.
+/// Timeout of a shared round, because other fences queue up after it.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fences in one round; the others wait for the next.
 const FENCES_PER_ROUND_MAX: usize = 1_024;
-/// Keys that a peer is told of at once, before anything else that it asks.
+/// A peer's request for at most this many keys is served inline, without spawning a task.
 pub(crate) const COLLECT_AT_ONCE_KEYS_MAX: usize = 64;
 /// Most bytes of states that one primary contributes to a shared round.
 const SHARED_MAX_BYTES: u64 = 4 << 20;
@@ -62,19 +61,19 @@ struct Fence {
     told: oneshot::Sender<Outcome>,
 }
 
-/// Fences of one range that wait for a round.
+/// The fences of one lane that wait for a round.
 #[derive(Default)]
 struct Lane {
     waiting: Vec<Fence>,
     is_running: bool,
 }
 
-/// Fences that wait, by range. A lane is there while a round is under way.
+/// Waiting fences, by lane. A lane exists while a round is in flight.
 #[derive(Default)]
 pub(crate) struct Fences(Mutex<BTreeMap<LaneName, Lane>>);
 
 impl Fences {
-    /// Returns whether nobody runs rounds of the range yet: the caller is to.
+    /// Queues a fence. Returns true if the lane was idle, in which case the caller must run its rounds.
     fn join(&self, name: &LaneName, fence: Fence) -> bool {
         let mut lanes = self.0.lock();
         let lane = lanes.entry(name.clone()).or_default();
@@ -82,7 +81,7 @@ impl Fences {
         !std::mem::replace(&mut lane.is_running, true)
     }
 
-    /// Closes the lane if no fence waits, and says whether it is closed.
+    /// Closes the lane if no fence waits, and returns whether it is closed.
     fn close(&self, name: &LaneName) -> bool {
         let mut lanes = self.0.lock();
         if lanes.get(name).is_some_and(|lane| lane.waiting.is_empty()) {
@@ -91,7 +90,7 @@ impl Fences {
         !lanes.contains_key(name)
     }
 
-    /// The fences of the next round; `None`: none waits, and the lane is closed.
+    /// Takes the fences of the next round. If none waits, closes the lane and returns `None`.
     fn next(&self, name: &LaneName) -> Option<Vec<Fence>> {
         let mut lanes = self.0.lock();
         let lane = lanes.get_mut(name)?;
@@ -104,7 +103,7 @@ impl Fences {
     }
 }
 
-/// Rounds that are left to run when whoever ran the first one is done, or was dropped.
+/// A guard that spawns a task for the remaining rounds when the first round finishes or is cancelled.
 struct Rest {
     inner: Arc<Inner>,
     lane: LaneName,
@@ -116,14 +115,14 @@ impl Drop for Rest {
             return;
         }
         let (inner, lane) = (self.inner.clone(), self.lane.clone());
-        // Without a runtime nobody waits any more.
+        // Without a runtime, no fence is waiting any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { while !inner.run_fences_once(&lane).await {} });
         }
     }
 }
 
-/// What primaries have told a round of its keys, joined.
+/// The joined states that primaries returned for a round's keys.
 #[derive(Default)]
 struct Shown {
     states: BTreeMap<Bytes, KeyState>,
@@ -141,12 +140,12 @@ impl Shown {
 }
 
 impl EventualNode {
-    /// Brings into a range's log what a majority of primaries shows of a key. Returns whether the
-    /// round that did so found anything for the log, of this key or of another one.
+    /// Commits a key's state from a majority of primaries to the range's log. Returns whether the round found
+    /// anything new for the log, for this key or another.
     ///
     /// # Errors
-    /// [`EventualError`] where no majority answers, or the log does not decide in time; what it
-    /// absorbs late is no harm.
+    /// [`EventualError`] if no majority responds, or the log does not commit in time. A late commit is
+    /// harmless.
     pub async fn fence(
         &self,
         range: RangeId,
@@ -159,7 +158,7 @@ impl EventualNode {
         };
         loop {
             match self.inner.join_fences(&lane, key, deadline).await {
-                // The round was given up for those behind it.
+                // The round timed out to unblock later fences: retry.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
                 Ok(Some(found)) => return Ok(found),
@@ -184,8 +183,8 @@ impl Inner {
             told,
         };
         if self.fences.join(lane, fence) {
-            // The first round here: a task would only have to be waked. If this is dropped
-            // meanwhile, and for what came since, the guard sees to it.
+            // Run the first round inline to save a task wakeup. The guard takes over if this future is
+            // dropped, and serves the fences that have arrived since.
             let rest = Rest {
                 inner: self.clone(),
                 lane: lane.clone(),
@@ -202,12 +201,12 @@ impl Inner {
         }
     }
 
-    /// The next round, if any fence waits. Returns whether the lane is closed.
+    /// Runs the next round, if any fence waits. Returns whether the lane is closed.
     async fn run_fences_once(&self, lane: &LaneName) -> bool {
         let Some(mut fences) = self.fences.next(lane) else {
             return true;
         };
-        // Who ran out of time does not wait any more.
+        // Skip fences that have timed out.
         fences.retain(|fence| !fence.told.is_closed());
         let Some(deadline) = fences.iter().map(|fence| fence.deadline).max() else {
             return false;
@@ -245,7 +244,7 @@ impl Inner {
         false
     }
 
-    /// Brings what a majority shows of some keys to the log. Returns whether there was anything.
+    /// Commits the collected states that are new to the log. Returns whether there were any.
     async fn commit_fence(
         &self,
         range: RangeId,
@@ -276,8 +275,8 @@ impl Inner {
         Ok(found)
     }
 
-    /// What a majority of primaries shows of these keys that the logs on their disks may not know.
-    /// What those know that do not speak of a key, the log has committed.
+    /// Collects the states of these keys from a majority of primaries. A primary skips keys without an
+    /// overlay row, because the log has committed everything that it knows about them.
     async fn collect(
         &self,
         range: RangeId,
@@ -331,7 +330,7 @@ impl Inner {
         Ok(shown)
     }
 
-    /// Tells a fence of another node what is shown here.
+    /// Serves the collect request of another node's fence.
     pub(crate) fn collect_here(
         &self,
         range: RangeId,
@@ -355,7 +354,7 @@ impl Inner {
     }
 }
 
-/// What a primary shows of those keys that its log's state on the disk may not know.
+/// The states of the requested keys that have overlay rows on this primary.
 fn shown_of(replica: &Replica, collect: &Collect) -> Result<Shown, EventualError> {
     replica.check_filled()?;
     let (mut shown, mut total_bytes) = (Shown::default(), 0);
@@ -393,7 +392,7 @@ fn states_of(answer: Response) -> Result<Shown, EventualError> {
     })
 }
 
-/// Whether a view knows anything of the key's tentative writes that the log does not.
+/// Whether a view has tentative writes of the key that the log does not know.
 fn is_news(view: &KeyState, committed: &KeyState) -> bool {
     let tentative = view.context().actors();
     let tentative: Dots = tentative.filter(|(actor, _)| *actor != Actor::LOG).fold(

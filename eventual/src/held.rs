@@ -1,12 +1,11 @@
-//! The replicas of this node: opened at their first use, and what they take over from ranges that have
-//! ended.
+//! This node's replicas: opening them on first use, and inheriting state from ranges that have ended.
 //!
-//! A range of a `mixed` keyspace that is cut in two, or joined, leaves rows that its log has not taken in, and
-//! hints. On each node these go to the ranges that have their keys now, before any of them answers
-//! there: with the clock, and with the word of a replica that knew all that it had acknowledged. Writes
-//! keep their names, and the node goes on counting, so that none is given twice.
+//! A `mixed` range that is split or merged leaves unabsorbed overlay rows and hints. Each node passes them to
+//! the successor ranges before those serve requests there, together with the clock and the replica's *filled*
+//! flag (it has every write that it acknowledged). Writes keep their dots and the node continues its counter,
+//! so no dot is issued twice.
 //!
-//! Not here: what a replica makes of it (`replica`), and ranges that move (`moved`).
+//! Not here: how a replica applies the inherited state (`replica`), and replica moves (`moved`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,11 +23,12 @@ use crate::replica::{Opening, Replica, Share};
 use crate::rows::range_of_plane;
 use crate::seam::{Ending, RangePlacement};
 
-/// How often ranges that have ended, or moved away, are looked for: not in step with other work,
-/// since a replica that anybody has in hand stays.
+/// How often to check for ranges that have ended or moved away. Deliberately out of step with other periodic
+/// tasks, because a replica cannot be removed while another task holds it.
 const HAND_ON_INTERVAL: Duration = Duration::from_millis(190);
 
-/// Starts the work in the background. It waits for peers and disks, so it is apart from the upkeep that frees memory.
+/// Starts the background task. It waits for peers and disks, so it is separate from the maintenance task that
+/// frees memory.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
@@ -50,7 +50,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 }
 
 impl Inner {
-    /// Opens all that log and engine have.
+    /// Opens every replica that the WAL or the engine has data for.
     pub(crate) fn open_known(&self) -> Result<(), EventualError> {
         if self.peers.former_disks().is_none() {
             return Ok(());
@@ -73,7 +73,7 @@ impl Inner {
             .ok_or(EventualError::NoRange(range))
     }
 
-    /// What this node holds of a range; opened at its first use.
+    /// This node's replica of a range, opened on first use.
     pub(crate) fn replica(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
         if self.old_copy.load(Ordering::Relaxed) {
             return Err(EventualError::OldCopy);
@@ -94,7 +94,7 @@ impl Inner {
         Ok(replica)
     }
 
-    /// The replica of a range. For who holds `opening`.
+    /// Returns the replica of a range, opening it if necessary. The caller must hold `opening`.
     fn opened(&self, range: RangeId) -> Result<Arc<Replica>, EventualError> {
         if let Some(replica) = self.replicas.read().get(&range) {
             return Ok(replica.clone());
@@ -108,7 +108,7 @@ impl Inner {
         let is_founder = place
             .as_ref()
             .is_some_and(|place| place.founders.contains(&self.node));
-        // Of one that is forgotten, only such ranges leave something to others.
+        // If the catalog has forgotten the range, assume a log: only such ranges pass state to successors.
         let has_log = place
             .as_ref()
             .map_or_else(|| self.places.was_dropped(range), |place| place.has_log);
@@ -121,7 +121,7 @@ impl Inner {
             committed_state: has_log.then(|| self.committed_state.clone()),
         };
         let replica = Arc::new(Replica::open(opening, &self.log, &self.engine)?);
-        // Whether an earlier start has promised it cannot be told.
+        // An earlier incarnation may have promised to share the counter, so assume that it did.
         if let Some(merge) = place.as_ref().and_then(|place| place.merge.as_ref()) {
             self.count_with(&replica, merge.with);
         }
@@ -153,19 +153,19 @@ impl Inner {
         ended.map(counter_of).max().unwrap_or(0)
     }
 
-    /// All replicas, those of ranges that have ended too.
+    /// All replicas, including those of ranges that have ended.
     pub(crate) fn every_replica(&self) -> Vec<Arc<Replica>> {
         self.replicas.read().values().cloned().collect()
     }
 
-    /// Those that have all that is theirs, of ranges that have not ended here.
+    /// The replicas that have inherited their ancestors' state and have not ended on this node.
     pub(crate) fn all_replicas(&self) -> Vec<Arc<Replica>> {
         let mut replicas = self.every_replica();
         replicas.retain(|replica| replica.is_whole() && !replica.is_over());
         replicas
     }
 
-    /// Has replicas that were opened before their ranges served take over what is theirs.
+    /// Completes the inheritance of replicas that were opened before their ranges began to serve.
     pub(crate) fn complete_all(&self) {
         let replicas = self.every_replica().into_iter();
         let waiting = replicas.filter(|replica| !replica.is_whole() && !replica.is_over());
@@ -179,30 +179,30 @@ impl Inner {
         }
     }
 
-    /// Whether a range has ended, or was dropped.
+    /// Whether a range has ended or was dropped.
     pub(crate) fn is_former(&self, range: RangeId) -> bool {
-        // Most are served, which is cheap to find out.
+        // Most ranges are being served, which is the cheap check.
         self.places.place(range).is_none()
             && (self.places.was_dropped(range) || !self.places.heirs(range).is_empty())
     }
 
-    /// Whether something is left here of any range that has ended.
+    /// Whether this node still has a replica of any range that has ended.
     pub(crate) fn has_former(&self) -> bool {
         let ranges: Vec<RangeId> = self.replicas.read().keys().copied().collect();
         ranges.into_iter().any(|range| self.is_former(range))
     }
 
-    /// Has a replica take over what this node held of the ranges that had its keys before.
+    /// Makes a replica inherit this node's state of its ancestor ranges.
     fn complete(&self, heir: &Arc<Replica>) -> Result<(), EventualError> {
         let Some(place) = self.places.place(heir.range) else {
-            // It waits for another range's end, and nobody may ask it yet.
+            // The range is waiting for another one to end, and must not serve requests yet.
             return Ok(());
         };
         for range in &place.before {
             let held = self.replicas.read().get(range).cloned();
             let former = match held {
                 Some(former) => former,
-                // Nothing was ever written to it here, and its word counts all the same.
+                // Nothing was written to it on this node, but its filled flag must still be passed on.
                 None if self.committed_state.ending(*range).is_some()
                     && !self.moved.was_given(*range) =>
                 {
@@ -216,16 +216,16 @@ impl Inner {
         Ok(())
     }
 
-    /// Gives what is left of a range that has ended to those that have its keys, and says which.
+    /// Passes the remaining state of an ended range to its successors, and returns their IDs.
     fn give_to_heirs(&self, former: &Arc<Replica>) -> Result<Vec<RangeId>, EventualError> {
         if let Some(heirs) = self.moved.given(former.range) {
             return Ok(heirs);
         }
         let ending = self.committed_state.ending(former.range);
         let has_others = match ending {
-            // Others have come to its end, and this node's log soon will.
+            // Other replicas have applied the range's end, and this node's log soon will.
             Some(Ending::Ahead) => return Err(EventualError::Filling(former.range)),
-            // The heir of two has all with the second one.
+            // A merged range is complete only once it has inherited from both parents.
             Some(Ending::Joined(neighbour)) => self.moved.was_given_filled(neighbour),
             Some(Ending::Split) | None => true,
         };
@@ -257,9 +257,9 @@ impl Inner {
             let place = self.places.place(range);
             let holds = place.is_some_and(|place| place.holders.is_primary(self.node));
             share.counter = estate.counter;
-            // Where the log was filled anew it may know less than the clock says, until others have told
-            // this replica what it lacks. Who holds the range no more says to know all, so that it hands
-            // over what it has.
+            // If the successor's log does not continue from the parent's here, it may know less than the
+            // clock claims until repair has filled this replica. A node that no longer holds the range marks
+            // its replica as filled, so that it hands over its rows.
             let knows = goes_on || holds && heir.is_filled();
             share.clock = knows.then(|| estate.clock.clone());
             let hands_over = !holds && !share.rows.is_empty();
@@ -275,11 +275,11 @@ impl Inner {
         Ok(heirs)
     }
 
-    /// Has whoever leads a range's log hear what this node has taken over of writes that lie in other
-    /// ranges now: sessions name them, and wait for a log that knows of them.
+    /// Makes the range's leader learn the inherited dots, including those of writes that now belong to other
+    /// ranges. Sessions contain these dots, and wait for a log that knows them.
     async fn tell_leader(&self, range: RangeId) -> Result<(), EventualError> {
         let place = self.places.place(range);
-        // One that has ended as well hands on what it has.
+        // A successor that has also ended passes its state on in turn.
         if !place.is_some_and(|place| place.holders.is_primary(self.node)) {
             return Ok(());
         }
@@ -295,8 +295,7 @@ impl Inner {
         }
     }
 
-    /// Has heirs take over what is left of a range that is no more, and removes it once they have it on
-    /// disk.
+    /// Passes the state of an ended range to its successors, and removes it once they have it on disk.
     async fn hand_on(&self, former: &Arc<Replica>) {
         let range = former.range;
         if former.has_log() {

@@ -1,5 +1,5 @@
-//! Hints go home: each primary that is back gets what is kept for it, in batches, at a bounded
-//! rate, and what it then has on disk is noted. When a hint may go is `hints`' rule.
+//! Hinted handoff: sends each reachable primary its hints, in batches and at a bounded rate, and records
+//! which ones it has on disk. `hints` decides when a hint may be deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,16 +16,16 @@ use crate::log_entry::Step;
 use crate::node::Inner;
 use crate::replica::Replica;
 
-/// Hints in one message.
+/// Most hints in one message.
 pub(crate) const BATCH_HINTS_MAX: usize = 256;
 /// Bytes of hints in one message; the hint that crosses it is the last.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// How often hints are looked at.
+/// Pause between handoff rounds.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(250);
-/// A primary is given this long to take a batch.
+/// Timeout for a primary to store one batch.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the work in the background.
+/// Starts the background handoff task.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
@@ -45,13 +45,13 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 }
 
 impl Inner {
-    /// Hands a range's hints to those primaries that can be reached.
+    /// Delivers a range's hints to the reachable primaries.
     async fn hand_over(&self, replica: &Arc<Replica>) -> Result<(), EventualError> {
         if replica.with_hints(|hints| hints.is_empty()) {
             return Ok(());
         }
         let place = self.place(replica.range)?;
-        // A primary that fails does not keep the others from their hints.
+        // One failing primary must not block delivery to the others.
         let mut result = Ok(());
         for node in replica.with_hints(|hints| hints.targets(&place.holders.primaries)) {
             if node == self.node {
@@ -63,8 +63,8 @@ impl Inner {
         result
     }
 
-    /// A node that keeps hints of a range that it holds has them on disk: a courtesy's coordinator
-    /// took the write in first, and a stand-in that became a primary does so now.
+    /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
+    /// already applied the write; a stand-in that became a primary applies it now.
     fn take_own(&self, replica: &Replica) -> Result<(), EventualError> {
         let dots = replica.with_hints(|hints| hints.wanted_by(self.node, BATCH_HINTS_MAX));
         let mut writes = Vec::new();
@@ -86,7 +86,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Hands over until the primary has all, fails, or is gone.
+    /// Sends hints until the node has them all, fails, or is no longer a primary.
     async fn hand_over_to(&self, replica: &Replica, node: NodeId) -> Result<(), EventualError> {
         loop {
             let dots = replica.with_hints(|hints| hints.wanted_by(node, BATCH_HINTS_MAX));
@@ -97,7 +97,7 @@ impl Inner {
                 if bytes >= BATCH_BYTES_MAX {
                     break;
                 }
-                // A hint that was forgotten meanwhile is on enough primaries.
+                // A hint that was deleted meanwhile is already on enough primaries.
                 if let Some(hint) = replica.hint(dot)? {
                     bytes += hint.bytes();
                     items.push(hand_over::Item {

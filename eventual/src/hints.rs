@@ -1,10 +1,10 @@
-//! The hints that a node keeps for one range: an index over what is stored, and the rule of when
-//! one may go. Pure code; the hints themselves are rows of the replica's table.
+//! A node's hints for one range: an in-memory index of the stored hints, and the rule for deleting them. Pure
+//! code; the hints themselves are rows of the replica's table.
 //!
-//! A hint that an acknowledgement counted on is data. It may go once its delta is on the disks of
-//! as many distinct *present* primaries as the write wanted holders; a hand-over to one that was
-//! counted already is no progress. What it then still lacks, and what nobody counted on, is a
-//! courtesy: it goes when all present primaries have it, or when courtesies take too much room.
+//! A hint that counted towards an acknowledgement is data. It must be kept until its delta is on the disks of
+//! as many distinct *current* primaries as the write required copies; delivery to a primary that was already
+//! counted is no progress. After that it is *best-effort*, as is a hint that never counted. A best-effort
+//! hint is deleted when all current primaries have it, or when such hints take too much space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use quorate_types::causal::Dot;
 
 use crate::log_entry::Hint;
 
-/// What is known of a stored hint without reading it.
+/// The index entry of a stored hint.
 #[derive(Clone, Debug)]
 struct Kept {
     key: Bytes,
@@ -24,7 +24,7 @@ struct Kept {
 }
 
 impl Kept {
-    /// Whether some acknowledgement still rests on it.
+    /// Whether an acknowledgement still relies on it.
     fn is_counted(&self, primaries: &[NodeId]) -> bool {
         self.wanted > 0 && self.held_by(primaries) < usize::from(self.wanted)
     }
@@ -46,13 +46,13 @@ pub struct Hints {
 }
 
 impl Hints {
-    /// A hint is stored. Says whether it is new.
+    /// Records a stored hint. Returns whether it is new.
     pub fn add(&mut self, dot: Dot, hint: &Hint) -> bool {
         if self.kept.contains_key(&dot) {
             return false;
         }
         let kept = Kept {
-            // A copy: a part would keep the whole message in memory.
+            // Copy the key: a slice would keep the whole message in memory.
             key: Bytes::copy_from_slice(&hint.key),
             bytes: hint.bytes(),
             wanted: hint.wanted,
@@ -65,8 +65,7 @@ impl Hints {
         true
     }
 
-    /// An acknowledgement counts on a hint that is kept already. Says whether it wants more
-    /// holders than were wanted.
+    /// Raises the number of copies required for an existing hint. Returns whether it increased.
     pub fn want(&mut self, dot: Dot, wanted: u8) -> bool {
         let kept = self.kept.get_mut(&dot);
         let Some(kept) = kept.filter(|kept| kept.wanted < wanted) else {
@@ -82,7 +81,7 @@ impl Hints {
         kept.map_or_else(Vec::new, |kept| kept.holders.clone())
     }
 
-    /// A hint is gone. Says whether it was there.
+    /// Removes a hint. Returns whether it existed.
     pub fn remove(&mut self, dot: Dot) -> bool {
         let Some(kept) = self.kept.remove(&dot) else {
             return false;
@@ -97,7 +96,7 @@ impl Hints {
         true
     }
 
-    /// A primary has a hint's delta on disk. Says whether that is new.
+    /// Records that a primary has a hint's delta on disk. Returns whether that is new.
     pub fn held(&mut self, dot: Dot, node: NodeId) -> bool {
         let kept = self.kept.get_mut(&dot);
         let Some(kept) = kept.filter(|kept| !kept.holders.contains(&node)) else {
@@ -118,14 +117,14 @@ impl Hints {
         dots.map_or_else(Vec::new, |dots| dots.iter().copied().collect())
     }
 
-    /// The lowest name of each disk of which there is a hint.
+    /// The lowest hinted dot of each disk.
     pub fn lowest(&self) -> Vec<Dot> {
         let mut lowest: Vec<Dot> = self.kept.keys().copied().collect();
         lowest.dedup_by_key(|dot| dot.actor.disk);
         lowest
     }
 
-    /// Hints that a primary does not have yet, the oldest names first, at most `max`.
+    /// Up to `max` hints that a primary does not have yet, lowest dots first.
     pub fn wanted_by(&self, node: NodeId, max: usize) -> Vec<Dot> {
         let wanted = self
             .kept
@@ -140,7 +139,7 @@ impl Hints {
         primaries.iter().filter(lacks).copied().collect()
     }
 
-    /// Hints that `needed` of the present primaries have, at most `max`.
+    /// Up to `max` hints that at least `needed` of the current primaries have.
     pub fn done(&self, primaries: &[NodeId], needed: usize, max: usize) -> Vec<Dot> {
         let done = self
             .kept
@@ -149,7 +148,7 @@ impl Hints {
         done.map(|(dot, _)| *dot).take(max).collect()
     }
 
-    /// Courtesies to drop, the oldest names first, so that those left take at most `bytes_max`.
+    /// The best-effort hints to drop, lowest dots first, so that the rest take at most `bytes_max`.
     pub fn surplus(&self, primaries: &[NodeId], bytes_max: usize) -> Vec<Dot> {
         let courtesies: Vec<_> = self
             .kept
@@ -168,23 +167,23 @@ impl Hints {
         surplus
     }
 
-    /// How many an acknowledgement still rests on.
+    /// The number of hints that an acknowledgement still relies on.
     pub fn counted(&self, primaries: &[NodeId]) -> usize {
         let kept = self.kept.values();
         kept.filter(|kept| kept.is_counted(primaries)).count()
     }
 
-    /// How many there are.
+    /// The number of hints.
     pub fn len(&self) -> usize {
         self.kept.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no hints.
     pub fn is_empty(&self) -> bool {
         self.kept.is_empty()
     }
 
-    /// Bytes of all.
+    /// The total size of all hints, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -218,7 +217,7 @@ mod tests {
         assert!(hints.surplus(&primaries, 0).is_empty());
         assert!(hints.held(dot(1), NodeId(1)));
         assert!(!hints.held(dot(1), NodeId(1)));
-        // One that has left the range does not count.
+        // A node that has left the range does not count.
         hints.held(dot(1), NodeId(7));
         assert!(hints.surplus(&primaries, 0).is_empty());
         hints.held(dot(1), NodeId(2));

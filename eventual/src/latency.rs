@@ -1,8 +1,8 @@
-//! How fast peers answer: what a coordinator waits before it asks one more replica, and what it
-//! expects of them.
+//! Peer response times, which determine how long a coordinator waits before it sends a hedged read to another
+//! replica.
 //!
-//! The 99th percentile of a peer's recent answers ("The Tail at Scale", Dean and Barroso 2013,
-//! hedged requests).
+//! The delay is the 99th percentile of the peer's recent responses ("The Tail at Scale", Dean and Barroso
+//! 2013).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -10,15 +10,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_types::{NodeId, per_mille};
 
-/// Answers of a peer that are remembered.
+/// Samples kept per peer.
 const RECENT_MAX: usize = 128;
-/// New answers after which the percentile is taken anew.
+/// The percentile is recomputed after this many new samples.
 const REFRESH_ANSWERS: usize = 16;
-/// Before anything is known of a peer.
+/// Hedge delay for a peer without samples.
 const HEDGE_DEFAULT: Duration = Duration::from_millis(20);
-/// A peer is never given less.
+/// Minimum hedge delay.
 const HEDGE_MIN: Duration = Duration::from_millis(2);
-/// A peer is never given more.
+/// Maximum hedge delay.
 const HEDGE_MAX: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ struct Recent {
 pub struct Latencies(Mutex<HashMap<NodeId, Recent>>);
 
 impl Latencies {
-    /// A peer has answered after so long.
+    /// Records a peer's response time.
     pub fn answered(&self, node: NodeId, after: Duration) {
         let mut peers = self.0.lock();
         let recent = peers.entry(node).or_default();
@@ -48,7 +48,7 @@ impl Latencies {
         }
     }
 
-    /// What is remembered of a peer, the oldest first.
+    /// A peer's recent response times, oldest first.
     pub fn recent(&self, node: NodeId) -> Vec<Duration> {
         let peers = self.0.lock();
         let recent = peers.get(&node).map(|recent| recent.answers.iter());

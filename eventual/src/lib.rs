@@ -1,14 +1,15 @@
-//! The eventual path: any reachable holder of a range takes a write, stand-ins keep hints for
-//! holders that are away, and repair brings all of them to the same bytes.
+//! The eventual store, a Dynamo-style leaderless path: any reachable replica of a range accepts a write,
+//! stand-ins keep hints for unreachable primaries, and anti-entropy repair makes all replicas converge.
 //!
-//! Start at [`EventualNode`] (a node's part of it). `replica` is what a node holds of a range, in
-//! the node log and the engine. `coordinator` serves writes and `read` reads; `replicate` and
-//! `batching` bring a write's copies to its holders, and `hinted_handoff` brings hints home. `repair`
-//! compares hash trees (`tree`), and `retire_incarnations` forgets the gaps of starts that are over.
-//! `quorum`, `hints` and `tree` are pure code. The rules of causality are `quorate_types::causal`'s.
+//! Start at [`EventualNode`], one node's part of the store. `replica` is a node's state of one range, in the
+//! node log (WAL) and the engine. `coordinator` serves writes and `read` serves reads. `replicate` and
+//! `batching` send a write to its *holders* (primaries or stand-ins), and `hinted_handoff` delivers hints.
+//! `repair` compares Merkle trees (`tree`), and `retire_incarnations` forgets the gaps that finished
+//! incarnations left in clocks. `quorum`, `hints` and `tree` are pure code. The rules of causality are in
+//! `quorate_types::causal`.
 //!
-//! Not here: consensus, and the transport: what this crate sees of other nodes and of the catalog
-//! are the traits of `seam`.
+//! Not here: consensus and the transport. This crate sees other nodes and the catalog only through the traits
+//! in `seam`.
 
 mod absorb;
 mod absorb_parts;

@@ -1,7 +1,6 @@
-//! The entries that a replica's part of the node log is made of: what was taken in, so that it
-//! can be taken in again after a crash.
+//! The WAL entries of a replica: each records one change, so that it can be replayed after a crash.
 //!
-//! Each entry opens with its kind (one byte). Lengths are `u32`, big-endian.
+//! Each entry starts with its kind (one byte). Lengths are `u32`, big-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_types::causal::{Actor, Dot};
@@ -24,9 +23,9 @@ const INHERIT: u8 = 13;
 const EXPIRE_WHOLE_COUNTERS: u8 = 14;
 /// A step that exceeds one entry: its length (`u64`), then its first bytes.
 const FIRST_FRAGMENT: u8 = 15;
-/// Its next bytes.
+/// The next bytes of such a step.
 const FRAGMENT: u8 = 16;
-/// The kind and the length in a first fragment.
+/// Size of the kind and the length in a first fragment.
 const FRAGMENT_HEADER_BYTES: usize = 9;
 
 /// A hint as it is stored.
@@ -36,8 +35,8 @@ pub struct Hint {
     pub key: Bytes,
     /// The delta, encoded.
     pub delta: Bytes,
-    /// Distinct primaries that must have it before it may be deleted; 0: a courtesy, which no
-    /// acknowledgement counted on.
+    /// How many distinct primaries must have it before it may be deleted. 0 for a best-effort hint, which
+    /// counted towards no acknowledgement.
     pub wanted: u8,
     /// Primaries known to have it on disk.
     pub holders: Vec<NodeId>,
@@ -46,73 +45,73 @@ pub struct Hint {
 /// One change of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A write.
+    /// Applies a write.
     Accept {
         /// The encoded key.
         key: Bytes,
         /// Its deltas, encoded: one, or all parts of a typed update.
         deltas: Vec<Bytes>,
     },
-    /// What others know of a key.
+    /// Joins a peer's state of a key.
     Join {
         /// The encoded key.
         key: Bytes,
         /// The state, encoded.
         state: Bytes,
     },
-    /// The base of a peer's clock, after a full repair.
+    /// Merges the base of a peer's clock, after a full repair.
     Merge {
-        /// Encoded.
+        /// The encoded clock.
         clock: Bytes,
     },
-    /// In a `mixed` range, the clock of one that had its keys before, of which all rows are here.
+    /// In a `mixed` range, merges the clock of an ancestor range, after all its rows were inherited.
     Inherit {
-        /// Encoded.
+        /// The encoded clock.
         clock: Bytes,
     },
-    /// Hints are kept.
+    /// Stores hints.
     Keep {
-        /// By the names of their writes.
+        /// The hints, with the dots of their writes.
         hints: Vec<(Dot, Hint)>,
     },
-    /// A primary has taken these over.
+    /// Records that a primary has received these hints.
     Held {
-        /// Who.
+        /// The primary that has them on disk.
         node: NodeId,
-        /// Which writes.
+        /// The dots of the hinted writes.
         dots: Vec<Dot>,
     },
-    /// Hints that are not needed any more.
+    /// Deletes hints that are no longer needed.
     Forget {
-        /// Which writes.
+        /// The dots of the hinted writes.
         dots: Vec<Dot>,
     },
-    /// A new primary has been filled: it may answer.
+    /// A new primary has been filled and may serve reads.
     Filled,
-    /// In a `mixed` range, a row of a key that had none, as the log has committed it.
+    /// In a `mixed` range, creates a key's overlay row from its committed state.
     Seed {
         /// The encoded key.
         key: Bytes,
-        /// The row.
+        /// The encoded record.
         record: Bytes,
     },
-    /// In a `mixed` range, rows of which the log's state on this disk knows all.
+    /// In a `mixed` range, removes rows that the committed state on this disk fully covers.
     Trim {
         /// The encoded keys.
         keys: Vec<Bytes>,
     },
-    /// The node holds the range no more, and those who do have all that it held.
+    /// The node no longer holds the range, and the current primaries have all its data.
     Left,
-    /// Finished starts of nodes are closed: what was not seen of them never was.
+    /// Closes finished incarnations: dots of theirs that have not arrived never will.
     Close {
-        /// For each disk, the lowest start that is not closed.
+        /// The lowest open incarnation of each disk.
         starts: Vec<(u64, u32)>,
     },
-    /// Values that expired at or before a moment are dead.
+    /// Removes values that expired at or before a deadline.
     Expire {
-        /// The node's clock, less what it may be wrong.
+        /// The node's time minus the maximum clock offset.
         deadline: Timestamp,
-        /// Whose values.
+        /// The encoded keys whose values are checked.
         keys: Vec<Bytes>,
         /// The amounts of a counter are removed together, once the last of them has expired.
         whole_counters: bool,
@@ -154,7 +153,7 @@ fn take_dot(from: &mut Bytes) -> Option<Dot> {
     Some(Dot::new(Actor { disk, start }, counter))
 }
 
-/// As many as are announced; what is cut short ends with the bytes, not with the memory.
+/// Reads a counted list. Does not preallocate, so a corrupt count cannot exhaust memory.
 fn take_list<T>(from: &mut Bytes, take: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
     let count = from.try_get_u32().ok()?;
     let mut list = Vec::new();
@@ -190,19 +189,19 @@ impl Hint {
         })
     }
 
-    /// As a row holds it.
+    /// Encodes the hint as the value of a row.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::with_capacity(self.bytes());
         self.put(&mut to);
         to.freeze()
     }
 
-    /// What [`Hint::encode`] wrote; `None` for anything else.
+    /// Decodes the output of [`Hint::encode`]; `None` if the input is malformed.
     pub fn decode(mut from: Bytes) -> Option<Hint> {
         Hint::take(&mut from).filter(|_| from.is_empty())
     }
 
-    /// What it takes on disk, about.
+    /// Approximate size on disk, in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.delta.len() + 8 * self.holders.len() + 10
     }
@@ -264,7 +263,7 @@ impl Step {
         steps
     }
 
-    /// As the log holds it.
+    /// Encodes the step for the WAL.
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
         match self {
@@ -350,7 +349,7 @@ impl Step {
         to.freeze()
     }
 
-    /// What [`Step::encode`] wrote; `None` for anything else.
+    /// Decodes the output of [`Step::encode`]; `None` if the input is malformed.
     pub fn decode(mut from: Bytes) -> Option<Step> {
         let step = match from.try_get_u8().ok()? {
             ACCEPT => Step::Accept {

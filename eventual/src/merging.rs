@@ -1,17 +1,18 @@
-//! What the eventual store does before two `mixed` ranges are joined.
+//! Prepares the eventual store for the merge of two `mixed` ranges.
 //!
-//! Each range has counted its writes by itself, so a name may mean a write in either, and one clock for
-//! both would claim a write that has yet to arrive. So names are made fit for one clock first:
+//! Each range has its own dot counters, so one dot may identify a different write in each. A combined clock
+//! would then cover a write that has not arrived yet. So the dots are made unambiguous first:
 //!
-//! 1. The left range's leader asks every node. Each draws the names of both ranges from one count from
-//!    then on, also after a restart, and says how far that is. All names up to there are the *old* ones.
-//! 2. The catalog notes them, once: both ranges have to close the same.
-//! 3. Each leader closes them in its log as starts are closed (`retire_incarnations`).
+//! 1. The left range's leader asks every node. From then on, even after a restart, each node issues the dots
+//!    of both ranges from one shared counter, and it reports the current value. All dots up to it are *old*.
+//! 2. The catalog records the old dots once, because both ranges must close the same set.
+//! 3. Each leader closes them in its log, as it closes incarnations (`retire_incarnations`).
 //!
-//! Then an old name is known in both logs whatever it meant, and a new one means one write. Nobody stops
-//! writing for it. Until the end no other names are closed: of the count, the neighbour has the gaps.
+//! An old dot is then known in both logs, whichever write it identified, and a new dot identifies one write.
+//! Writes continue throughout. No other dots are closed until the merge ends, because one range's gaps in the
+//! shared counter are the neighbour's writes.
 //!
-//! Not here: the count (`replica::count`), and what the joined range takes over (`held`).
+//! Not here: the counter (`replica::count`), and what the merged range inherits (`held`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +27,11 @@ use crate::node::Inner;
 use crate::replica::Replica;
 use crate::seam::{Merge, RangePlacement};
 
-/// The catalog has so long to note the old names.
+/// Timeout for recording the old dots in the catalog.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Takes the next step in each range that is led here and is to be joined.
+    /// Advances the preparation of each merging range that this node leads.
     pub(crate) async fn prepare_merges(&self) {
         for range in self.places.merging() {
             if self.committed_state.leader(range) == Some(self.node)
@@ -46,7 +47,7 @@ impl Inner {
         let is_here = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
         let holders = &place.holders;
         let mut nodes = holders.primaries.iter().chain(&holders.stand_ins);
-        // Counting together leaves gaps: not in vain.
+        // A shared counter leaves gaps, so do not start unless the preparation can finish.
         if !replica.is_filled() || !nodes.all(is_here) {
             return Ok(());
         }
@@ -79,7 +80,7 @@ impl Inner {
             return Ok(());
         }
         let held = self.ask_all(replica, place, merge.number).await?;
-        // Of a node that has left, all are old.
+        // All dots of a node that has left the cluster are old.
         let is_old =
             |dot: Dot| names.contains(dot) || !place.holders.is_present(NodeId(dot.actor.disk));
         if hinted(&held).any(is_old) {
@@ -89,8 +90,8 @@ impl Inner {
         self.close_by_log(replica, names).await
     }
 
-    /// Has a range and its neighbour count together until the merge of this number is over, and says how
-    /// far they are.
+    /// Makes a range and its neighbour share a counter until merge `number` ends. Returns the counter's
+    /// value.
     pub(crate) fn count_together(
         &self,
         replica: &Replica,
@@ -100,7 +101,7 @@ impl Inner {
         let neighbour = || {
             let place = self.places.place(replica.range)?;
             let merge = place.merge.as_ref()?;
-            // The next start has to know of it, too.
+            // The merge must be in the saved catalog, so that it survives a restart.
             (merge.number == number && self.places.has_saved(number)).then_some(merge.with)
         };
         let other = self.replica(neighbour().ok_or_else(unknown)?)?;
@@ -111,13 +112,13 @@ impl Inner {
         Ok(other.counter())
     }
 
-    /// For who holds `opening`.
+    /// The caller must hold `opening`.
     pub(crate) fn count_with(&self, replica: &Replica, neighbour: RangeId) {
         let held = self.replicas.read().get(&neighbour).cloned();
         replica.count_with(neighbour, held.as_deref(), self.moved.counter(neighbour));
     }
 
-    /// Has a replica count by itself again if its merge was given up.
+    /// Gives a replica its own counter again if its merge was aborted.
     pub(crate) fn end_shared_count(&self, replica: &Replica) {
         if replica.counts_with().is_none() {
             return;
@@ -131,7 +132,7 @@ impl Inner {
     }
 }
 
-/// All names that nodes have given out, by their word.
+/// All dots that the nodes report having issued.
 fn given_out(held: &[(NodeId, StartsHeld)]) -> Dots {
     let mut names = Clock::default();
     for (node, held) in held {
@@ -142,7 +143,7 @@ fn given_out(held: &[(NodeId, StartsHeld)]) -> Dots {
     names.dots().clone()
 }
 
-/// The lowest name of each disk of which a node keeps a hint.
+/// The lowest hinted dot of each disk, from every node's response.
 pub(crate) fn hinted(held: &[(NodeId, StartsHeld)]) -> impl Iterator<Item = Dot> {
     held.iter().flat_map(|(_, held)| &held.hinted).map(|one| {
         let (disk, start) = (one.disk, one.start);

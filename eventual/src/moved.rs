@@ -1,9 +1,8 @@
-//! Ranges that come to this node, and that leave it: when a new replica has all that was
-//! acknowledged, and when a former one may go.
+//! Replica moves: when a new replica has every acknowledged write, and when a former one may be removed.
 //!
-//! A write is acknowledged by a majority of those who held the range then. So a new replica may
-//! answer only after it has compared all keys with so many of them that every majority has one among
-//! those. And a former one stays until all who hold the range now do answer.
+//! A write is acknowledged by a majority of the range's primaries at that time. A new replica may therefore
+//! serve only after it has compared all keys with enough of them to intersect every majority. A former
+//! replica stays until all current primaries serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,37 +17,38 @@ use crate::repair::PeerState;
 use crate::replica::Replica;
 use crate::seam::RangePlacement;
 
-/// What a node remembers of ranges that come and go, until it stops.
+/// A node's in-memory state about ranges that arrive, leave or end.
 #[derive(Default)]
 pub(crate) struct Moved {
     /// See [`Moved::is_dropping`].
     dropping: Mutex<BTreeSet<RangeId>>,
-    /// By range, whom a replica that is being filled has compared all keys with.
+    /// By range, the peers with which a filling replica has compared all keys.
     sources: Mutex<BTreeMap<RangeId, Sources>>,
-    /// Ranges of which others have all that this node knew.
+    /// Ranges whose local data has been fully handed over to the current primaries.
     handed_over: Mutex<BTreeSet<RangeId>>,
-    /// Of replicas that went: the last count that this start gave out as a dot.
+    /// For removed replicas, the last dot counter that this incarnation issued.
     counters: Mutex<BTreeMap<RangeId, u64>>,
-    /// Ranges that have ended, with those that have taken over what was here of them.
+    /// Ranges that have ended, with the successors that inherited their local state.
     given: Mutex<BTreeMap<RangeId, Vec<RangeId>>>,
-    /// Those of them that knew all that they had acknowledged, and whose heirs go on from their logs.
+    /// The subset of `given` that was filled, and whose successors continue from their logs.
     given_filled: Mutex<BTreeSet<RangeId>>,
 }
 
 #[derive(Debug, Default)]
 struct Sources {
-    /// The other holders, and former ones.
+    /// The other current and former primaries.
     others: BTreeSet<NodeId>,
-    /// Those of them with whom all keys were compared, and whether they had all.
+    /// Those with which all keys were compared, and whether each was filled.
     compared: BTreeMap<NodeId, bool>,
 }
 
 impl Sources {
-    /// Whether a replica that has compared all keys with these has all that was acknowledged, in a range
-    /// of so many replicas. Those that `leaving` names must be among them: as long as one does not know
-    /// that the range has moved, it acknowledges writes.
+    /// Whether the compared peers together have every acknowledged write, in a range with `replicas`
+    /// primaries. They must include all nodes in `leaving`, because such a node acknowledges writes until it
+    /// learns that the range has moved.
     ///
-    /// Where others were lost too, those that answer are all that there is.
+    /// If other replicas were lost too, comparing with all remaining ones is enough, provided that one is
+    /// filled.
     fn is_enough(&self, replicas: usize, leaving: &[NodeId]) -> bool {
         if !leaving.iter().all(|node| self.compared.contains_key(node)) {
             return false;
@@ -61,12 +61,12 @@ impl Sources {
 }
 
 impl Moved {
-    /// Whether what was stored of a range is being removed.
+    /// Whether a range's stored data is being removed.
     pub(crate) fn is_dropping(&self, range: RangeId) -> bool {
         self.dropping.lock().contains(&range)
     }
 
-    /// Where the next replica of a range goes on counting.
+    /// The counter from which the next replica of a range continues.
     pub(crate) fn counter(&self, range: RangeId) -> u64 {
         self.counters.lock().get(&range).copied().unwrap_or(0)
     }
@@ -76,22 +76,23 @@ impl Moved {
         self.counters.lock().keys().copied().collect()
     }
 
-    /// Who has taken over what was here of a range that has ended.
+    /// The successors that inherited the local state of an ended range.
     pub(crate) fn given(&self, range: RangeId) -> Option<Vec<RangeId>> {
         self.given.lock().get(&range).cloned()
     }
 
-    /// Whether others have taken that over.
+    /// Whether successors have inherited the local state of an ended range.
     pub(crate) fn was_given(&self, range: RangeId) -> bool {
         self.given.lock().contains_key(&range)
     }
 
-    /// Whether that was all that this node had acknowledged there.
+    /// Whether that state included every write that this node had acknowledged in the range.
     pub(crate) fn was_given_filled(&self, range: RangeId) -> bool {
         self.given_filled.lock().contains(&range)
     }
 
-    /// Takes note that they have, and of the last count that this start gave out there as a dot.
+    /// Records that `heirs` inherited a range's state, and the last counter that this incarnation issued in
+    /// it.
     pub(crate) fn give(&self, range: RangeId, heirs: Vec<RangeId>, counter: u64, is_filled: bool) {
         if is_filled {
             self.given_filled.lock().insert(range);
@@ -102,10 +103,10 @@ impl Moved {
 }
 
 impl EventualNode {
-    /// Whether those who hold a range that has moved away from here have all that this node knew.
+    /// Whether the current primaries of a range that moved away have all of this node's data.
     pub fn has_handed_over(&self, range: RangeId) -> bool {
         let inner = &self.inner;
-        // Without a replica, or an eventual store, it knew nothing.
+        // Without a replica or an eventual store there is nothing to hand over.
         inner.place(range).is_err()
             || !self.has(range)
             || inner.moved.handed_over.lock().contains(&range)
@@ -113,8 +114,8 @@ impl EventualNode {
 }
 
 impl Inner {
-    /// Where this node stores writes of a range, whether it holds it, and whether its word counts as a
-    /// holder's.
+    /// Returns the replica that stores writes of a range, whether this node is a primary, and whether its
+    /// acknowledgement counts as a primary's.
     pub(crate) fn storing(
         &self,
         range: RangeId,
@@ -129,15 +130,15 @@ impl Inner {
         Ok((replica, primary, counts))
     }
 
-    /// Whether this node's word counts as that of one that holds a range. While a former holder leaves,
-    /// a new one's does not until it has all: by then the former one knows that it must not answer.
-    /// Else two majorities could acknowledge that do not meet.
+    /// Whether this node's acknowledgement counts as a primary's. While a former primary is leaving, a new
+    /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
+    /// Otherwise two disjoint majorities could acknowledge writes.
     pub(crate) fn counts(&self, place: &RangePlacement, replica: &Replica) -> bool {
         let is_sure = place.leaving.is_empty() || replica.is_filled();
         place.holders.is_primary(self.node) && is_sure
     }
 
-    /// Takes note that a new replica has compared all keys with a peer. Returns whether it has all now.
+    /// Records that a new replica has compared all keys with a peer. Returns whether it is now filled.
     pub(crate) fn note_source(&self, range: RangeId, peer: PeerState) -> bool {
         let Ok(place) = self.place(range) else {
             return false;
@@ -147,7 +148,7 @@ impl Inner {
         }
         let others = place.holders.primaries.iter().chain(&place.leaving);
         let others: BTreeSet<NodeId> = others.copied().filter(|node| *node != self.node).collect();
-        // Until a former holder knows that it is one, it acknowledges writes.
+        // A former primary acknowledges writes until it learns that it has left.
         let knows = !place.leaving.contains(&peer.node) || peer.has_left;
         let mut all = self.moved.sources.lock();
         let sources = all.entry(range).or_default();
@@ -167,8 +168,8 @@ impl Inner {
         is_complete
     }
 
-    /// What a node does about a range that it does not hold: as one to which it comes, it begins to
-    /// fill its replica; as a former holder it hands over what it knows, once.
+    /// Repair on a node that is not a primary of the range. An incoming replica starts to fill; a former
+    /// primary hands over its data, once.
     pub(crate) async fn compare_as_other(&self, replica: &Arc<Replica>, place: &RangePlacement) {
         let range = replica.range;
         if place.comes == Some(self.node) {
@@ -189,8 +190,8 @@ impl Inner {
         }
     }
 
-    /// A node that holds a range no more gives those who do what it holds, and forgets that it
-    /// knew all: acknowledgements may rest on it alone.
+    /// Hands a former primary's data to the current primaries, then clears its filled flag. It may hold the
+    /// only copy of an acknowledged write.
     async fn leave(
         &self,
         replica: &Arc<Replica>,
@@ -209,7 +210,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Gives back the room of a range that has moved away, if nobody uses it now.
+    /// Removes the replica of a range that has moved away, unless it is in use.
     pub(crate) async fn forget_if_left(&self, range: RangeId) {
         if self.take_if_left(range).is_some() {
             self.drop_data(range).await;
@@ -226,7 +227,7 @@ impl Inner {
         }
         let _none_opens = self.opening.lock();
         let mut replicas = self.replicas.write();
-        // Whoever uses one has taken it from here.
+        // Every user of a replica holds a clone of this `Arc`.
         let is_idle = |replica: &&Arc<Replica>| Arc::strong_count(replica) == 1;
         let replica = replicas.get(&range).filter(is_idle);
         let counter = replica.filter(|one| one.is_left())?.counter();
@@ -235,14 +236,14 @@ impl Inner {
         replicas.remove(&range).map(drop)
     }
 
-    /// The keyspace is gone, and what is left of it here.
+    /// Removes the replica of a range that no longer exists, and its data.
     pub(crate) async fn drop_replica(&self, range: RangeId) {
         self.moved.dropping.lock().insert(range);
         self.replicas.write().remove(&range);
         self.drop_data(range).await;
     }
 
-    /// Removes a range that is noted as being dropped; afterwards it may be opened anew.
+    /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
     async fn drop_data(&self, range: RangeId) {
         let id = crate::rows::plane_id(range);
         self.log.remove_group(id, Box::new(|_| {}));
@@ -272,20 +273,20 @@ mod tests {
         // A write that 2 and 3 have acknowledged is not at 1.
         assert!(!enough(&[1, 2], &[(1, true)], 3));
         assert!(enough(&[1, 2], &[(1, true), (2, true)], 3));
-        // With the former holder one of the others may be away.
+        // With the former primary available, one of the others may be down.
         assert!(enough(&[1, 2, 3], &[(1, true), (3, true)], 3));
-        // One that is new itself speaks for nobody, unless there is no other.
+        // An unfilled replica does not count, unless there is no other.
         assert!(!enough(&[1, 2, 3], &[(1, true), (2, false)], 3));
         assert!(enough(&[1, 2], &[(1, true), (2, false)], 3));
         assert!(!enough(&[1, 2], &[(1, false), (2, false)], 3));
-        // A former holder that was not met may still acknowledge writes.
+        // A former primary that was not compared may still acknowledge writes.
         let met = BTreeMap::from([(NodeId(1), true), (NodeId(2), true)]);
         let sources = Sources {
             others: [1, 2, 3].map(NodeId).into(),
             compared: met,
         };
         assert!(sources.is_enough(3, &[]) && !sources.is_enough(3, &[NodeId(3)]));
-        // The only replica there was.
+        // A range with a single replica.
         assert!(enough(&[1], &[(1, true)], 1));
         assert!(!enough(&[], &[], 1));
     }

@@ -1,5 +1,5 @@
-//! A node's part of the eventual path: its replicas, what it answers its peers, and its work in
-//! the background.
+//! One node's part of the eventual store: its replicas, its handlers for peer requests, and its background
+//! tasks.
 
 use crate::EventualSeams;
 use crate::repair::PeerClock;
@@ -45,38 +45,39 @@ use crate::rows::STARTS_GROUP;
 use crate::seam::{CommittedState, Peers, Placements, RangePlacement};
 use crate::witness::Witness;
 
-/// Starts of one disk; those of the node's next one have higher numbers.
+/// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const STARTS_A_DISK: u32 = 1 << 24;
-/// How often replicas are tended.
+/// Pause between maintenance rounds.
 const TEND_INTERVAL: Duration = Duration::from_millis(200);
-/// Steps of expired values that one round removes from a replica; the rest follows.
+/// Most expiry batches per replica in one round. Later rounds remove the rest.
 const EXPIRE_STEPS_MAX: usize = 16;
 /// Bytes of a message between nodes that are reserved for the transport's envelope.
 const ENVELOPE_BYTES: usize = 65 << 10;
 
-/// How a node's eventual path behaves.
+/// Settings of a node's eventual store.
 #[derive(Clone, Debug)]
 pub struct EventualOptions {
-    /// Bytes of hints in all of this node's replicas; past it a stand-in declines.
+    /// Limit on the bytes of hints across this node's replicas. Beyond it a stand-in rejects new hints for a
+    /// range that alone uses more than half of the limit.
     pub hints_max_bytes: u64,
-    /// Bytes of hints of one range that no acknowledgement counted on.
+    /// Maximum bytes of best-effort hints (those that no acknowledgement relies on) per range.
     pub courtesy_max_bytes: usize,
-    /// Whether hints are handed over.
+    /// Whether hinted handoff runs.
     pub hand_over: bool,
-    /// Whether hash trees are compared.
+    /// Whether Merkle repair runs.
     pub repair: bool,
-    /// How often they are, at the most.
+    /// Pause between repair rounds.
     pub repair_interval: Duration,
-    /// How often finished starts of nodes are closed, at the most.
+    /// Minimum time between attempts to close finished incarnations.
     pub close_interval: Duration,
-    /// Bytes of repair and hand-over that this node sends in a second.
+    /// Bandwidth limit for repair and hinted handoff, in bytes per second.
     pub background_bytes_per_second: u64,
-    /// Keys that one entry of a log absorbs at the most.
+    /// Most keys that one log entry absorbs.
     pub absorb_keys_max: usize,
     /// Larger requests and responses travel in chunks, and a key of about this size is absorbed in
     /// parts. Tests lower it.
     pub message_max_bytes: usize,
-    /// Who hears of every write. Never set but by tests.
+    /// Observes every write. Set only by tests.
     #[doc(hidden)]
     pub witness: Witness,
 }
@@ -108,7 +109,7 @@ pub(crate) struct Inner {
     pub(crate) node: NodeId,
     start: u32,
     pub(crate) started: Timestamp,
-    /// The same moment, for durations.
+    /// The start time on the monotonic clock, for durations.
     pub(crate) began: Instant,
     pub(crate) options: EventualOptions,
     pub(crate) log: NodeLog,
@@ -121,7 +122,7 @@ pub(crate) struct Inner {
     pub(crate) moved: Moved,
     pub(crate) names: Mutex<Names>,
     pub(crate) latencies: Latencies,
-    /// Of copies of writes, until they are acknowledged.
+    /// Replication statistics per peer.
     pub(crate) copy_stats: CopyStats,
     pub(crate) estimates: Estimates,
     pub(crate) lanes: Lanes,
@@ -142,12 +143,12 @@ impl Drop for Inner {
     }
 }
 
-/// A handle that does not keep its node's part alive.
+/// A handle that does not keep the `EventualNode` alive.
 #[derive(Clone)]
 pub struct WeakEventualNode(Weak<Inner>);
 
 impl WeakEventualNode {
-    /// The node's part, if it is still there.
+    /// Returns the node, unless it has been dropped.
     pub fn upgrade(&self) -> Option<EventualNode> {
         self.0.upgrade().map(|inner| EventualNode { inner })
     }
@@ -161,8 +162,8 @@ impl std::fmt::Debug for EventualNode {
     }
 }
 
-/// Takes the next start number, and returns once it is on disk: no name of a write is given
-/// twice, whatever was lost.
+/// Takes the next incarnation number and returns once it is on disk, so that no dot is issued twice even if
+/// unsynced writes were lost.
 async fn next_start(log: &NodeLog) -> Result<u32, EventualError> {
     let starts = log.group(STARTS_GROUP);
     let vote = starts.vote().unwrap_or_default();
@@ -178,10 +179,10 @@ async fn next_start(log: &NodeLog) -> Result<u32, EventualError> {
 }
 
 impl EventualNode {
-    /// Opens what this node holds, and starts its work in the background.
+    /// Opens this node's replicas and starts its background tasks.
     ///
     /// # Errors
-    /// [`EventualError`] where log or engine cannot be read.
+    /// [`EventualError`] if the WAL or the engine cannot be read.
     pub fn start(
         node: NodeId,
         seams: EventualSeams,
@@ -254,19 +255,19 @@ impl EventualNode {
         Ok(EventualNode { inner })
     }
 
-    /// A handle that does not keep the node's part alive.
+    /// Returns a handle that does not keep the node alive.
     pub fn downgrade(&self) -> WeakEventualNode {
         WeakEventualNode(Arc::downgrade(&self.inner))
     }
 
-    /// Ends the work in the background. Log and engine are closed by their owner.
+    /// Stops the background tasks. The WAL and the engine are closed by their owner.
     pub fn stop(&self) {
         for task in self.inner.tasks.lock().drain(..) {
             task.abort();
         }
     }
 
-    /// Whether this node has anything of a range.
+    /// Whether this node has an open replica of a range.
     pub fn has(&self, range: RangeId) -> bool {
         self.inner.replicas.read().contains_key(&range)
     }
@@ -278,7 +279,7 @@ impl EventualNode {
         (count, self.inner.hint_bytes())
     }
 
-    /// Primaries that lack something of which a hint is kept here.
+    /// The primaries that have not received some hint stored on this node.
     pub fn hinted(&self) -> BTreeSet<NodeId> {
         let mut lack = BTreeSet::new();
         for replica in self.inner.all_replicas() {
@@ -290,27 +291,28 @@ impl EventualNode {
         lack
     }
 
-    /// Who names this start's writes.
+    /// The actor that issues this incarnation's dots.
     pub fn actor(&self) -> Actor {
         self.inner.actor()
     }
 
-    /// Opens this node's replicas of ranges that have lately begun in the place of others. To be called
-    /// when the catalog changes: until then these do not answer here.
+    /// Opens this node's replicas of ranges that a recent split or merge created. Call it when the catalog
+    /// changes; until then those ranges do not serve on this node.
     pub fn follow_ranges(&self) {
         self.inner.complete_all();
     }
 
-    /// Follows what becomes visible in this node's replica of a range.
+    /// Subscribes to the writes that become visible in this node's replica of a range.
     ///
     /// # Errors
-    /// [`EventualError`] where it cannot be opened.
+    /// [`EventualError`] if the replica cannot be opened.
     pub fn subscribe(&self, range: RangeId) -> Result<VisibleSubscriber, EventualError> {
         self.inner.replica(range).map(VisibleSubscriber::new)
     }
 
-    /// Answers what another node asks; refusals are part of the answer. A write is taken in at
-    /// once, and answered by the log's worker; everything else goes on by itself.
+    /// Handles a peer's request and passes the response, including any error, to `answer`. Writes are applied
+    /// inline and acknowledged by the WAL worker. Small fence requests are served inline; all others run in a
+    /// new task.
     pub fn answer_then(
         &self,
         from: NodeId,
@@ -320,7 +322,7 @@ impl EventualNode {
     ) {
         match request.request {
             Some(Request::Stores(stores)) => self.inner.store_then(range, stores, answer),
-            // A reader waits for it, and it takes no time.
+            // A reader is waiting for it, and it is cheap.
             Some(Request::Collect(collect)) if collect.keys.len() <= COLLECT_AT_ONCE_KEYS_MAX => {
                 let response = response_of(self.inner.collect_here(range, &collect));
                 answer(self.inner.fit(from, response));
@@ -332,7 +334,7 @@ impl EventualNode {
         }
     }
 
-    /// Answers what another node asks; refusals are part of the answer.
+    /// Handles a peer's request. Errors are returned in the response.
     pub async fn answer(
         &self,
         from: NodeId,
@@ -353,7 +355,7 @@ impl EventualNode {
     }
 }
 
-/// A refusal is an answer too.
+/// Converts a result, including an error, to a response.
 fn response_of(served: Result<Response, EventualError>) -> EventualResponse {
     let response = served.unwrap_or_else(|error| {
         tracing::debug!(%error, "a peer's request was refused");
@@ -365,8 +367,8 @@ fn response_of(served: Result<Response, EventualError>) -> EventualResponse {
 }
 
 impl Inner {
-    /// Who names this start's writes. A disk that is lost takes along how often the node had
-    /// started: the next one counts on from above that.
+    /// The actor that issues this incarnation's dots. Losing a disk loses the incarnation count, so each new
+    /// disk starts above all numbers that the previous one could have used.
     pub(crate) fn actor(&self) -> Actor {
         let former = self.peers.former_disks().unwrap_or(0);
         Actor {
@@ -395,16 +397,16 @@ impl Inner {
             .record_task(task, range, error.map(ToString::to_string));
     }
 
-    /// Bytes of all hints here.
+    /// The total size of this node's hints, in bytes.
     pub(crate) fn hint_bytes(&self) -> u64 {
         let of = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.bytes()) as u64;
         self.replicas.read().values().map(of).sum()
     }
 
-    /// Declines new hints once their space is used up.
+    /// Rejects new hints once their space is used up.
     pub(crate) fn check_hint_room(&self, replica: &Replica) -> Result<(), EventualError> {
         let limit_bytes = self.options.hints_max_bytes;
-        // The sum over all replicas is only taken where one range alone is far enough.
+        // Sum over all replicas only if this range alone uses more than half of the limit.
         let here = replica.with_hints(|hints| hints.bytes()) as u64;
         if here * 2 > limit_bytes && self.hint_bytes() > limit_bytes {
             metrics::counter!("quorate_hints_declined_total").increment(1);
@@ -413,14 +415,14 @@ impl Inner {
         Ok(())
     }
 
-    /// A clock that names a later start of this node's identity, or a write that this start never
-    /// made, was made by another life of this disk: this one is an old copy, and must not serve.
+    /// Detects a disk that was rolled back. If a peer's clock contains a later incarnation of this node, or a
+    /// dot that this incarnation never issued, this disk is an old copy and must not serve.
     pub(crate) fn check_clock(
         &self,
         replica: &Replica,
         clock: &Clock,
     ) -> Result<(), EventualError> {
-        // Names are given out before they travel, so this is never behind a true clock.
+        // Dots are issued before they are sent, so a valid clock is never ahead of this counter.
         let last = replica.counter();
         let own = self.actor();
         let is_other_life = clock.dots().actors().any(|(actor, counters)| {
@@ -531,8 +533,8 @@ impl Inner {
         }
     }
 
-    /// Takes writes as a primary, or keeps hints of them as a stand-in, and answers when they are
-    /// as safe as they are to be.
+    /// Applies writes as a primary, or stores hints as a stand-in. Responds once they are in memory or on
+    /// disk, as requested.
     fn store_then(&self, range: RangeId, stores: Stores, answer: Answer) {
         let respond = |response| EventualResponse {
             response: Some(response),
@@ -580,7 +582,7 @@ impl Inner {
         });
     }
 
-    /// As `store_then`, for those who wait.
+    /// The async form of `store_then`.
     async fn take_stores(&self, range: RangeId, stores: Stores) -> Result<Response, EventualError> {
         let (sender, receiver) = oneshot::channel();
         let answer = Box::new(move |response: EventualResponse| {
@@ -608,7 +610,7 @@ impl Inner {
         Ok(Response::Stored(Stored { primary }))
     }
 
-    /// What is due from time to time.
+    /// Runs one round of periodic maintenance.
     async fn tend(&self) {
         self.complete_all();
         self.transfers.drop_idle();
@@ -637,7 +639,7 @@ impl Inner {
         metrics::gauge!("quorate_repair_lag_seconds").set(self.repair_lag().as_secs_f64());
     }
 
-    /// Builds what is not built yet of a replica's hash tree.
+    /// Finishes building a replica's Merkle tree.
     async fn warm(&self, replica: &Replica) {
         if is_planted(Bug::LeaveTreesCold) {
             return;
@@ -654,8 +656,7 @@ impl Inner {
         }
     }
 
-    /// Removes values whose time is over by any clock that is within bounds: reads hide them
-    /// already.
+    /// Removes values that have expired on every clock within the offset bound. Reads already hide them.
     async fn expire(&self, replica: &Replica) -> Result<(), EventualError> {
         if !self.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
             return Ok(());
@@ -674,7 +675,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Forgets hints that all have, and courtesies that take too much room.
+    /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
     fn sweep_hints(&self, replica: &Replica, place: &RangePlacement) {
         let primaries = &place.holders.primaries;
         let needed = if is_planted(Bug::AnyPrimary) {
@@ -699,10 +700,10 @@ impl Inner {
     }
 }
 
-/// Sends an answer to a peer. Does not block.
+/// Sends a response to a peer. Must not block.
 pub type Answer = Box<dyn FnOnce(EventualResponse) + Send>;
 
-/// Trims all that is due: a record that is not settled differs from a peer's that is.
+/// Settles all records that are due. In repair, an unsettled record differs from a peer's settled one.
 pub(crate) async fn settle_all(replica: &Replica) -> Result<(), EventualError> {
     while replica.settle_some()? {
         tokio::task::yield_now().await;
@@ -710,7 +711,7 @@ pub(crate) async fn settle_all(replica: &Replica) -> Result<(), EventualError> {
     Ok(())
 }
 
-/// Dots on the wire; none: no bytes.
+/// Encodes dots for the wire. The empty set takes no bytes.
 pub(crate) fn dots_to_wire(dots: &Dots) -> Bytes {
     if dots.is_empty() {
         Bytes::new()
@@ -719,7 +720,7 @@ pub(crate) fn dots_to_wire(dots: &Dots) -> Bytes {
     }
 }
 
-/// Reads what [`dots_to_wire`] wrote.
+/// Decodes the output of [`dots_to_wire`].
 pub(crate) fn dots_from_wire(bytes: &Bytes) -> Result<Dots, EventualError> {
     if bytes.is_empty() {
         Ok(Dots::new())
@@ -728,7 +729,7 @@ pub(crate) fn dots_from_wire(bytes: &Bytes) -> Result<Dots, EventualError> {
     }
 }
 
-/// Which of some dots a stand-in's hints of a key do not tell of.
+/// The dots in `wanted` that a stand-in's hints for a key do not cover.
 pub(crate) fn missing_of_hints(hinted: Option<&KeyState>, wanted: &Dots) -> Dots {
     match hinted {
         Some(state) => wanted.without(state.context()),
@@ -736,9 +737,9 @@ pub(crate) fn missing_of_hints(hinted: Option<&KeyState>, wanted: &Dots) -> Dots
     }
 }
 
-/// Answers a comparison once what was compared is on disk. Else a clock could outlive it: where
-/// the power fails after the comparison, the peer's clock would come to know, and so kill, what
-/// only this node's memory held.
+/// Responds to a repair request only once the compared state is on disk. Otherwise a power failure could lose
+/// writes that only this node's memory held, while the peer's clock comes to cover them and so marks them as
+/// dead.
 async fn respond_after_sync(
     replica: &Replica,
     response: Response,
@@ -755,7 +756,7 @@ fn joined(states: Vec<WireState>) -> Response {
     })
 }
 
-/// Joins what a peer knows of some keys, and says what is known here then.
+/// Joins a peer's states of some keys and, if requested, returns the resulting local states.
 pub(crate) async fn take_join(
     replica: &Replica,
     join: quorate_proto::internal::Join,

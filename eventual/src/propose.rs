@@ -1,10 +1,10 @@
-//! Where the log of a `mixed` range is asked to decide something, whoever leads it; the strong
-//! attempts of ladders; and whether the log knows what is shown.
+//! Proposals to the Raft log of a `mixed` range, forwarded to its leader; the strong attempts of ladders; and
+//! checks whether a key's view is committed.
 //!
-//! A strong attempt proposes the very deltas that the next rung may spread, so that a late attempt
-//! is a late copy.
+//! A strong attempt proposes the same deltas that the next rung may replicate, so an attempt that commits
+//! late is a harmless duplicate.
 //!
-//! Not here: the log, which is behind `seam::Decisions`, and fences (`fence`).
+//! Not here: the log, which is reached through `seam::CommittedState`, and fences (`fence`).
 
 use std::time::Duration;
 
@@ -22,23 +22,23 @@ use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::seam::{Proposal, RangePlacement};
 
-/// Pause before a log that did not decide is asked again.
+/// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Bytes of values that a strong attempt brings to the log beside its own; what is more is
-/// absorbed soon.
+/// Most bytes of other values that a strong attempt may carry to the log with its own. Above this the attempt
+/// is skipped, and absorption commits the values soon after.
 const BESIDE_BYTES_MAX: usize = 512 << 10;
 
-/// Why a rung of the log was not met.
+/// Why a strong rung was not met.
 pub(crate) enum Unmet {
-    /// No majority of primaries is in reach: it was not tried.
+    /// No majority of primaries is reachable, so nothing was proposed.
     NoMajority,
-    /// It was tried; it may be committed yet.
+    /// It was proposed and may still be committed.
     NotInTime,
 }
 
 impl Inner {
-    /// Has the log of a range decide something, whoever leads it, until `deadline`.
+    /// Commits a proposal through the range's leader, retrying until `deadline`.
     pub(crate) async fn decide(
         &self,
         range: RangeId,
@@ -53,7 +53,7 @@ impl Inner {
         }
         let attempts = async {
             let mut turn = 0;
-            // Where the range has ended, no log decides any more.
+            // The log of a range that has ended commits nothing more.
             while self.places.place(range).is_some() {
                 let to = self.next_to_decide(range, &place, turn);
                 turn += 1;
@@ -69,19 +69,19 @@ impl Inner {
         committed.ok().flatten().ok_or(Unmet::NotInTime)
     }
 
-    /// Whether most primaries of a range are in reach.
+    /// Whether a majority of the range's primaries is reachable.
     pub(crate) fn has_majority(&self, place: &RangePlacement) -> bool {
         let in_reach = |node: &&NodeId| **node == self.node || self.peers.reachable(**node);
         let primaries = &place.holders.primaries;
         primaries.iter().filter(in_reach).count() * 2 > primaries.len()
     }
 
-    /// The leader where it is known, else one primary after the other.
+    /// The node to try next: the known leader on even turns, otherwise the primaries in rotation.
     fn next_to_decide(&self, range: RangeId, place: &RangePlacement, turn: usize) -> NodeId {
         let primaries = &place.holders.primaries;
         let guessed = primaries.get(turn % primaries.len().max(1)).copied();
         let leader = self.committed_state.leader(range);
-        // A leader that did not decide may have been deposed unheard.
+        // A leader that failed to commit may have been deposed without this node's knowledge.
         let leader = leader.filter(|_| turn.is_multiple_of(2));
         leader.or(guessed).unwrap_or(self.node)
     }
@@ -108,7 +108,7 @@ impl Inner {
         }
     }
 
-    /// Proposes what a peer asks for, if this node leads.
+    /// Proposes on behalf of a peer, if this node is the leader.
     pub(crate) async fn serve_decide(
         &self,
         range: RangeId,
@@ -126,11 +126,10 @@ impl Inner {
 }
 
 impl EventualNode {
-    /// Whether this node shows of a key what the log has not committed. Cheap where no key of the
-    /// range waits for the log.
+    /// Whether this node's view of a key has uncommitted changes. Cheap if the range's overlay is empty.
     ///
     /// # Errors
-    /// [`EventualError`] where what is stored cannot be read.
+    /// [`EventualError`] if the stored state cannot be read.
     pub fn is_tentative(&self, range: RangeId, key: &Bytes) -> Result<bool, EventualError> {
         let replica = self.inner.replicas.read().get(&range).cloned();
         let Some(replica) = replica.filter(|replica| replica.may_have_rows()) else {
@@ -141,11 +140,11 @@ impl EventualNode {
         Ok(committed.is_some_and(|(committed, _)| differs(&shown, &committed)))
     }
 
-    /// Whether what was read of a key differs from what the log has committed, as far as this node
-    /// has applied it; `None`: it is no replica of the log.
+    /// Whether a key's state differs from the locally applied committed state. `None` if this node has no
+    /// replica of the Raft log.
     ///
     /// # Errors
-    /// [`EventualError`] where what is stored cannot be read.
+    /// [`EventualError`] if the stored state cannot be read.
     pub fn differs_from_log(
         &self,
         range: RangeId,
@@ -157,10 +156,9 @@ impl EventualNode {
     }
 }
 
-/// Whether a view shows a value that the log does not know, or lacks one that it knows and the
-/// log shows.
+/// Whether a view has a value that the log does not know, or has replaced a value that is live in the log.
 pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
-    // What the log has named is committed, known here or not.
+    // A dot issued by the log is committed, even if it has not been applied here yet.
     let uncommitted = view
         .live()
         .any(|(dot, _)| dot.actor != Actor::LOG && !committed.context().contains(*dot));
@@ -170,7 +168,7 @@ pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
     uncommitted || replaced
 }
 
-/// What the log is asked for, on the wire.
+/// Wire conversion of proposals.
 impl Proposal {
     fn to_wire(&self, timeout_ms: u32) -> Decide {
         match self.clone() {
@@ -180,7 +178,7 @@ impl Proposal {
                 timeout_ms,
                 states: Vec::new(),
             },
-            // A base is told by the leader alone, of itself.
+            // The base is not sent: only the leader proposes one, from its own clock.
             Proposal::Absorb { items, .. } => Decide {
                 states: items
                     .into_iter()
@@ -207,19 +205,19 @@ impl Proposal {
     }
 }
 
-/// What the strong rungs of a ladder came to.
+/// The outcome of a ladder's strong rungs.
 #[derive(Default)]
 pub(crate) struct Strong {
     /// The rung that was met, and the revision.
     pub(crate) met: Option<(usize, Revision)>,
-    /// Why those above it were not.
+    /// Why each earlier rung failed.
     pub(crate) failed: Vec<&'static str>,
 }
 
 impl EventualNode {
-    /// Before a ladder's write is planned from what this node sees: brings that up to date with
-    /// the log, where it can be had in half the time of the first rung. Else a put that follows
-    /// another one would stand beside it wherever the coordinator lags.
+    /// Catches up with the Raft log before a ladder's write is planned from the local view, using at most
+    /// half of the first rung's time. Otherwise, on a lagging coordinator, a put would become a sibling of
+    /// the put before it.
     pub(crate) async fn look_up(&self, request: &WriteRequest) {
         let Some(first) = request.strong.first().filter(|_| request.seen.is_none()) else {
             return;
@@ -238,8 +236,8 @@ impl EventualNode {
         }
     }
 
-    /// Tries the strong rungs of a ladder, each until its deadline. The log takes in `beside`
-    /// first, in the same entry.
+    /// Tries the strong rungs of a ladder, each until its deadline. The log applies `beside` first, in the
+    /// same entry.
     pub(crate) async fn strong_rungs(
         &self,
         request: &WriteRequest,

@@ -1,6 +1,6 @@
-//! Counting: how many holders a level wants, and which nodes are asked in which order.
+//! Quorum arithmetic: how many copies a level requires, and which nodes are contacted in which order.
 //!
-//! Pure code over names of nodes; reachability is an argument.
+//! Pure code over node IDs; reachability is an argument.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,31 +9,31 @@ use std::time::Duration;
 use quorate_types::{Copies, NodeId};
 use thiserror::Error;
 
-/// Where a range lives, as one epoch of the catalog has it.
+/// A range's placement in one epoch of the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders {
-    /// Those who hold it.
+    /// The nodes that hold the range.
     pub primaries: Vec<NodeId>,
     /// All others, in the order in which they stand in.
     pub stand_ins: Vec<NodeId>,
-    /// Primaries in the region of this node; in its zone, where there are no regions.
+    /// The number of primaries in this node's region, or in its zone if there are no regions.
     pub local: usize,
-    /// Of each node; empty where there are none.
+    /// The region of each node; empty if there are no regions.
     pub regions: Arc<BTreeMap<NodeId, String>>,
 }
 
-/// The level wants more than there is. No effect.
+/// The level requires more copies than the range has primaries. No effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("{wanted} holders are wanted, but the range has {primaries} primaries")]
 pub struct TooMany {
-    /// What the level says.
+    /// The number of copies that the level requires.
     pub wanted: usize,
-    /// N of the keyspace.
+    /// The number of primaries (N).
     pub primaries: usize,
 }
 
 impl Holders {
-    /// How many holders a level wants.
+    /// How many nodes a level requires.
     ///
     /// # Errors
     /// [`TooMany`], for a number above N.
@@ -42,7 +42,7 @@ impl Holders {
         let wanted = match copies {
             Copies::One | Copies::Local => 1,
             Copies::Quorum => primaries / 2 + 1,
-            // Without a primary near this node the level is a plain quorum's.
+            // Without a local primary, fall back to a plain quorum.
             Copies::LocalQuorum if self.local == 0 => primaries / 2 + 1,
             Copies::LocalQuorum => self.local / 2 + 1,
             Copies::All => primaries,
@@ -54,14 +54,14 @@ impl Holders {
         Ok(wanted)
     }
 
-    /// Whether a node's word counts for a level that `me` coordinates: for a local one only within the
-    /// region, if the range lives there at all.
+    /// Whether a node's response counts towards a level that `me` coordinates. For a local level only nodes
+    /// in the same region count, unless the range has no primary there.
     pub fn counts(&self, copies: Copies, me: NodeId, node: NodeId) -> bool {
         !copies.is_local() || self.local == 0 || self.regions.get(&me) == self.regions.get(&node)
     }
 
-    /// Has the nearest be asked first, where there are regions. Stand-ins beside a primary that is away come
-    /// before all others: what they keep for it then crosses no ocean a second time.
+    /// Sorts the nearest nodes first, if there are regions. Stand-ins in the region of an unreachable primary
+    /// come before all other stand-ins, so that their hints need not cross regions a second time.
     pub fn nearest_first(
         &self,
         mut spread: Spread,
@@ -87,12 +87,12 @@ impl Holders {
         self.primaries.contains(&node)
     }
 
-    /// Whether a node is one of the cluster.
+    /// Whether a node is a member of the cluster.
     pub fn is_present(&self, node: NodeId) -> bool {
         self.is_primary(node) || self.stand_ins.contains(&node)
     }
 
-    /// Whom a coordinator asks, and in which order: nodes that flap come after those that do not.
+    /// The nodes that a coordinator contacts, in order. Flapping nodes come after steady ones.
     pub fn spread(&self, me: NodeId, reach: impl Fn(NodeId) -> Reach) -> Spread {
         let others = |nodes: &[NodeId]| {
             let others = nodes.iter().copied().filter(|node| *node != me);
@@ -119,31 +119,31 @@ impl Holders {
     }
 }
 
-/// What is known of the way to a node.
+/// A node's reachability according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// It lives.
+    /// The node is up.
     Steady,
-    /// It lives now, but has come and gone of late.
+    /// The node is up, but has recently gone down and come back.
     Flapping,
-    /// It does not, as far as is known.
+    /// The node is believed to be down.
     Away,
 }
 
-/// Whom a write is sent to, beside its coordinator.
+/// The nodes that a write is sent to, other than its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spread {
-    /// Reachable primaries, the last `flapping` of which come and go.
+    /// Reachable primaries. The last `flapping` of them are flapping.
     pub primaries: Vec<NodeId>,
-    /// So many: a write is sent to them, and to as many stand-ins.
+    /// The number of flapping primaries. A write is sent to them, and to as many stand-ins.
     pub flapping: usize,
-    /// Primaries that are not.
+    /// Unreachable primaries.
     pub missing: Vec<NodeId>,
     /// Reachable stand-ins, in order.
     pub stand_ins: Vec<NodeId>,
 }
 
-/// Counts the holders of one write.
+/// The nodes that have acknowledged one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Primaries that have it.
@@ -153,7 +153,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// One more holder; each counts once.
+    /// Adds a node. Each node counts once.
     pub fn add(&mut self, node: NodeId, primary: bool) {
         let list = if primary {
             &mut self.primaries

@@ -1,10 +1,10 @@
-//! Serving reads of clients: this node asks as many holders as the level wants, joins what they
-//! know, and repairs those that know less. A session's read goes on until those who answered know
-//! together all that the session has seen.
+//! The read coordinator: queries as many nodes as the level requires, joins their states, and repairs stale
+//! replicas. A session read continues until the responses together cover everything that the session has
+//! seen.
 //!
-//! Read repair is Dynamo's (DeCandia et al. 2007, section 4.7); what a session has seen is named
-//! as Terry et al. do ("Session guarantees for weakly consistent replicated data", 1994), by sets
-//! of writes. Not here: writes (`coordinator`), pages (`scan`).
+//! Read repair follows Dynamo (DeCandia et al. 2007, section 4.7). Sessions are tracked as sets of writes, as
+//! in Terry et al. ("Session guarantees for weakly consistent replicated data", 1994). Not here: writes
+//! (`coordinator`) and scans (`scan`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,59 +27,59 @@ use crate::quorum::Tally;
 use crate::replica::Replica;
 use crate::seam::PeerFailure;
 
-/// A holder that has not answered a read after this is taken for unreachable.
+/// A node that has not responded to a read within this time is treated as unreachable.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// A replica is given this long to take a read repair.
+/// Timeout of a read repair request.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
-/// Keys under read repair at the same time; past it a read leaves the rest to Merkle repair.
+/// Most keys under read repair at the same time. Further keys are left to Merkle repair.
 const READ_REPAIRS_MAX: usize = 1_024;
-/// Before holders that do not know what a session has seen are asked again; then twice as long.
+/// Initial backoff before a session read asks lagging nodes again. It doubles each time.
 pub(crate) const SESSION_PAUSE: Duration = Duration::from_millis(5);
-/// Longest such pause.
+/// Maximum backoff of a session read.
 pub(crate) const SESSION_PAUSE_MAX: Duration = Duration::from_millis(80);
 
-/// What a session has seen of a range.
+/// The writes of a range that a session has seen.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// Names of writes, those of the log included. Empty: nothing, or there is no session.
+    /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
     pub dots: Dots,
-    /// From then on the best is answered that is there; `None`: never less than is wanted.
+    /// After this time, return the best available state. `None`: fail instead of returning less.
     pub best_by: Option<Instant>,
 }
 
 /// A client's read.
 #[derive(Clone, Debug)]
 pub struct ReadRequest {
-    /// Of which range.
+    /// The range that contains the key.
     pub range: RangeId,
     /// The encoded key.
     pub key: Bytes,
-    /// Over how many holders.
+    /// How many nodes must respond.
     pub copies: Copies,
-    /// What those who answer must know together.
+    /// The writes that the responses must cover together.
     pub wanted: Wanted,
-    /// Until when.
+    /// When the read times out.
     pub deadline: Instant,
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, Debug)]
 pub struct ReadDone {
-    /// What those asked know together.
+    /// The join of all responses.
     pub state: KeyState,
-    /// Who answered.
+    /// The nodes that responded.
     pub tally: Tally,
-    /// No primary was among them: there may be more.
+    /// No primary responded, so the state may be incomplete.
     pub partial: bool,
-    /// What was wanted and nobody knows, where the best that is there was to be answered.
+    /// The session's dots that no response covered. Non-empty only if `best_by` was reached.
     pub missing: Dots,
-    /// An estimate: 999 of 1,000 such reads see what was acknowledged with one copy this long
-    /// before. `None`: too little is known.
+    /// The estimated time after which 99.9 % of such reads see a write that was acknowledged with one copy.
+    /// `None` if there is no reliable estimate.
     pub visible_after: Option<Duration>,
 }
 
 impl EventualNode {
-    /// Asks as many holders as the level wants, and joins what they know.
+    /// Queries as many nodes as the level requires, and joins their states.
     ///
     /// # Errors
     /// [`EventualError`]; a read changes nothing.
@@ -130,15 +130,15 @@ impl EventualNode {
         })
     }
 
-    /// Which of some dots this node's replica of a range has not taken in.
+    /// The dots in `wanted` that this node's replica of a range has not received.
     ///
     /// # Errors
-    /// [`EventualError::Filling`] where it does not know all that it acknowledged.
+    /// [`EventualError::Filling`] if the replica is not filled yet.
     pub fn lacking(&self, range: RangeId, wanted: &Dots) -> Result<Dots, EventualError> {
         self.inner.replica(range)?.lacking(wanted)
     }
 
-    /// As [`EventualNode::lacking`], of the dots of one key.
+    /// Like [`EventualNode::lacking`], for the dots of one key.
     ///
     /// # Errors
     /// As [`EventualNode::lacking`].
@@ -153,7 +153,7 @@ impl EventualNode {
 }
 
 impl Inner {
-    /// Asks another node on a client's behalf, and notes how long it took.
+    /// Sends a read request to a peer and records its latency.
     async fn ask_timed(
         &self,
         to: NodeId,
@@ -167,18 +167,18 @@ impl Inner {
     }
 }
 
-/// What a holder has told.
+/// One node's response.
 struct Told {
     node: NodeId,
     is_primary: bool,
     state: Option<KeyState>,
-    /// What is wanted and it does not know.
+    /// The session's dots that the node does not know.
     missing: Dots,
 }
 
 type Asked = BoxFuture<'static, (NodeId, Result<Told, PeerFailure>)>;
 
-/// A read on its way.
+/// A read in progress.
 struct Reading {
     inner: Arc<Inner>,
     range: RangeId,
@@ -186,19 +186,19 @@ struct Reading {
     wanted: Dots,
     is_primary: bool,
     replica: Arc<Replica>,
-    /// Who answered, each once.
+    /// The latest response of each node.
     known: Vec<Told>,
     asked: FuturesUnordered<Asked>,
-    /// Who was asked and has not answered.
+    /// Nodes with a request in flight.
     flying: Vec<NodeId>,
-    /// Who was not asked yet, the next one last.
+    /// Nodes not yet asked, in reverse order.
     others: Vec<NodeId>,
-    /// All others that can be asked.
+    /// All other reachable nodes.
     everyone: Vec<NodeId>,
 }
 
 impl Reading {
-    /// Looks at what this node has. `alone`: no primary can be asked.
+    /// Reads the local state. `alone`: no other primary is reachable.
     fn look_here(&mut self, alone: bool) -> Result<(), EventualError> {
         let node = self.inner.node;
         if self.is_primary {
@@ -215,7 +215,7 @@ impl Reading {
             return Ok(());
         }
         let state = self.replica.fetch_hinted(&self.key)?;
-        // A primary knows more; this node's hints are still worth a look.
+        // A primary knows more, but this node's hints may still add something.
         if alone || state.is_some() {
             let missing = missing_of_hints(state.as_ref(), &self.wanted);
             self.learn(Told {
@@ -228,7 +228,7 @@ impl Reading {
         Ok(())
     }
 
-    /// Takes an answer, if it is one.
+    /// Records a node's result. Returns whether it succeeded.
     fn hear(&mut self, (node, answer): (NodeId, Result<Told, PeerFailure>)) -> bool {
         self.flying.retain(|flying| *flying != node);
         answer.map(|told| self.learn(told)).is_ok()
@@ -256,7 +256,8 @@ impl Reading {
         Some(patience)
     }
 
-    /// Asks until as many have answered as are wanted; one more for each that is slow or fails.
+    /// Sends requests until `copies` nodes have responded, hedging with one more node for each that is slow
+    /// or fails.
     async fn gather(&mut self, copies: usize, deadline: Instant) -> Result<(), EventualError> {
         let mut hedge = Instant::now() + FETCH_TIMEOUT;
         while self.known.len() + self.asked.len() < copies {
@@ -291,8 +292,8 @@ impl Reading {
         })
     }
 
-    /// What is wanted and nobody who answered knows: a write that one of them knows is in what
-    /// they know together, shown or replaced.
+    /// The session's dots that no response covers. A write that any one node knows is reflected in the joined
+    /// state, either live or replaced.
     fn missing(&self) -> Dots {
         let known = self.known.iter();
         known.fold(self.wanted.clone(), |missing, told| {
@@ -300,7 +301,7 @@ impl Reading {
         })
     }
 
-    /// Asks more holders, and all again, until they know together what the session has seen.
+    /// Asks more nodes, and then all of them again, until the responses cover the session's writes.
     async fn catch_up(&mut self, request: &ReadRequest) -> Result<Dots, EventualError> {
         let best_by = request.wanted.best_by;
         let until = best_by.map_or(request.deadline, |by| by.min(request.deadline));
@@ -340,7 +341,7 @@ impl Reading {
         }
     }
 
-    /// What those who answered know together; those who know less are told, in the background.
+    /// Joins the responses, and starts read repair of stale primaries in the background.
     fn join(self) -> Result<ReadDone, EventualError> {
         let mut tally = Tally::default();
         let mut joined: Option<KeyState> = None;
@@ -375,7 +376,7 @@ impl Reading {
         })
     }
 
-    /// Tells those who know less, once per key and moment.
+    /// Sends the joined state to stale primaries. At most one repair per key runs at a time.
     fn repair(self, lagging: Vec<NodeId>, state: &KeyState) {
         let (inner, range, key) = (self.inner, self.range, self.key);
         let place = (range, key.clone());
@@ -393,7 +394,7 @@ impl Reading {
                 let key = key.clone();
                 if node == inner.node {
                     if let Ok(replica) = inner.replica(range) {
-                        // What cannot be repaired now, Merkle repair finds.
+                        // If this fails, Merkle repair fixes the key later.
                         let _ = replica.do_step(&Step::Join { key, state });
                     }
                     continue;

@@ -1,12 +1,12 @@
-//! Merkle repair: pairs of primaries compare their hash trees from the root down, exchange the
-//! keys that differ, and at the end take over each other's clocks.
+//! Anti-entropy with Merkle trees: two primaries compare their trees from the root down, exchange the keys
+//! that differ, and finally merge each other's clocks.
 //!
-//! The clock that a side gives is the base of a copy from *before* it read the first sum of its
-//! tree, so it never runs ahead of what was compared: a dot in it was live in a record that was
-//! then equal or exchanged, or is dead. Bytes on the wire grow with the differences: 16 bytes a branch, 16 a
-//! leaf of a branch that differs, a hash for each key of a leaf that differs, the keys that differ.
+//! Each side sends the base of its clock from *before* it read the first sum of its tree, so the clock never
+//! runs ahead of the compared records: each dot in it was live in a record that was equal or exchanged, or is
+//! dead. Traffic grows with the differences: 16 bytes per branch, 16 per leaf of a differing branch, a hash
+//! per key of a differing leaf, and the differing keys.
 //!
-//! Not here: what a record or a clock means (`quorate_types::causal`).
+//! Not here: the meaning of records and clocks (`quorate_types::causal`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,67 +32,66 @@ use crate::replica::Replica;
 use crate::seam::PeerFailure;
 use crate::tree::{FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of};
 
-/// Branches asked for in one message.
+/// Most branches requested in one message.
 const BRANCHES_MAX: usize = 32;
-/// Leaves asked for in one message.
+/// Most leaves requested in one message.
 const LEAVES_MAX: usize = 64;
-/// Keys in one answer of hashes.
+/// Most key hashes in one response.
 const KEYS_MAX: usize = 4_096;
-/// Keys exchanged in one message.
+/// Most keys exchanged in one message.
 const EXCHANGE_KEYS_MAX: usize = 256;
-/// Bytes of their states; the key that crosses it is the last.
+/// Bytes of the states in one request; the key that crosses it is the last.
 const EXCHANGE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of the states in the response; the key that crosses it is the last.
 const ANSWER_MAX_BYTES: u64 = 4 << 20;
-/// The budget is kept in steps of this.
+/// The bandwidth limit is applied each time this many bytes have been transferred.
 const PACE_BYTES: usize = 64 << 10;
-/// A peer is given this long for one step.
+/// Timeout of one repair request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Replicas that were equal and have not changed are compared again after this.
 const EQUAL_INTERVAL: Duration = Duration::from_secs(30);
-/// A log beside a range is given this long to be on disk as far as a peer's was.
+/// Maximum wait for the local committed state to be durable as far as a peer's was.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
-/// And is looked at so often.
+/// Polling interval during that wait.
 const LOG_PAUSE: Duration = Duration::from_millis(20);
-/// What a log is to absorb is left to it this long; then it is compared as well.
+/// Time allowed for absorption before the overlay is repaired as well.
 const ABSORBED_WITHIN: Duration = Duration::from_secs(2);
-/// So much longer for each row that waits on this node beyond a few, up to a limit. Replicas let absorbed rows
-/// go at different moments: a comparison would bring them back, and make a backlog grow.
+/// Extra time per overlay row on this node beyond `BACKLOG_ROWS`, up to a limit. Replicas trim absorbed rows
+/// at different times, so a repair would bring them back and grow the backlog.
 const ABSORBING_A_ROW: Duration = Duration::from_millis(10);
 const BACKLOG_ROWS: usize = 256;
 const ABSORBED_WITHIN_MAX: Duration = Duration::from_secs(60);
 
-/// What a repair of one range with one peer came to.
+/// The result of repairing one range with one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Repaired {
     /// Nothing differed.
     pub equal: bool,
     /// Keys that differed and were exchanged.
     pub keys: u64,
-    /// Bytes of questions and answers, both ways.
+    /// Bytes of requests and responses.
     pub bytes: u64,
-    /// The peer's replica has all that there is.
+    /// Whether the peer's replica is filled.
     pub peer_is_filled: bool,
 }
 
-/// Of a pair, the node with the lower id asks. Where that one has not for so long, though there
-/// is something new here, the other one does.
+/// In each pair, the node with the lower ID initiates repair. If it has not done so for this long although
+/// the other node has changes, the other node does.
 const ASKED_IN_TURN: Duration = Duration::from_secs(3);
 
-/// What is remembered of a pair.
+/// The repair history of one range with one peer.
 pub(crate) struct Compared {
     at: Instant,
-    /// When a comparison last came to its end, with whatever it found; or when this was noted
-    /// first.
+    /// When a comparison last completed, whatever it found; initially, when the node started.
     ended: Instant,
-    /// Our last entry when the replicas were equal, if they were.
+    /// The local log index when the replicas were found equal, if they were.
     equal_at: Option<u64>,
 }
 
-/// When replicas were compared with those of others, whoever asked.
+/// The repair history by range and peer, whichever side initiated.
 pub(crate) type AllCompared = BTreeMap<(RangeId, NodeId), Compared>;
 
-/// Starts the work in the background: one comparison at a time.
+/// Starts the background repair task, which runs one comparison at a time.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
@@ -123,11 +122,11 @@ impl Inner {
             let Ok(place) = self.place(replica.range) else {
                 continue;
             };
-            // What a replica nearby has given need not come from afar.
+            // Repair with the nearest replicas first, so that less data comes from distant ones.
             let mut primaries = place.holders.primaries.clone();
             primaries.sort_by_cached_key(|node| self.peers.distance(*node));
             if place.holders.is_primary(self.node) {
-                // A log brings all replicas what it absorbs: only what it does not is compared.
+                // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
                 let has_log = replica.has_log() && replica.is_filled();
                 let leader = self.committed_state.leader(replica.range);
                 let is_led = leader.is_some_and(|it| it == self.node || self.peers.reachable(it));
@@ -166,8 +165,8 @@ impl Inner {
             });
         let age = last.at.elapsed();
         let is_fresh = last.equal_at == Some(replica.index()) && age < EQUAL_INTERVAL;
-        // Of two that are filled, one asks first. One that is not asks all, and learns that it is
-        // from an answer to its own question alone.
+        // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
+        // because only its own comparisons count towards filling it.
         let is_asking_turn = node > self.node || age >= ASKED_IN_TURN;
         !replica.is_filled() || is_asking_turn && !is_fresh
     }
@@ -221,7 +220,7 @@ impl Inner {
         }
     }
 
-    /// Takes note that a pair was compared, and of our last entry if it was equal.
+    /// Records a comparison, and the local log index if the replicas were equal.
     pub(crate) fn note_compared(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
         let at = Instant::now();
         let mut compared = self.compared.lock();
@@ -238,7 +237,7 @@ impl Inner {
         compared.insert(pair, now);
     }
 
-    /// Takes note that a comparison of a pair came to its end.
+    /// Records that a comparison completed.
     pub(crate) fn note_ended(&self, pair: (RangeId, NodeId)) {
         if let Some(compared) = self.compared.lock().get_mut(&pair) {
             compared.ended = Instant::now();
@@ -275,11 +274,10 @@ impl Inner {
 }
 
 impl EventualNode {
-    /// Compares a range with all other primaries in reach, and brings all to the same state. For
-    /// a node that holds the range.
+    /// Repairs a range with all other reachable primaries. This node must be a primary of the range.
     ///
     /// # Errors
-    /// [`EventualError`] where this node does not hold the range, or cannot compare yet.
+    /// [`EventualError`] if this node does not hold the range, or cannot compare yet.
     pub async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
         self.inner.repair_now(range).await
     }
@@ -293,7 +291,7 @@ impl Inner {
         }
         let replica = self.replica(range)?;
         let mut done = RepairedNow::default();
-        // What the first learned too late, it learns in a second round.
+        // A second round gives the first peers the keys that were received from later ones.
         for round in 0..2 {
             let before = done.keys;
             let peers = place.holders.primaries.iter();
@@ -318,30 +316,30 @@ impl Inner {
     }
 }
 
-/// What a peer knew of a range once all keys were compared.
+/// A peer's state of a range once all keys were compared.
 pub(crate) struct PeerClock {
-    /// None: it is the same as here.
+    /// The peer's encoded base; `None` if it equals the local one.
     pub(crate) clock: Option<Bytes>,
     /// The last entry of the range's log that was on the peer's disk.
     pub(crate) committed: u64,
-    /// This replica's when the comparison began.
+    /// This replica's epoch when the comparison began.
     pub(crate) epoch: u64,
-    /// The peer, where this node was the one that asked it.
+    /// The peer's status, if this node initiated the comparison.
     pub(crate) asked: Option<PeerState>,
 }
 
-/// What a peer says of its replica.
+/// The status that a peer reports for its replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerState {
     pub(crate) node: NodeId,
-    /// It has all that there is.
+    /// The replica has every acknowledged write.
     pub(crate) is_filled: bool,
-    /// The range has moved away from there, and the peer knows it.
+    /// The range has moved away from the peer, and the peer knows it.
     pub(crate) has_left: bool,
 }
 
 impl Inner {
-    /// Takes over a peer's clock, and with it, where this replica was new, that it is filled.
+    /// Merges a peer's clock. Marks a new replica as filled once it has compared with enough peers.
     pub(crate) async fn merge_clock(
         &self,
         replica: &Replica,
@@ -372,9 +370,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether the log's state on this disk knows what the peer's knew, and what this node's knew
-    /// when keys were compared: a key that one side had no row of was not compared, and a clock
-    /// speaks for it only beside that state.
+    /// Waits until the committed state on this disk is as new as the peer's, and as this node's was when keys
+    /// were compared; returns false on timeout. A key without a row on one side was not compared, so the
+    /// clock is valid for it only together with that state.
     pub(crate) async fn knows_on_disk(&self, replica: &Replica, peer_committed: u64) -> bool {
         if !replica.has_log() || is_planted(Bug::ClockWithoutLog) {
             return true;
@@ -403,7 +401,7 @@ struct Session<'a> {
     replica: &'a Arc<Replica>,
     peer: NodeId,
     done: Repaired,
-    /// Bytes that were not waited for yet.
+    /// Bytes not yet charged to the bandwidth limit.
     owed_bytes: usize,
     /// Why the peer refused some keys. The other keys are still exchanged, but the clocks are not.
     refused: Option<EventualError>,
@@ -434,7 +432,7 @@ impl Session<'_> {
     async fn run(&mut self) -> Result<(), EventualError> {
         let filled = self.replica.is_filled();
         let epoch = self.replica.begin_comparison();
-        // Before the first sum is read: the clock must not run ahead of what is compared.
+        // Read before the first sum: the clock must not run ahead of the compared records.
         let clock = self.replica.base();
         let question = TreeRoot {
             root: sum_bytes(self.replica.with_tree(|tree| tree.root())),
@@ -533,7 +531,7 @@ impl Session<'_> {
         Ok(leaves)
     }
 
-    /// The keys of some leaves whose records differ, or that one side alone has.
+    /// The keys in these leaves whose records differ or exist on only one side.
     async fn keys(&mut self, leaves: &[u16]) -> Result<Vec<Bytes>, EventualError> {
         let mut theirs: BTreeMap<Bytes, Sum> = BTreeMap::new();
         let mut rest = leaves;
@@ -584,7 +582,7 @@ impl Session<'_> {
         Ok(differing)
     }
 
-    /// Gives the peer what is known here of some keys, and takes in what it then knows.
+    /// Sends the peer the local states of these keys, and joins the states that it returns.
     async fn exchange(&mut self, keys: Vec<Bytes>) -> Result<(), EventualError> {
         let mut keys = VecDeque::from(keys);
         while !keys.is_empty() {
@@ -645,12 +643,12 @@ fn warm(replica: &Replica) -> Result<(), EventualError> {
     Err(EventualError::Filling(replica.range))
 }
 
-/// Answers whether all is equal, and else with the sums of the branches.
+/// Responds that the replicas are equal, or else with the sums of the branches.
 ///
-/// `left`: the range has moved away from here.
+/// `left`: the range has moved away from this node.
 ///
 /// # Errors
-/// [`EventualError`] until all of the tree is there.
+/// [`EventualError`] until the tree is fully built.
 pub(crate) fn serve_root(
     replica: &Replica,
     root: &TreeRoot,
@@ -658,7 +656,7 @@ pub(crate) fn serve_root(
 ) -> Result<Response, EventualError> {
     warm(replica)?;
     let filled = replica.is_filled();
-    // Before the clock and the sums.
+    // Must come before reading the clock and the sums.
     let epoch = replica.begin_comparison();
     let clock = replica.base();
     let (ours, branches) = replica.with_tree(|tree| (tree.root(), tree.branches()));
@@ -685,7 +683,7 @@ pub(crate) fn serve_root(
     Ok(Response::TreeSums(sums))
 }
 
-/// Answers with the sums of the leaves of some branches.
+/// Responds with the leaf sums of the requested branches.
 pub(crate) fn serve_leaves(
     replica: &Replica,
     leaves: &TreeLeaves,
@@ -701,7 +699,7 @@ pub(crate) fn serve_leaves(
     }))
 }
 
-/// Answers with the hashes of the keys of some leaves.
+/// Responds with the key hashes of the requested leaves.
 pub(crate) fn serve_keys(replica: &Replica, asked: &TreeKeys) -> Result<Response, EventualError> {
     let mut answer = TreeKeyHashes::default();
     let mut after = &asked.after[..];
@@ -721,7 +719,7 @@ pub(crate) fn serve_keys(replica: &Replica, asked: &TreeKeys) -> Result<Response
             }));
         if more {
             if answer.keys.len() == had {
-                // All keys of the page went meanwhile: there is no place to go on from.
+                // All keys of the page were removed meanwhile, so there is no key to resume from.
                 return Err(EventualError::Peer("a leaf changes too fast".to_owned()));
             }
             answer.begun = true;

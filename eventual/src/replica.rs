@@ -1,8 +1,8 @@
-//! What this node holds of one range in the eventual store: as a primary its records and clock,
-//! as a stand-in its hints. Every change is an entry of the node log and a change of the engine's
-//! table, in the same order; a start repeats the entries that the table does not have yet.
+//! This node's state of one range in the eventual store: records and a clock as a primary, hints as a
+//! stand-in. Every change is written to the WAL and to the engine's table, in the same order. At startup, the
+//! entries that the table lacks are replayed.
 //!
-//! Not here: who is asked, and when (`coordinator`, `hinted_handoff`, `repair`).
+//! Not here: communication with other nodes (`coordinator`, `hinted_handoff`, `repair`).
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -51,24 +51,24 @@ pub(crate) use self::succession::Share;
 use self::visible::Visible;
 pub use self::visible::{FoundVisible, VisiblePlace, VisibleSubscriber, VisibleWrite};
 
-/// The clock, in the table's metadata.
+/// Key of the clock in the table's metadata.
 const META_CLOCK: &[u8] = b"clock";
-/// Whether the replica may answer (one byte, 1 or 0), in the table's metadata.
+/// Key of the filled flag (one byte, 1 or 0) in the table's metadata. Only a filled replica serves reads.
 const META_FILLED: &[u8] = b"filled";
-/// Records that one change of the clock sets free at once; the rest follows in the background.
+/// Most records that one step settles. The maintenance task settles the rest.
 const SETTLE_KEYS_MAX: usize = 256;
-/// Entries that may be in the log though the table has them, before they are purged.
+/// The WAL is purged once this many of its entries are durable in the table.
 const PURGE_ENTRIES: u64 = 4_096;
 
 /// Waits until a change is on disk.
 pub(crate) struct Synced(oneshot::Receiver<Result<(), Arc<LogError>>>);
 
 impl Synced {
-    /// What the log is to call, and what then returns.
+    /// Returns a callback for the WAL, and the handle that it completes.
     pub(crate) fn pair() -> (Done, Synced) {
         let (done, synced) = oneshot::channel();
         let done = Box::new(move |result| {
-            // Whoever does not wait does not care.
+            // The caller may have dropped the receiver.
             let _ = done.send(result);
         });
         (done, Synced(synced))
@@ -95,7 +95,7 @@ impl Synced {
     }
 }
 
-/// Keys with what is known of them, the base of the clock, and where to go on.
+/// Keys with their states, the base of the clock, and the key to resume from.
 pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
 
 /// What all deltas of one write have in common.
@@ -106,15 +106,16 @@ pub(crate) struct Stamp {
     pub(crate) author: Author,
 }
 
-/// A write that its coordinator has named and taken in.
+/// A write that its coordinator has assigned dots to and applied.
 pub(crate) struct Written {
-    /// Its name; of several parts the first one's.
+    /// Its dot; the first one if it has several deltas.
     pub(crate) dot: Dot,
-    /// Encoded.
+    /// Its encoded deltas.
     pub(crate) deltas: Vec<Bytes>,
-    /// It is synced before anything else, whatever the client asked for.
+    /// It folds earlier increments, so it must be synced before it is replicated, whatever `ack` was
+    /// requested.
     pub(crate) folds: bool,
-    /// What is known of the key now.
+    /// The key's state after the write.
     pub(crate) state: KeyState,
     pub(crate) synced: Synced,
 }
@@ -132,7 +133,7 @@ fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], wanted: u8) -> Vec<(Dot, Hint)
     deltas.iter().map(hint).collect()
 }
 
-/// The step by which a stand-in keeps what others named.
+/// The step with which a stand-in stores another coordinator's deltas as hints.
 pub(crate) fn hints_step(key: &Bytes, deltas: &[Bytes], wanted: u8) -> Result<Step, EventualError> {
     let named = deltas
         .iter()
@@ -150,25 +151,25 @@ pub(crate) struct Replica {
     table: RangeTable,
     log: GroupLog,
     rows: Rows,
-    /// What the range's log has committed; none where it has no log.
+    /// The committed state of the range's Raft log; `None` if it has no log.
     committed_state: Option<Arc<dyn CommittedState>>,
     /// See [`Replica::is_whole`].
     whole: AtomicBool,
     state: DiskMutex<State>,
 }
 
-/// What changes together.
+/// The state that the replica's lock protects.
 struct State {
     clock: Clock,
     count: Count,
-    /// The last entry.
+    /// The index of the last WAL entry.
     index: u64,
     filled: bool,
     /// Its range has ended.
     is_over: bool,
     tree: HashTree,
     unsettled: Unsettled<Bytes>,
-    /// How far the tree and `unsettled` have been built; `None`: wholly.
+    /// The key from which building the tree and `unsettled` continues; `None` once they are complete.
     warming: Option<Bytes>,
     hints: Hints,
     overlay: Overlay,
@@ -177,13 +178,13 @@ struct State {
 }
 
 impl State {
-    /// Whether the tree speaks for a key yet.
+    /// Whether the tree has been built as far as this key.
     fn is_warm(&self, key: &[u8]) -> bool {
         self.warming.as_ref().is_none_or(|next| key < &next[..])
     }
 }
 
-/// The hash of a key's record: equal on replicas that hold the same of it.
+/// The Merkle hash of a key's record. Equal records have equal hashes on all replicas.
 fn record_hash(key: &[u8], record: &Record) -> Sum {
     let mut bytes = Vec::with_capacity(key.len() + 96);
     bytes.extend_from_slice(&(key.len() as u64).to_be_bytes());
@@ -217,9 +218,9 @@ fn first_expiry(record: &Record) -> Option<Timestamp> {
     record.live().filter_map(|(_, value)| value.expiry).min()
 }
 
-/// Taking in.
+/// Applying changes.
 impl Replica {
-    /// A key's row as it is now.
+    /// A key's current row.
     fn row(&self, key: &[u8]) -> Result<Row, EventualError> {
         match self.table.get(&self.rows.record(key))? {
             Some(version) => Ok(Row::stored(Record::decode(&version.value)?)),
@@ -227,9 +228,9 @@ impl Replica {
         }
     }
 
-    /// Does a step: state in memory at once, and the table's changes into `changes`. Returns
-    /// whether anything is new; a late copy has nothing. `begun`: the row as the step finds it,
-    /// where that was looked at already.
+    /// Applies a step to the in-memory state, and adds the table's changes to `changes`. Returns whether
+    /// anything changed; a duplicate changes nothing. `begun`: the key's row before the step, if it was
+    /// already read.
     fn take_in(
         &self,
         state: &mut State,
@@ -240,7 +241,7 @@ impl Replica {
     ) -> Result<bool, EventualError> {
         match step {
             Step::Accept { key, deltas } => {
-                // All are read before the first changes the clock.
+                // Decode all deltas before the first one changes the clock.
                 let deltas = deltas.iter().map(Delta::decode);
                 let deltas = deltas.collect::<Result<Vec<_>, _>>()?;
                 let before = begun.map_or_else(|| self.row(key), Ok)?;
@@ -257,8 +258,8 @@ impl Replica {
                 } else {
                     join_key(&mut state.clock, &before.record, &peer)
                 };
-                // Without news nothing is settled either: other keys' changes would make an entry
-                // of it, and beside a log a row of this key that tree and overlay never heard of.
+                // If nothing changed, settle nothing either. Changes to other keys would make this step a WAL
+                // entry and, in a `mixed` range, write a row of this key that tree and overlay do not track.
                 if !outcome.is_news() {
                     return Ok(false);
                 }
@@ -269,7 +270,7 @@ impl Replica {
                 Ok(true)
             }
             Step::Merge { clock } => {
-                // Of what lies above a gap the comparison may have left records out.
+                // Merge only the base: the comparison may have skipped records with dots above a gap.
                 let grew = state.clock.merge_base(&Clock::decode(clock)?.base());
                 if grew {
                     state.overlay.unmark();
@@ -278,7 +279,7 @@ impl Replica {
                 Ok(grew || !changes.is_empty())
             }
             Step::Inherit { clock } => {
-                // Of all keys that were there, none was left out.
+                // Every key was inherited, so the whole clock can be merged.
                 let grew = state.clock.merge(&Clock::decode(clock)?);
                 if grew {
                     state.overlay.unmark();
@@ -315,8 +316,8 @@ impl Replica {
             }
             Step::Trim { keys } => {
                 state.overlay.trimmed();
-                // All are read before the first leaves the tree: one that cannot be read fails the
-                // step, and the tree must not have lost what stays.
+                // Read all rows before removing any from the tree. A read error fails the step, and the tree
+                // must still contain the rows that stay.
                 let rows = keys.iter().map(|key| Ok((key, self.row(key)?)));
                 for (key, before) in rows.collect::<Result<Vec<_>, EventualError>>()? {
                     self.remove_record(state, key, &before, index, changes);
@@ -340,7 +341,7 @@ impl Replica {
         }
     }
 
-    /// Takes in deltas of one key. Returns its record as it is now; `None`: nothing was new.
+    /// Applies deltas of one key. Returns the resulting record, or `None` if nothing changed.
     fn accept(
         &self,
         state: &mut State,
@@ -403,8 +404,8 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) {
         let Some(after) = after else { return };
-        // Beside a log, a row that says nothing still says that this is newer than the log's
-        // state: it stays until the log knows as much.
+        // In a `mixed` range an empty row still overrides the committed state, so it stays until the log has
+        // caught up.
         if after.is_gone() && self.committed_state.is_none() {
             self.remove_record(state, key, before, index, changes);
             return;
@@ -424,7 +425,7 @@ impl Replica {
         if state.is_warm(key) {
             let new = Some(record_hash(key, after));
             state.tree.change(key, before.hash(key), new);
-            // A copy, where it is kept: the key may be a part of a message with many values.
+            // Copy the key if it is retained: it may be a slice of a large message.
             let kept = (!after.beyond().is_empty()).then(|| Bytes::copy_from_slice(key));
             let kept = kept.as_ref().unwrap_or(key);
             state.unsettled.note(kept, &known, after);
@@ -434,7 +435,7 @@ impl Replica {
         }
     }
 
-    /// Keeps the index of expiries. Beside a log there is none: the log removes values.
+    /// Maintains the expiry index. A `mixed` range has none, because its log removes expired values.
     fn put_expiry(
         &self,
         key: &Bytes,
@@ -476,8 +477,8 @@ impl Replica {
         }
     }
 
-    /// Trims records that the clock's growth has set free, but for the key that the step itself
-    /// has just written. One that cannot be read now stays due, and fails no step.
+    /// Settles the records that are due, except the key that the step has just written. A record that cannot
+    /// be read stays due and does not fail the step.
     fn settle_due(
         &self,
         state: &mut State,
@@ -489,7 +490,7 @@ impl Replica {
             if but == Some(&key) {
                 continue;
             }
-            // The clock has changed already: what happens to another key must not undo that.
+            // The clock has already changed, so an error on another key must not fail the step.
             match self.row(&key) {
                 Ok(before) => {
                     let after = settle(&state.clock, &before.record);
@@ -521,19 +522,18 @@ impl Replica {
         Ok(!changes.is_empty())
     }
 
-    /// Does a step, and puts it into log and table. The answer waits for the log; without it the
-    /// change is in memory, and on its way to the disk.
+    /// Applies a step and writes it to the WAL and the table. The change is in memory on return; the result
+    /// waits until it is on disk.
     fn commit(&self, state: &mut State, step: &Step) -> Result<Synced, EventualError> {
         let (done, synced) = Synced::pair();
-        // Without an entry (a late copy): on disk once all that is queued is.
+        // A duplicate has no entry; the callback then waits for everything already queued.
         let entries = self.enter(state, step)?;
         self.log.append(entries, done);
         Ok(synced)
     }
 
-    /// Does a step, and puts it into the table. Returns its entries of the log, which are to be
-    /// appended before the lock is given back: a late copy has none, one that begins a row beside
-    /// a log has two.
+    /// Applies a step and writes it to the table. Returns its WAL entries, which the caller must append
+    /// before releasing the lock. A duplicate has none; a step that seeds an overlay row has an extra one.
     fn enter(&self, state: &mut State, step: &Step) -> Result<Vec<LogEntry>, EventualError> {
         self.check_not_over(state)?;
         let (seed, begun) = self.begin_step(state, step)?;
@@ -550,7 +550,7 @@ impl Replica {
         Ok(entries)
     }
 
-    /// Refuses what comes after the range's end: others have its keys.
+    /// Rejects changes after the range has ended: its keys belong to its successors.
     fn check_not_over(&self, state: &State) -> Result<(), EventualError> {
         if state.is_over {
             return Err(EventualError::NoRange(self.range));
@@ -558,8 +558,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Puts a step that was done in memory into the table, and adds its entry of the log to
-    /// `entries`. A step that exceeds one entry takes several: the log must not refuse it now.
+    /// Writes an applied step to the table, and adds its WAL entry to `entries`. A step that exceeds one
+    /// entry is fragmented, because the WAL must not reject it now.
     fn entered(
         &self,
         state: &mut State,
@@ -588,8 +588,8 @@ impl Replica {
         self.table.apply(Position { term, index }, changes);
     }
 
-    /// Takes several things in as one request to the log. `then` is told what was refused, by its
-    /// place, and makes what the log's worker calls once all else is on disk; neither may block.
+    /// Applies several steps with one WAL append. `then` receives the rejected steps by index, and returns
+    /// the callback that the WAL worker calls once the others are on disk. Neither may block.
     pub(crate) fn do_each(
         &self,
         steps: impl Iterator<Item = Result<Step, EventualError>>,
@@ -603,16 +603,16 @@ impl Replica {
                 Err(error) => refused.push((place, error)),
             }
         }
-        // Without entries (late copies alone): on disk once all that is queued is.
+        // With only duplicates there are no entries; the callback then waits for everything already queued.
         self.log.append(entries, then(refused));
     }
 
-    /// Takes something in.
+    /// Applies one step.
     pub(crate) fn do_step(&self, step: &Step) -> Result<Synced, EventualError> {
         self.commit(&mut self.state.lock(), step)
     }
 
-    /// Takes several things in, and returns once they are on disk.
+    /// Applies several steps, and returns once they are on disk.
     pub(crate) async fn do_steps(
         &self,
         steps: impl IntoIterator<Item = Step>,
@@ -627,8 +627,7 @@ impl Replica {
         }
     }
 
-    /// Makes a new write of a key, from what this replica holds of it, and takes it in as one
-    /// step.
+    /// Plans a new write of a key from this replica's view, and applies it as one step.
     pub(crate) fn write(
         &self,
         key: &Bytes,
@@ -668,8 +667,8 @@ impl Replica {
         })
     }
 
-    /// As `write`, at a stand-in: from what its hints say of the key, and kept as hints that
-    /// `wanted` primaries shall have.
+    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `wanted`
+    /// primaries must receive.
     pub(crate) fn write_hints(
         &self,
         key: &Bytes,
@@ -701,7 +700,8 @@ impl Replica {
         })
     }
 
-    /// Plans deltas by the last count, and gives them their names and times. Says whether one folds.
+    /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
+    /// folds.
     fn named(
         &self,
         state: &mut State,
@@ -723,20 +723,20 @@ impl Replica {
         })
     }
 
-    /// The name of a write; one that changes nothing has its last one's.
+    /// The first dot of a write. A write without deltas gets the last dot issued.
     fn first_of(&self, deltas: &[Delta], state: &State) -> Dot {
         let first = deltas.first().map(|delta| delta.dot);
         first.unwrap_or_else(|| Dot::new(self.actor, state.count.last()))
     }
 
-    /// Waits until all that was taken in so far is on disk.
+    /// Waits until all changes so far are on disk.
     pub(crate) fn all_synced(&self) -> Synced {
         let (done, synced) = Synced::pair();
         self.log.append(Vec::new(), done);
         synced
     }
 
-    /// Keeps hints of writes that others named.
+    /// Stores deltas that already have dots as hints.
     pub(crate) fn keep(
         &self,
         key: &Bytes,

@@ -1,7 +1,7 @@
-//! The copies of one write: who has one, who does not, and which stand-ins are asked instead,
-//! until all have answered, whether its client still waits or not.
+//! Tracks the replication of one write: which nodes have it, which failed, and which stand-ins are asked
+//! instead. It continues until all have responded, whether or not the client is still waiting.
 //!
-//! Not here: when a level is met (`coordinator`), and the way to a node (`batching`).
+//! Not here: when a level is met (`coordinator`), and sending to a node (`batching`).
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use crate::seam::PeerFailure;
 /// A write that its coordinator has stored.
 pub(crate) struct Replication {
     pub(crate) range: RangeId,
-    /// Holders answer once it is in memory.
+    /// Nodes acknowledge once it is in memory.
     pub(crate) memory: bool,
-    /// Its client waits for others than its coordinator.
+    /// Its client may be waiting for acknowledgements from other nodes.
     pub(crate) is_awaited: bool,
-    /// Its name, or its first one.
+    /// Its first dot.
     pub(crate) dot: Dot,
     replica: Arc<Replica>,
     /// The coordinator holds the range.
@@ -37,19 +37,19 @@ pub(crate) struct Replication {
 #[derive(Default)]
 struct State {
     tally: Tally,
-    /// Stand-ins that were not asked yet, the next one last.
+    /// Stand-ins not yet asked, in reverse order.
     stand_ins: Vec<NodeId>,
-    /// Primaries, and stand-ins, that do not have it.
+    /// Primaries and stand-ins that are unreachable or failed to store it.
     missing: Vec<NodeId>,
-    /// Stand-ins asked so far.
+    /// The number of stand-ins used so far.
     standing: usize,
-    /// Nodes that were asked, and have not answered.
+    /// The number of outstanding responses.
     under_way: usize,
-    /// Its client has its answer, or has gone.
+    /// Its client has received a response or stopped waiting.
     is_left: bool,
 }
 
-/// What is to be spread.
+/// A locally stored write that is to be replicated.
 pub(crate) struct Stored {
     pub(crate) range: RangeId,
     pub(crate) key: Bytes,
@@ -57,33 +57,33 @@ pub(crate) struct Stored {
     pub(crate) deltas: Vec<Bytes>,
     pub(crate) memory: bool,
     pub(crate) holders_wanted: u8,
-    /// Where it is stored, and whether as a primary.
+    /// The local replica that stores it.
     pub(crate) replica: Arc<Replica>,
     pub(crate) primary_here: bool,
-    /// Whether its word counts as that of a primary.
+    /// Whether the local copy counts as a primary's.
     pub(crate) counts_here: bool,
     /// The coordinator's own sync, if it has not completed. Its copy counts only afterwards.
     pub(crate) pending_sync: Option<Synced>,
 }
 
-/// How far the copies of a write have come.
+/// The progress of a write's replication.
 pub(crate) enum Progress {
-    /// As many holders as are wanted have it.
+    /// Enough nodes have acknowledged it.
     Met,
-    /// Some who were asked have not answered.
+    /// Not met yet, and some responses are outstanding.
     UnderWay,
-    /// All who were asked have answered.
+    /// Not met, and no response is outstanding.
     Ended,
 }
 
-/// Waits for a write's copies; whoever drops it waits no more.
+/// A handle for waiting on a write's acknowledgements. Replication continues after it is dropped.
 pub(crate) struct Waiter {
     inner: Arc<Inner>,
     write: Arc<Replication>,
 }
 
 impl Replication {
-    /// Sends a write to all who shall have it.
+    /// Sends a write to the reachable primaries, and to stand-ins for the others.
     pub(crate) fn begin(inner: &Arc<Inner>, stored: Stored, spread: Spread) -> Waiter {
         for node in &spread.missing {
             inner.copy_stats.lost(*node);
@@ -99,7 +99,7 @@ impl Replication {
             state.tally.add(inner.node, stored.counts_here);
         }
         let mut to = spread.primaries;
-        // Who flaps gets its copy like any primary, and a stand-in keeps a hint besides.
+        // A flapping primary gets its copy as usual, and a stand-in also keeps a hint.
         let standing_wanted = state.missing.len() + spread.flapping;
         while state.standing < standing_wanted
             && let Some(stand_in) = state.stand_ins.pop()
@@ -147,18 +147,19 @@ impl Replication {
         });
     }
 
-    /// What a holder is sent.
+    /// The payload that is sent to each node.
     pub(crate) fn store(&self) -> Store {
         self.store.clone()
     }
 
-    /// What it takes in a message, about.
+    /// Approximate size in a message, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let deltas: usize = self.store.deltas.iter().map(Bytes::len).sum();
         self.store.key.len() + deltas
     }
 
-    /// A node has it, as a primary or as a stand-in, or it has not: then a stand-in is asked.
+    /// Records a node's response; `Ok` holds whether it counts as a primary. On failure, asks the next
+    /// stand-in.
     pub(crate) fn answered(
         self: &Arc<Self>,
         inner: &Arc<Inner>,
@@ -191,8 +192,7 @@ impl Replication {
         }
     }
 
-    /// Where no stand-in keeps a hint for a primary that does not have the write, this node does,
-    /// as a courtesy.
+    /// Stores a best-effort hint on this node if a primary lacks the write and no stand-in has a hint.
     fn end(&self) {
         let state = self.state.lock();
         let has = |node: &NodeId| state.tally.primaries.contains(node);
@@ -209,7 +209,7 @@ impl Replication {
 }
 
 impl State {
-    /// The next stand-in is asked, if there is one.
+    /// Takes the next stand-in, if there is one, and counts its request as outstanding.
     fn next_stand_in(&mut self) -> Option<NodeId> {
         let next = self.stand_ins.pop()?;
         self.standing += 1;
@@ -219,18 +219,18 @@ impl State {
 }
 
 impl Waiter {
-    /// Who has it so far.
+    /// The nodes that have acknowledged so far.
     pub(crate) fn tally(&self) -> Tally {
         self.write.state.lock().tally.clone()
     }
 
-    /// How many of those who have it count for a level.
+    /// How many acknowledgements count towards a level.
     pub(crate) fn count(&self, copies: Copies, strict: bool) -> usize {
         if !strict && !copies.is_local() {
             return self.write.state.lock().tally.count(false);
         }
-        // Some may have said that they hold the range before it has moved: of two sets of holders none
-        // would have a majority.
+        // Count only current primaries. Some may have acknowledged before the range moved, and a mix of old
+        // and new primaries would be a majority of neither set.
         let Ok(place) = self.inner.place(self.write.range) else {
             return if strict {
                 0
@@ -249,9 +249,9 @@ impl Waiter {
             .count()
     }
 
-    /// Whether `wanted` holders of a level have it, and whether more may come.
+    /// Whether `wanted` nodes have acknowledged for a level, and whether more responses may come.
     pub(crate) fn progress(&self, wanted: usize, copies: Copies, strict: bool) -> Progress {
-        // In this order: who answers in between is counted, or still under way.
+        // Read this before the count, so that a response in between is either counted or still outstanding.
         let under_way = self.write.state.lock().under_way;
         if self.count(copies, strict) >= wanted {
             Progress::Met
@@ -271,7 +271,7 @@ impl Waiter {
         next.is_some()
     }
 
-    /// Returns once one more has answered.
+    /// Returns once another node has responded.
     pub(crate) async fn changed(&self) {
         self.write.changed.notified().await;
     }

@@ -1,6 +1,6 @@
-//! What a node can say of its part of a range: for status, for tests, and to force a repair.
+//! Reports on a node's replicas, for status and tests, and forced repairs.
 //!
-//! Not here: the state itself (`replica`), and the work that the counts count.
+//! Not here: the state itself (`replica`), and the work that the counters measure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,45 +14,44 @@ use crate::node::EventualNode;
 use crate::repair::Repaired;
 use crate::tree::Sum;
 
-/// What a node holds of a range.
+/// The state of a node's replica of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeReport {
-    /// Equal on primaries that hold the same records and have taken in the same writes; `None`
-    /// while the hash tree is being built.
+    /// Equal on primaries that have the same records and have received the same writes; `None` while the
+    /// Merkle tree is being built.
     pub hash: Option<Sum>,
-    /// Whether it answers as a primary.
+    /// Whether it is filled, and may therefore serve as a primary.
     pub filled: bool,
-    /// Bytes of records: keys, values, names of writes.
+    /// Bytes of records: keys, values and dots.
     pub record_bytes: u64,
     /// Bytes of hints.
     pub hint_bytes: u64,
-    /// Hints.
+    /// The number of stored hints.
     pub hints: u64,
-    /// Hints that an acknowledgement still rests on.
+    /// The number of hints that an acknowledgement still relies on.
     pub counted_hints: u64,
-    /// Starts of nodes of whose writes some have not come: they cost a few bytes until they are
-    /// closed.
+    /// The number of incarnations with gaps in the clock. Each costs a few bytes until it is closed.
     pub gaps: u64,
-    /// In a range with a log: rows that its state on this disk may not know yet.
+    /// In a `mixed` range: rows that the committed state on this disk may not cover yet.
     pub overlay_rows: u64,
-    /// How long the oldest change of them has waited for the log.
+    /// How long the oldest overlay change has waited for absorption.
     pub overlay_age: Duration,
 }
 
-/// What a node has done in the background since its start.
+/// Counters of a node's background work since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackgroundWork {
-    /// Hints that a primary has taken over.
+    /// Hints delivered to primaries.
     pub hints_handed_over: u64,
     /// Keys that repair found to differ.
     pub keys_repaired: u64,
     /// Bytes of repair, both ways.
     pub repair_bytes: u64,
-    /// Times that finished starts of a range were closed.
+    /// How many times finished incarnations of a range were closed.
     pub starts_closed: u64,
 }
 
-/// [`BackgroundWork`] while it is being counted.
+/// The atomic counters for [`BackgroundWork`].
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) hints_handed_over: AtomicU64,
@@ -62,12 +61,12 @@ pub(crate) struct Counts {
 }
 
 impl EventualNode {
-    /// What this node holds of a range. Reads all of it.
+    /// Reports on this node's replica of a range. Reads all its rows.
     ///
     /// # Errors
-    /// [`EventualError`] where the node does not serve, or its engine fails.
+    /// [`EventualError`] if the node does not serve, or its engine fails.
     pub fn report(&self, range: RangeId) -> Result<RangeReport, EventualError> {
-        // First of all: what is not here is not opened to be looked at.
+        // Check the placement first, so that reporting on an unknown range does not create a replica.
         let place = self.inner.place(range)?;
         let replica = self.inner.replica(range)?;
         let (record_bytes, hint_bytes) = replica.stored_bytes()?;
@@ -86,7 +85,7 @@ impl EventualNode {
         })
     }
 
-    /// Whether this node has all that it is to hold of a range; so it has where that is nothing.
+    /// Whether this node's replica of a range is filled. True if the node is not a primary of the range.
     pub fn is_filled(&self, range: RangeId) -> bool {
         let Ok(place) = self.inner.place(range) else {
             return true;
@@ -95,24 +94,24 @@ impl EventualNode {
         !is_primary || self.inner.replica(range).is_ok_and(|r| r.is_filled())
     }
 
-    /// Whether the replica here has taken over what this node held of the ranges before it.
+    /// Whether the local replica has inherited this node's state from its ancestor ranges.
     pub fn has_inherited(&self, range: RangeId) -> bool {
         self.inner.place(range).is_err()
             || !matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
     }
 
-    /// The hash of what this node holds of a range, see [`RangeReport::hash`]; reads nothing.
+    /// The hash of this node's replica of a range; see [`RangeReport::hash`]. Reads no rows.
     ///
     /// # Errors
-    /// [`EventualError`] where the node does not serve.
+    /// [`EventualError`] if the node does not serve.
     pub fn hash(&self, range: RangeId) -> Result<Option<Sum>, EventualError> {
         Ok(self.inner.replica(range)?.hash())
     }
 
-    /// The names of all writes of a range that this node has taken in as a primary.
+    /// The dots of all writes of a range that this node has received as a primary.
     ///
     /// # Errors
-    /// [`EventualError`] where the node does not serve.
+    /// [`EventualError`] if the node does not serve.
     pub fn clock(&self, range: RangeId) -> Result<Clock, EventualError> {
         Ok(self.inner.replica(range)?.clock())
     }
@@ -122,13 +121,13 @@ impl EventualNode {
         self.inner.peers.now()
     }
 
-    /// For how long a replica here, at the most, has not been found equal with another primary's
-    /// though it has changed. Ranges with a log are left out: that keeps them equal.
+    /// The longest time since a changed local replica last completed a repair with another primary. `mixed`
+    /// ranges are excluded, because their log keeps them equal.
     pub fn repair_lag(&self) -> Duration {
         self.inner.repair_lag()
     }
 
-    /// What this node has done in the background since its start.
+    /// Counters of this node's background work since it started.
     pub fn background_work(&self) -> BackgroundWork {
         let counts = &self.inner.counts;
         BackgroundWork {
@@ -139,20 +138,20 @@ impl EventualNode {
         }
     }
 
-    /// Compares a range with another primary's now, and brings both to the same state.
+    /// Repairs a range with another primary now.
     ///
     /// # Errors
-    /// [`EventualError`]; what was repaired until then stays.
+    /// [`EventualError`]; keys repaired before the error stay repaired.
     pub async fn repair(&self, range: RangeId, peer: NodeId) -> Result<Repaired, EventualError> {
         let replica = self.inner.replica(range)?;
         self.inner.repair_with(&replica, peer).await
     }
 
-    /// Whether what this node holds of a range keeps its own rules: every record is settled or
-    /// known to be due, says something, and is in the hash tree as it is. Reads all of it.
+    /// Checks the invariants of this node's replica: every record is settled or due, is not empty, and
+    /// matches the Merkle tree. Reads all its rows.
     ///
     /// # Errors
-    /// The first rule that is broken, in words.
+    /// A description of the first violated invariant.
     #[doc(hidden)]
     pub fn validate(&self, range: RangeId) -> Result<(), String> {
         let replica: Arc<_> = self

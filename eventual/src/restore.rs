@@ -1,4 +1,4 @@
-//! What backups and restores need of the eventual store.
+//! Backup and restore support in the eventual store.
 
 use futures::future::join_all;
 use quorate_proto::internal::{Join, KeyState as WireState, eventual_request::Request};
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use crate::error::EventualError;
 use crate::node::{EventualNode, take_join};
 
-/// A row's values under names that follow from its place in the restore. It replaces all before it, so
-/// rows may come twice, and in any order.
+/// Gives a row's values dots that follow from its position in the restore. Its context covers all earlier
+/// dots, so rows may be loaded twice and in any order.
 fn named(row: SavedRow) -> WireState {
     let before = row.values_before;
     let names = (1..).map(|count| Dot::new(Actor::RESTORE, before.saturating_add(count)));
@@ -23,19 +23,19 @@ fn named(row: SavedRow) -> WireState {
 }
 
 impl EventualNode {
-    /// The writes of a range that this node has taken in.
+    /// The dots of a range that this node has received.
     ///
     /// # Errors
-    /// Its replica does not open.
+    /// If its replica cannot be opened.
     pub fn taken_in(&self, range: RangeId) -> Result<Dots, EventualError> {
         Ok(self.inner.replica(range)?.clock().dots().clone())
     }
 
-    /// Gives rows, by their encoded keys, to the primaries of a range without a log. Returns once all
-    /// in reach, and at least a majority, have them on disk.
+    /// Loads rows, by encoded key, into the primaries of an `eventual` range. Returns once all reachable
+    /// primaries, and at least a majority, have them on disk.
     ///
     /// # Errors
-    /// [`EventualError::TooFewAnswers`]: it may be repeated.
+    /// [`EventualError::TooFewAnswers`]; the call is safe to retry.
     pub async fn load(
         &self,
         range: RangeId,

@@ -1,21 +1,20 @@
-//! Closing of starts that are over. A clock names every start of a node that wrote; what lies in
-//! the gaps of one that is over will never come, and saying so ("closed below") takes a few bytes
-//! for all starts of a disk together.
+//! Closes finished incarnations. A clock lists every incarnation that has written. The gaps of a finished one
+//! will never be filled, and recording that ("closed below") takes a few bytes for all incarnations of a disk
+//! together.
 //!
-//! A start may be closed once no node keeps a hint of it, those included that cannot be reached
-//! now, and after that a full repair of all primaries has ended: then whatever was acknowledged
-//! of it is on all primaries. The primary with the lowest id closes; the others take it over with
-//! its clock. A start of a node that has left the cluster stays open: nobody can say that it is
-//! over.
+//! An incarnation may be closed once no node, including those that are unreachable now, holds a hint from it,
+//! and a full repair of all primaries has completed after that. All its acknowledged writes are then on all
+//! primaries. The primary with the lowest ID closes it; the others learn that from its clock. An incarnation
+//! of a node that has left the cluster stays open, because no node can confirm that it has ended.
 //!
-//! Beside a log its leader closes, and by an entry: it repairs with all other primaries, has the log
-//! take in all its rows, and then the log that the starts are closed. From that entry on the log's
-//! state shows all that was acknowledged of them. The clock beside it follows on each primary by
-//! itself, once the log's state *on that disk* has closed them, and with all rows brought up to that
-//! state in the same moment: a row that has not heard of a value would else say that it is dead.
+//! In a `mixed` range the leader closes incarnations through the log: it repairs with all other primaries,
+//! absorbs all its rows, and then commits an entry that closes them. From that entry on, the committed state
+//! has all their acknowledged writes. Each primary closes them in its overlay's clock independently, once the
+//! committed state *on its own disk* has done so, and in the same step joins that state into all rows.
+//! Otherwise a row that lacks a value would mark it as dead.
 //!
-//! There the gaps of a start that goes on are closed likewise, up to the count that its node has told: a
-//! merge that was given up leaves some (`merging`).
+//! A `mixed` range also closes the gaps of a running incarnation, up to the counter that its node reported.
+//! An aborted merge leaves such gaps (`merging`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,18 +36,18 @@ use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
 use crate::seam::{PeerFailure, Proposal, RangePlacement};
 
-/// A node has so long to say what it keeps.
+/// Timeout for a node to report its incarnation and hints.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// A log has so long to decide one entry.
+/// Timeout for committing one entry.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After so many rounds of comparisons of one primary with all others, each has what any had.
+/// After this many rounds of repair between one primary and all others, each has every write that any had.
 const REPAIR_ROUNDS: usize = 2;
 
-/// For each disk, the lowest start that must stay open.
+/// For each disk, the lowest incarnation that must stay open.
 type Open = BTreeMap<u64, u32>;
 
 impl Inner {
-    /// Closes what can be closed in all ranges that this node is to look after.
+    /// Closes finished incarnations in all ranges for which this node is responsible.
     pub(crate) async fn close_all(&self) {
         for replica in self.all_replicas() {
             let Ok(place) = self.place(replica.range) else {
@@ -78,7 +77,7 @@ impl Inner {
         }
     }
 
-    /// What this replica has taken in, and what its log has.
+    /// The union of the dots that this replica and its log have received.
     fn taken_in(&self, replica: &Replica) -> Dots {
         let mut dots = replica.clock().dots().clone();
         if let Some((committed, _)) = self.committed_state.taken_in(replica.range) {
@@ -87,7 +86,7 @@ impl Inner {
         dots
     }
 
-    /// Closes beside a log what the log has closed.
+    /// Closes in the overlay's clock the dots that the log has closed.
     async fn close_rows(&self, replica: &Replica) -> Result<(), EventualError> {
         let Some((committed, index)) = self.committed_state.taken_in(replica.range) else {
             return Ok(());
@@ -101,7 +100,7 @@ impl Inner {
             names.merge_base(&committed.of_actor(actor));
         }
         let is_known = names.dots().is_within(clock.dots());
-        // After a crash the log's state is that of the disk, and rows would begin with that.
+        // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
         if is_known || !self.knows_on_disk(replica, index).await {
             return Ok(());
         }
@@ -142,7 +141,8 @@ impl Inner {
         self.close_by_log(replica, names.dots()).await
     }
 
-    /// Brings this replica all that any primary knew when this was called.
+    /// Repairs with all other primaries, so that this replica has every write that any had when this was
+    /// called.
     pub(crate) async fn compare_with_all(
         &self,
         replica: &Arc<Replica>,
@@ -163,8 +163,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Has the log take in all rows of this replica, which knows by now what any primary did, and
-    /// then that the names are closed.
+    /// Absorbs all rows of this replica, which must have been repaired with all primaries, and then commits
+    /// an entry that closes `names`.
     pub(crate) async fn close_by_log(
         &self,
         replica: &Replica,
@@ -195,8 +195,8 @@ impl Inner {
         committed.await.map(drop)
     }
 
-    /// Asks all nodes for their own start and count, and for the names of which they keep hints. `merge`:
-    /// the number of the one for which they are asked, or 0.
+    /// Asks every node for its incarnation, its counter, and its lowest hinted dots. `merge`: the number of
+    /// the merge being prepared, or 0.
     pub(crate) async fn ask_all(
         &self,
         replica: &Replica,
@@ -226,14 +226,14 @@ impl Inner {
         Ok(all)
     }
 
-    /// What this node says when it is asked.
+    /// This node's response to `ask_all`.
     pub(crate) fn starts_held(
         &self,
         replica: &Replica,
         primary: bool,
         merge: u64,
     ) -> Result<StartsHeld, EventualError> {
-        // Before the hints: what was named by then is among them, or with the primaries.
+        // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
         let count = if merge == 0 {
             let merging = || EventualError::Peer("the range is being joined".to_owned());
             replica.own_counter().ok_or_else(merging)?
@@ -250,13 +250,13 @@ impl Inner {
             start: self.actor().start,
             count,
             hinted: hinted.collect(),
-            // What is left of a range that has ended may name writes of this one.
+            // The leftovers of an ended range may still contain writes of this one.
             is_leaving: !primary && replica.is_filled() || self.has_former(),
         })
     }
 }
 
-/// The starts that go on, or of which hints are kept.
+/// The lowest incarnation of each disk that is running or has hints.
 fn open_starts(held: &[(NodeId, StartsHeld)], place: &RangePlacement) -> Open {
     let own = held.iter().map(|(node, held)| (node.0, held.start));
     let hinted = hinted(held).map(|dot| (dot.actor.disk, dot.actor.start));
@@ -265,13 +265,13 @@ fn open_starts(held: &[(NodeId, StartsHeld)], place: &RangePlacement) -> Open {
         let lowest = open.entry(disk).or_insert(start);
         *lowest = start.min(*lowest);
     }
-    // A disk with hints, but without a node, has not said which of its starts is its last.
+    // If a hinted disk's node has left the cluster, its last incarnation is unknown.
     open.retain(|disk, _| place.holders.is_present(NodeId(*disk)));
     open
 }
 
-/// Of starts that go on, all names that were given out, where some are still missing after all primaries
-/// were compared, and no hint may bring them.
+/// All issued dots of the running incarnations that still have gaps after a full repair, provided that no
+/// hint can fill those gaps.
 fn unused_names(held: &[(NodeId, StartsHeld)], taken_in: &Dots) -> Dots {
     let mut names = Dots::new();
     for (node, told) in held {
@@ -286,7 +286,7 @@ fn unused_names(held: &[(NodeId, StartsHeld)], taken_in: &Dots) -> Dots {
     names
 }
 
-/// Whether starts may be named that are over: two of one disk, or one with gaps.
+/// Whether there may be anything to close: two incarnations of one disk, or one with gaps.
 fn has_old_starts(taken_in: &Dots) -> bool {
     let disks: Vec<u64> = taken_in.actors().map(|(actor, _)| actor.disk).collect();
     let mut counters = taken_in.actors().map(|(_, counters)| counters);

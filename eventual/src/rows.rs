@@ -1,14 +1,17 @@
-//! Where a range's eventual state stands in the engine: the keys of its rows.
+//! The row keys under which the engine stores a range's eventual state.
 //!
-//! The eventual store of a range has a table of its own beside the committed one: same engine,
-//! another id, another interval of keys. Its rows are records, an index from leaf to key, hints,
-//! and an index of what expires; all change in one step with the clock, which is the table's metadata.
+//! The eventual store of a range has its own table, separate from the committed one: same engine, different
+//! ID and key interval. Its rows are records, an index from Merkle leaf to key, hints, and an expiry index.
+//! They all change atomically with the clock, which is stored in the table's metadata.
 //!
-//! Layout of a row's key: the byte `0xe0` (no encoded key of committed state starts so: those
-//! start with a keyspace id, which is far smaller), the range id (`u64`, big-endian), the kind
-//! (one byte), and then for a record the encoded key; for the index the leaf (`u16`, big-endian)
-//! and the encoded key; for a hint the dot (disk `u64`, start `u32`, counter `u64`, big-endian);
-//! for an expiry the time of the key's first one (`u64`, big-endian) and the encoded key.
+//! Layout of a row key: the byte `0xe0` (encoded keys of committed state never start with it, because they
+//! start with a keyspace ID, which is far smaller), the range ID (`u64`, big-endian), the kind (one byte),
+//! and then:
+//!
+//! - record: the encoded key;
+//! - leaf index: the leaf (`u16`, big-endian) and the encoded key;
+//! - hint: the dot (disk `u64`, incarnation `u32`, counter `u64`, all big-endian);
+//! - expiry index: the key's earliest expiry (`u64`, big-endian) and the encoded key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_types::causal::{Actor, Dot};
@@ -20,13 +23,13 @@ use crate::tree::leaf_of;
 const LEAF: u8 = 1;
 const HINT: u8 = 2;
 const EXPIRY: u8 = 3;
-/// Bytes before what distinguishes a row from others of its kind.
+/// Length of the common prefix: marker byte, range ID and kind.
 const PREFIX_BYTES: usize = 10;
-/// Bytes of the time in the row of an expiry.
+/// Length of the timestamp in an expiry row.
 const EXPIRY_BYTES: usize = 8;
-/// The bit that makes a table's or log group's id one of the eventual store.
+/// The bit that marks a table ID or log group ID as belonging to the eventual store.
 const PLANE_BIT: u64 = 1 << 62;
-/// The log group that keeps the node's start number.
+/// The log group that stores the node's incarnation number.
 pub const STARTS_GROUP: u64 = 1 << 63;
 
 /// The id of a range's eventual table, and of the group of its entries in the node log.
@@ -34,7 +37,7 @@ pub const fn plane_id(range: RangeId) -> u64 {
     range.0 | PLANE_BIT
 }
 
-/// The range of a table or group of the eventual store; `None`: it is none.
+/// The range of an eventual store table or log group; `None` for any other ID.
 pub const fn range_of_plane(id: u64) -> Option<RangeId> {
     if id & PLANE_BIT == 0 || id & STARTS_GROUP != 0 {
         return None;
@@ -47,12 +50,12 @@ pub const fn range_of_plane(id: u64) -> Option<RangeId> {
 pub struct Rows(RangeId);
 
 impl Rows {
-    /// Of a range.
+    /// The row key builder for `range`.
     pub const fn of(range: RangeId) -> Rows {
         Rows(range)
     }
 
-    /// All rows.
+    /// The start and end of all rows of the range.
     pub fn interval(&self) -> (Bytes, Bytes) {
         let mut start = BytesMut::with_capacity(PREFIX_BYTES);
         start.put_u8(PLANE);
@@ -76,7 +79,7 @@ impl Rows {
         row.freeze()
     }
 
-    /// All records from a key on: start and end of the scan.
+    /// The start and end of a scan of all records from `key` on.
     pub fn records_from(&self, key: &[u8]) -> (Bytes, Bytes) {
         (self.record(key), prefix_end(&self.record(&[])))
     }
@@ -86,7 +89,7 @@ impl Rows {
         row.slice(PREFIX_BYTES.min(row.len())..)
     }
 
-    /// The row that says that a leaf has a key.
+    /// A key's row in the leaf index.
     pub fn leaf(&self, key: &[u8]) -> Bytes {
         let mut row = self.prefix(LEAF, 2 + key.len());
         row.put_u16(leaf_of(key));
@@ -111,7 +114,7 @@ impl Rows {
         row.slice((PREFIX_BYTES + 2).min(row.len())..)
     }
 
-    /// The row that says when the first value of a key expires.
+    /// A key's row in the expiry index; `at` is its earliest expiry.
     pub fn expiry(&self, at: Timestamp, key: &[u8]) -> Bytes {
         let mut row = self.prefix(EXPIRY, EXPIRY_BYTES + key.len());
         row.put_u64(at.0);
@@ -119,14 +122,14 @@ impl Rows {
         row.freeze()
     }
 
-    /// The rows of keys of which a value expires at `deadline` or earlier.
+    /// The start and end of the expiry rows that are due at or before `deadline`.
     pub fn expired(&self, deadline: Timestamp) -> (Bytes, Bytes) {
         let behind = Timestamp(deadline.0.saturating_add(1));
         let start = self.prefix(EXPIRY, 0).freeze();
         (start, self.expiry(behind, &[]))
     }
 
-    /// The key of such a row.
+    /// The key of an expiry row.
     pub fn key_of_expiry(row: &Bytes) -> Bytes {
         row.slice((PREFIX_BYTES + EXPIRY_BYTES).min(row.len())..)
     }
@@ -140,7 +143,7 @@ impl Rows {
         row.freeze()
     }
 
-    /// All hints.
+    /// The start and end of all hint rows.
     pub fn hints(&self) -> (Bytes, Bytes) {
         let start = self.prefix(HINT, 0).freeze();
         let end = prefix_end(&start);

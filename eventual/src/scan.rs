@@ -1,8 +1,7 @@
-//! Scans: pages of as many primaries as the level wants, joined key by key.
+//! Scans: reads pages from as many primaries as the level requires, and joins them key by key.
 //!
-//! A key that one page has and another does not is judged by what the other's replica has taken
-//! in: each page carries the base of its replica's clock. Stand-ins take no part: they cannot show
-//! absence.
+//! Each page carries the base of its replica's clock, which decides whether a key missing from that page was
+//! deleted or has not arrived yet. Stand-ins do not take part, because they cannot prove absence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,52 +25,52 @@ use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
 use crate::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
 use crate::replica::{Replica, ViewPage};
 
-/// A primary is given this long for a page.
+/// Timeout for fetching a page from a primary.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most rows of a page.
 const PAGE_ROWS_MAX: usize = 10_000;
 /// Most bytes of a page; the row that crosses it is the last.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// A page of keys.
+/// A request for one page of keys.
 #[derive(Clone, Debug)]
 pub struct ScanRequest {
-    /// Of which range.
+    /// The range to scan.
     pub range: RangeId,
     /// The first encoded key.
     pub start: Bytes,
-    /// The encoded key behind the last; empty: up to the range's end.
+    /// The exclusive end, as an encoded key; empty for the end of the range.
     pub end: Bytes,
-    /// From the end to the start.
+    /// Whether to scan in descending order.
     pub reverse: bool,
-    /// Most rows.
+    /// Most rows in the page.
     pub rows_max: usize,
     /// Most bytes; the row that crosses it is the last.
     pub bytes_max: usize,
-    /// Over how many primaries.
+    /// How many primaries must respond.
     pub copies: Copies,
-    /// What those who answer must know together.
+    /// The writes that the responses must cover together.
     pub wanted: Wanted,
-    /// Until when.
+    /// When the scan times out.
     pub deadline: Instant,
 }
 
-/// What a page came to.
+/// One page of a scan's result.
 #[derive(Clone, Debug, Default)]
 pub struct ScanDone {
     /// Keys that some replica has, in the scan's order, deleted ones included.
     pub rows: Vec<(Bytes, KeyState)>,
-    /// Where to go on: the next start, or the next end if reverse. `None`: this was all.
+    /// Where to resume: the next start, or the next end if reverse. `None` if the scan is complete.
     pub resume: Option<Bytes>,
     /// The primaries that took part.
     pub replicas: Vec<NodeId>,
-    /// All dots that they know of the range or of these keys: what a reader of the page has seen.
+    /// The page's causal context: all dots that those primaries know for the range or for these keys.
     pub context: Dots,
-    /// As in `ReadDone`.
+    /// The session's dots that no response covered, as in `ReadDone`.
     pub missing: Dots,
-    /// Whether the log of a `mixed` range may not have committed all of it.
+    /// In a `mixed` range, whether the page may contain uncommitted changes.
     pub tentative: bool,
-    /// As in `ReadDone`.
+    /// The staleness estimate, as in `ReadDone`.
     pub visible_after: Option<Duration>,
 }
 
@@ -81,10 +80,10 @@ struct Part {
     states: BTreeMap<Bytes, KeyState>,
     base: Dots,
     resume: Option<Bytes>,
-    /// What is wanted and it does not know.
+    /// The session's dots that the replica does not know.
     missing: Dots,
     tentative: bool,
-    /// Where those were asked for.
+    /// Index entries, if they were requested.
     entries: Vec<Bytes>,
 }
 
@@ -98,7 +97,7 @@ impl EventualNode {
         Ok(done.with(joined(parts, request.reverse)))
     }
 
-    /// Reads some keys, which are in their order, in place of the request's interval.
+    /// Reads the given sorted keys instead of the request's interval.
     ///
     /// # Errors
     /// As [`EventualNode::scan`].
@@ -112,8 +111,9 @@ impl EventualNode {
         Ok(done.with(joined(parts, false)))
     }
 
-    /// The entries that any of those who are asked has in an index for keys of the request's interval, from a
-    /// place on and below a stored term. Whether such a value lives is for [`EventualNode::scan_keys`] to say.
+    /// The union of the queried primaries' index entries for keys in the request's interval, starting at
+    /// `from` and below the stored term `end_term`. Use [`EventualNode::scan_keys`] to check whether such a
+    /// value is live.
     ///
     /// # Errors
     /// As [`EventualNode::scan`].
@@ -139,12 +139,12 @@ impl EventualNode {
         Ok(IndexPage::joined(pages))
     }
 
-    /// How many changes this node's replica of a range has taken in; none: it has none.
+    /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.
     pub fn changes(&self, range: RangeId) -> Option<u64> {
         Some(self.inner.replica(range).ok()?.index())
     }
 
-    /// The pages of as many primaries as the request wants.
+    /// Fetches pages from as many primaries as the request requires.
     async fn gather(
         &self,
         request: &ScanRequest,
@@ -158,7 +158,7 @@ impl EventualNode {
         // The last in the list is asked first.
         let mut others: Vec<NodeId> = spread.primaries.iter().rev().copied().collect();
         if place.holders.is_primary(me) {
-            // It costs nothing.
+            // Ask the local replica first: it needs no round trip.
             others.push(me);
         }
         let everyone = others.clone();
@@ -201,7 +201,7 @@ impl EventualNode {
     }
 }
 
-/// What is known of some pages together.
+/// Metadata of the gathered pages.
 struct Gathered {
     missing: Dots,
     visible_after: Option<Duration>,
@@ -222,7 +222,7 @@ fn place(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
         .ok_or_else(|| EventualError::Peer("no place in an index".to_owned()))
 }
 
-/// Pages of at least `copies` primaries; of more, until they know together what is wanted.
+/// Fetches pages from at least `copies` primaries, and from more until they cover the session's writes.
 async fn parts(
     inner: &Arc<Inner>,
     (request, only): (&ScanRequest, Option<&Only>),
@@ -310,7 +310,7 @@ async fn part(
     })
 }
 
-/// Joins pages up to where all of them reach.
+/// Joins pages up to the last key that all of them cover.
 fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
     let bounds = parts.iter().filter_map(|part| part.resume.clone());
     let resume = if reverse { bounds.max() } else { bounds.min() };
@@ -353,11 +353,11 @@ fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
     }
 }
 
-/// Answers with this primary's page.
+/// Builds this primary's response to a page request.
 pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, EventualError> {
     let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
     let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
-    // Before the rows are read, which so know no less.
+    // Check before reading the rows, so that they are at least as new.
     let missing = replica.lacking(&dots_from_wire(&page.wanted)?)?;
     let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
     let interval = (&page.start, &page.end, page.reverse);

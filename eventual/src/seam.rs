@@ -1,6 +1,6 @@
-//! What the eventual path sees of the rest: other nodes, and where ranges live. Narrow traits,
-//! joined to transport and catalog where a node is assembled; and a third one for `mixed` ranges:
-//! what their logs have committed.
+//! The traits through which the eventual store sees the rest of the node: other nodes, range placement, and
+//! the committed state of `mixed` ranges. They are connected to the transport, the catalog and the Raft log
+//! where a node is assembled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,40 +17,40 @@ use tokio::time::Instant;
 use crate::error::EventualError;
 use crate::quorum::Holders;
 
-/// What the eventual path of a node stands on.
+/// The dependencies of a node's eventual store.
 #[derive(Clone)]
 pub struct EventualSeams {
-    /// The node's log.
+    /// The node's write-ahead log.
     pub log: NodeLog,
-    /// The node's engine.
+    /// The node's storage engine.
     pub engine: Engine,
-    /// Other nodes.
+    /// The transport to other nodes.
     pub peers: Arc<dyn Peers>,
     /// Where ranges live.
     pub placements: Arc<dyn Placements>,
-    /// What the logs of `mixed` ranges have committed.
+    /// The committed state of `mixed` ranges.
     pub committed_state: Arc<dyn CommittedState>,
 }
 
-/// Why a node did not answer.
+/// Why a request to another node failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum PeerFailure {
-    /// It was not sent: the node has done nothing.
+    /// The request was not sent, so it had no effect.
     #[error("node {0} cannot be reached")]
     NotSent(NodeId),
-    /// No answer came: the node may have done it.
+    /// No response arrived. The node may have executed the request.
     #[error("node {0} did not answer")]
     NoAnswer(NodeId),
-    /// The node has refused it.
+    /// The node rejected the request.
     #[error("node {node} refused: {problem}")]
     Refused { node: NodeId, problem: String },
 }
 
-/// How other nodes are asked.
+/// Communication with other nodes.
 #[async_trait::async_trait]
 pub trait Peers: Send + Sync {
-    /// Sends a request, and waits for its answer.
+    /// Sends a request and waits for its response.
     async fn ask(
         &self,
         to: NodeId,
@@ -59,19 +59,18 @@ pub trait Peers: Send + Sync {
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure>;
 
-    /// Whether a node is taken to live.
+    /// Whether a node is believed to be up.
     fn reachable(&self, node: NodeId) -> bool;
 
-    /// Whether it is, and has not come and gone of late: nobody waits for one that flaps where
-    /// another can be asked.
+    /// Whether a node is up and has not flapped recently. Coordinators prefer steady nodes.
     fn steady(&self, node: NodeId) -> bool;
 
-    /// The round trip to a node of another region; zero within the own one.
+    /// The round-trip time to a node in another region; zero within the local region.
     fn distance(&self, _node: NodeId) -> Duration {
         Duration::ZERO
     }
 
-    /// Waits for as long as so many bytes of background work take of the bandwidth to a node's region.
+    /// Throttles background traffic: waits until `bytes` fit in the bandwidth budget for a node's region.
     async fn pace(&self, _node: NodeId, _bytes: usize) {}
 
     /// Whether WAL syncs on this node have stopped returning.
@@ -85,79 +84,79 @@ pub trait Peers: Send + Sync {
     /// The wall clock.
     fn now(&self) -> Timestamp;
 
-    /// Whether that is known to be within `CLOCK_OFFSET_MAX` of most others.
+    /// Whether the wall clock is known to be within `CLOCK_OFFSET_MAX` of most other nodes' clocks.
     fn clock_is_sound(&self) -> bool;
 
-    /// How many disks this node had before its present one. `None`: the node must not take part, or
-    /// not yet.
+    /// How many disks this node had before its current one. `None` if the node must not participate, or not
+    /// yet.
     fn former_disks(&self) -> Option<u32> {
         Some(0)
     }
 }
 
-/// A range as the catalog has it.
+/// A range's placement and options from the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangePlacement {
-    /// Who holds it, and who stands in.
+    /// Its primaries and stand-ins.
     pub holders: Holders,
-    /// Those who held it from its first moment: they need no filling.
+    /// Its initial primaries, which need no filling.
     pub founders: Vec<NodeId>,
-    /// Who is to hold it soon.
+    /// The node to which a replica is being moved.
     pub comes: Option<NodeId>,
-    /// Those who held it until lately, and still hand over what they know.
+    /// Former primaries that are still handing over their data.
     pub leaving: Vec<NodeId>,
     /// What happens to concurrent values.
     pub policy: ConflictPolicy,
     /// Whether the range holds counters whose amounts all nodes remove together when they expire.
     pub expires_whole_counters: bool,
-    /// Whether the range has a log, which absorbs what is written here (mode `mixed`).
+    /// Whether the range has a Raft log that absorbs eventual writes (mode `mixed`).
     pub has_log: bool,
-    /// Ranges that have ended, and had its keys.
+    /// Its ancestors: ranges that have ended and had its keys.
     pub before: Vec<RangeId>,
-    /// It is about to end: the catalog names its heirs.
+    /// It is about to end: the catalog lists its successors.
     pub is_ending: bool,
-    /// It is to be joined with a neighbour.
+    /// Its pending merge with a neighbour, if any.
     pub merge: Option<Merge>,
 }
 
-/// A range's way to be one with its neighbour, until it has ended.
+/// The progress of a range's merge with its neighbour, until the range has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
-    /// The neighbour.
+    /// The range that it merges with.
     pub with: RangeId,
     /// The epoch of the catalog that began it; 0 once nothing is left to prepare.
     pub number: u64,
-    /// This range's leader is to find out the old names now.
+    /// Whether this range's leader must collect the old dots now.
     pub is_to_ask: bool,
-    /// Names that both may have given to writes; none while they are not noted.
+    /// Dots that both ranges may have issued; empty until the catalog has recorded them.
     pub old_names: Dots,
 }
 
-/// How far a replica of a range's log has come to the range's end.
+/// How far the local replica of a range's log is from the range's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Its heirs have not begun here.
+    /// The successors have not started on this node yet.
     Ahead,
-    /// They go on from where it has ended.
+    /// The range was split, and its successors continue from its final state.
     Split,
-    /// One goes on from where it and this neighbour have ended.
+    /// The range was merged, and one successor continues from its final state and this neighbour's.
     Joined(RangeId),
 }
 
-/// Where ranges live. Answers come from the cached catalog, so they come without any majority.
+/// Range placement. Served from the cached catalog, so it needs no majority.
 pub trait Placements: Send + Sync {
     /// Where a range lives; `None`: the catalog does not have it, or it has no eventual store.
     fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>>;
 
-    /// Whether the catalog is known, and has a range no more.
+    /// Whether the catalog is known and no longer contains a range.
     fn was_dropped(&self, range: RangeId) -> bool;
 
-    /// Where a range lived that has ended, as far as the catalog remembers it.
+    /// The placement of a range that has ended, if the catalog still records it.
     fn former(&self, _range: RangeId) -> Option<Arc<RangePlacement>> {
         None
     }
 
-    /// The ranges that have the keys of one that has ended; none if it has not.
+    /// The successors of a range that has ended; empty if it has not ended.
     fn heirs(&self, _range: RangeId) -> Vec<RangeId> {
         Vec::new()
     }
@@ -167,72 +166,71 @@ pub trait Placements: Send + Sync {
         None
     }
 
-    /// Ranges that this node holds, and that have lately begun in the place of others.
+    /// This node's ranges that a recent split or merge created.
     fn begun(&self) -> Vec<RangeId> {
         Vec::new()
     }
 
-    /// Ranges that are to be joined with a neighbour.
+    /// Ranges that are about to merge with a neighbour.
     fn merging(&self) -> Vec<RangeId> {
         Vec::new()
     }
 
-    /// Whether this node has a catalog of this epoch on its disk, or a later one.
+    /// Whether this node has persisted a catalog of this epoch or a later one.
     fn has_saved(&self, _epoch: u64) -> bool {
         false
     }
 }
 
-/// What the log of a `mixed` range has committed, as this node has applied it.
+/// The committed state of `mixed` ranges, as this node has applied it, and proposals to their Raft logs.
 #[async_trait::async_trait]
 pub trait CommittedState: Send + Sync {
-    /// A key's live values and all dots that the log knows of it, and the entry as of which that
-    /// is so, or a later one. `None`: this node is no replica of the range's log.
+    /// A key's committed live values and context, and the index of the entry as of which they hold, or a
+    /// later one. `None` if this node has no replica of the range's log.
     ///
     /// # Errors
-    /// [`EventualError`] where it is one and cannot say, now or because of damage.
+    /// [`EventualError`] if the replica is temporarily unavailable or corrupt.
     fn committed(
         &self,
         range: RangeId,
         key: &[u8],
     ) -> Result<Option<(KeyState, u64)>, EventualError>;
 
-    /// A page of the keys that the log shows, in order, after a look at what it had taken in by then.
-    /// `None`: this node is no replica of the range's log.
+    /// A page of committed keys, in order, with the log's base from before the scan. `None` if this node has
+    /// no replica of the range's log.
     ///
     /// # Errors
-    /// As [`Decisions::committed`].
+    /// As [`CommittedState::committed`].
     fn keys(
         &self,
         range: RangeId,
         request: &quorate_storage::engine::ScanRequest,
     ) -> Result<Option<KeysPage>, EventualError>;
 
-    /// A page of the entries that the log's keys have in an index.
+    /// A page of index entries of the committed keys.
     ///
     /// # Errors
-    /// As [`CommittedState::committed`]; also where the index is not built.
+    /// As [`CommittedState::committed`]; also if the index is not built.
     fn entries(&self, range: RangeId, _request: &IndexRequest) -> Result<IndexPage, EventualError> {
         Err(EventualError::NoRange(range))
     }
 
-    /// All dots that the log has taken in, closed starts among them, and the last entry applied
-    /// then. `None`: this node is no replica of the range's log.
+    /// All dots that the log has received, including closed incarnations, and the applied index at that time.
+    /// `None` if this node has no replica of the range's log.
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)>;
 
-    /// The last entry applied here, and the last whose effects are on this disk.
+    /// The index of the last applied entry, and of the last one whose effects are on this disk.
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64);
 
-    /// Whether the log has ended a range on this node. `None`: this node is no replica of the range's
-    /// log, or no more.
+    /// Whether the log has ended a range on this node. `None` if this node has no replica of the range's log.
     fn ending(&self, _range: RangeId) -> Option<Ending> {
         None
     }
 
-    /// Has the catalog note the old names of a range's merge.
+    /// Records the old dots of a range's merge in the catalog.
     ///
     /// # Errors
-    /// [`EventualError`] where it has others, the merge is over, or it did not answer by `deadline`.
+    /// [`EventualError`] if the catalog has different ones, the merge is over, or `deadline` passes.
     async fn note_old_names(
         &self,
         range: RangeId,
@@ -243,26 +241,26 @@ pub trait CommittedState: Send + Sync {
         Err(EventualError::NoRange(range))
     }
 
-    /// Who leads the range's log, as far as this node knows.
+    /// The leader of the range's log, as far as this node knows.
     fn leader(&self, range: RangeId) -> Option<NodeId>;
 
-    /// Whether a key waits for a transaction, so that the log takes in nothing of it now.
+    /// Whether a transaction has reserved a key, so that it cannot be absorbed now.
     fn is_reserved(&self, _range: RangeId, _key: &[u8]) -> bool {
         false
     }
 
-    /// Brings what is applied to the disk, soon.
+    /// Requests a flush of the applied state to disk.
     async fn flush(&self, range: RangeId);
 
-    /// Waits until all is applied here that the log had committed when this was called. Returns
-    /// whether it is.
+    /// Waits until this node has applied everything that was committed when this was called. Returns whether
+    /// it did.
     async fn catch_up(&self, range: RangeId, deadline: Instant) -> bool;
 
-    /// Has the log decide. Returns once that is applied here; only a leader can do it. After an
-    /// error it may be committed late, or never.
+    /// Proposes an entry and returns once it is applied locally. Only the leader can do this. After an error
+    /// the entry may or may not be committed later.
     ///
     /// # Errors
-    /// [`EventualError`] where it was not committed by `deadline`.
+    /// [`EventualError`] if it was not committed by `deadline`.
     async fn decide(
         &self,
         range: RangeId,
@@ -271,25 +269,25 @@ pub trait CommittedState: Send + Sync {
     ) -> Result<Revision, EventualError>;
 }
 
-/// A page of the keys that a log shows.
+/// A page of committed keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
-    /// Encoded, in the order of the scan.
+    /// The encoded keys, in scan order.
     pub keys: Vec<Bytes>,
-    /// All dots that the log knew of every key before they were read.
+    /// The base of the log's clock from before the keys were read. It applies to every key.
     pub base: Dots,
     /// Where the next page begins (or ends, if reverse).
     pub resume: Option<Bytes>,
 }
 
-/// What a log is to decide.
+/// A proposal to a range's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// What is known of some keys is to be joined into what is committed.
+    /// Joins the states of some keys into the committed state.
     Absorb {
         /// Encoded keys, with their states.
         items: Vec<(Bytes, Bytes)>,
-        /// The dots of which the log then knows all that this node does.
+        /// An encoded base. With this entry, the log has everything that this node knows about its dots.
         base: Option<Bytes>,
     },
     /// The strong attempt of a ladder.
@@ -301,7 +299,7 @@ pub enum Proposal {
     },
 }
 
-/// Where no range has a log.
+/// A committed state for nodes without Raft logs.
 pub struct NoLogs;
 
 #[async_trait::async_trait]

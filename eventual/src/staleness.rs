@@ -1,10 +1,9 @@
-//! What a node expects of a range's holders, by what it has seen of them lately.
+//! Staleness estimates for eventual reads, from recently measured latencies.
 //!
-//! How stale an eventual read may be is estimated as in "Probabilistically Bounded Staleness for
-//! Practical Partial Quorums" (Bailis et al., VLDB 2012, section 5: the WARS model): writes and
-//! reads are drawn from the latencies that were measured, and it is counted how often a read is
-//! answered by nobody who has the write. The model has no lost messages, so there is no estimate while
-//! replication fails or is overdue. Not here: what a level makes of it.
+//! The method is that of "Probabilistically Bounded Staleness for Practical Partial Quorums" (Bailis et al.,
+//! VLDB 2012, section 5: the WARS model): a Monte Carlo simulation samples write and read latencies, and
+//! counts how often no responding replica has the write. The model has no lost messages, so there is no
+//! estimate while replication fails or is overdue. Not here: how a level uses the estimate.
 
 use std::time::Duration;
 
@@ -15,35 +14,35 @@ use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::Holders;
 
-/// Writes that are drawn for one estimate.
+/// Simulated writes per estimate.
 const DRAWS: u32 = 2_000;
-/// Measurements of each peer without which nothing is estimated.
+/// Minimum number of latency samples per peer for an estimate.
 const SAMPLES_MIN: usize = 16;
 /// A write in flight is overdue once it is this much older than the estimate.
 const OVERDUE_AFTER: Duration = Duration::from_millis(20);
 
-/// What is known of one holder.
+/// Recent measurements of one primary or stand-in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HolderOutlook {
-    /// Who.
+    /// The node that was measured.
     pub node: NodeId,
-    /// It holds the range; else it stands in.
+    /// Whether it is a primary; otherwise it is a stand-in.
     pub is_primary: bool,
-    /// It was heard lately; always so of this node.
+    /// Whether it was heard from recently. Always true for this node.
     pub reachable: bool,
-    /// How long its last answers to reads took; none of this node.
+    /// Its recent read latencies; empty for this node.
     pub reads: Vec<Duration>,
-    /// How long its last acknowledgements of copies took; none of this node.
+    /// Its recent replication latencies; empty for this node.
     pub copies: Vec<Duration>,
     /// The copies that it has not acknowledged.
     pub unacknowledged: Unacknowledged,
 }
 
 impl EventualNode {
-    /// The holders of a range: its primaries, then its stand-ins in order.
+    /// Measurements of a range's primaries, then of its stand-ins in order.
     ///
     /// # Errors
-    /// [`EventualError`] where the catalog has no such range with an eventual store.
+    /// [`EventualError`] if the catalog has no such range with an eventual store.
     pub fn outlook(&self, range: RangeId) -> Result<Vec<HolderOutlook>, EventualError> {
         let inner = &self.inner;
         Ok(inner.outlook(&inner.place(range)?.holders))
@@ -67,9 +66,9 @@ impl Inner {
     }
 }
 
-/// An estimate of how long after a write was acknowledged with one copy 999 of 1,000 reads of
-/// `reads` holders through `me` see it, whichever primary took it in. `None`: too little is known,
-/// or a primary is unreachable, has recently missed a write, or is overdue with one.
+/// Estimates the time after which 99.9 % of reads of `reads` replicas through `me` see a write that any
+/// primary acknowledged with one copy. `None` if there are too few samples, or a primary is unreachable, has
+/// recently missed a write, or is overdue with one.
 pub fn visible_after(me: NodeId, holders: &[HolderOutlook], reads: usize) -> Option<Duration> {
     let estimate = from_latencies(me, holders, reads)?;
     let primaries = holders.iter().filter(|one| one.is_primary);
@@ -105,7 +104,7 @@ pub(crate) fn from_latencies(
     if reads >= primaries.len() {
         return Some(Duration::ZERO);
     }
-    // What this node sees of others, others see of each other.
+    // Assume that latencies between other nodes resemble those measured from this one.
     let copies: Vec<Duration> = primaries
         .iter()
         .flat_map(|one| &one.copies)
@@ -162,7 +161,7 @@ fn one_write(
     seen.map(|(_, arrived)| *arrived).min().unwrap_or_default()
 }
 
-/// Numbers that look drawn and are the same each time (xorshift, Marsaglia 2003).
+/// A deterministic RNG (xorshift, Marsaglia 2003).
 struct Draw(u64);
 
 impl Draw {

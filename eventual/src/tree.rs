@@ -1,12 +1,11 @@
-//! The hash tree of a range: what two replicas compare to find the keys in which they differ.
+//! The Merkle tree of a range, which two replicas compare to find the keys that differ.
 //!
-//! Two levels of [`FANOUT`]: 65,536 leaves, each the sum of the hashes of its keys' records,
-//! 256 branches, each the sum of its leaves, and a root, the sum of all. Since sums are changed by
-//! subtracting the old hash and adding the new one, a write touches three numbers, and no scan is
-//! ever needed to keep the tree up to date (an incremental multiset hash: Clarke et al. 2003,
-//! MSet-Add-Hash). A branch without keys takes no memory.
+//! It has two levels of [`FANOUT`]: 65,536 leaves, each the sum of its keys' record hashes; 256 branches,
+//! each the sum of its leaves; and a root, the sum of all. A write subtracts the old hash and adds the new
+//! one, so it updates three numbers and the tree never needs a scan to stay current (an incremental multiset
+//! hash: Clarke et al. 2003, MSet-Add-Hash). A branch's leaves are allocated only when it gets its first key.
 //!
-//! Not here: who compares when (`repair`), and where keys of a leaf are found (`rows`).
+//! Not here: when replicas compare (`repair`), and how the keys of a leaf are found (`rows`).
 
 use quorate_types::{stable_hash, stable_hash_both};
 
@@ -35,7 +34,7 @@ pub fn hash_of(bytes: &[u8]) -> Sum {
     (u128::from(high) << 64) | u128::from(low)
 }
 
-/// One branch: the sum of its leaves, and they.
+/// One branch: its leaves and their sum.
 #[derive(Clone, Debug, Default)]
 struct Branch {
     sum: Sum,
@@ -61,7 +60,7 @@ impl Default for HashTree {
 }
 
 impl HashTree {
-    /// Takes note that a key's record has another hash; `None`: there is no record.
+    /// Updates the tree when a record's hash changes. `None` means that there is no record.
     pub fn change(&mut self, key: &[u8], old: Option<Sum>, new: Option<Sum>) {
         if old == new {
             return;
@@ -81,7 +80,7 @@ impl HashTree {
         self.root
     }
 
-    /// Keys with a record.
+    /// The number of keys with a record.
     pub fn keys(&self) -> u64 {
         self.keys
     }
@@ -100,19 +99,19 @@ impl HashTree {
     }
 }
 
-/// Sums as they travel.
+/// Encodes sums for the wire, big-endian.
 pub fn encode_sums(sums: &[Sum]) -> Vec<u8> {
     sums.iter().flat_map(|sum| sum.to_be_bytes()).collect()
 }
 
-/// Sums as they came; `None`: not [`FANOUT`] of them.
+/// Decodes sums from the wire; `None` unless there are exactly [`FANOUT`] of them.
 pub fn decode_sums(bytes: &[u8]) -> Option<Vec<Sum>> {
     let (sums, rest) = bytes.as_chunks::<SUM_BYTES>();
     (rest.is_empty() && sums.len() == FANOUT)
         .then(|| sums.iter().map(|sum| Sum::from_be_bytes(*sum)).collect())
 }
 
-/// The places at which two lists differ.
+/// The indexes at which two lists differ.
 pub fn differing(ours: &[Sum], theirs: &[Sum]) -> Vec<usize> {
     let pairs = ours.iter().zip(theirs).enumerate();
     pairs
@@ -133,7 +132,7 @@ mod tests {
     }
 
     proptest! {
-        /// However it came about, the tree is a function of the records alone.
+        /// The tree depends only on the current records, not on the history of changes.
         #[test]
         fn the_tree_depends_on_the_records_alone(
             changes in prop::collection::vec((0_u8..20, prop::option::of(0_u64..5)), 0..200)

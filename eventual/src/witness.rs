@@ -1,4 +1,4 @@
-//! What simulations watch to know the truth: every write that a coordinator names.
+//! A hook through which simulations observe every write that a coordinator creates.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use quorate_types::RangeId;
 
 type Hears = dyn Fn(RangeId, &Bytes, &[Bytes]) + Send + Sync;
 
-/// Hears of every write that a coordinator names: its range, encoded key and deltas, before anything is
+/// Called with the range, encoded key and deltas of every write that a coordinator creates, before it is
 /// acknowledged.
 #[doc(hidden)]
 #[derive(Clone, Default)]

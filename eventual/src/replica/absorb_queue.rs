@@ -1,12 +1,12 @@
-//! Keys of a replica beside a log that the log is to be told of, in the order in which they first
-//! changed: a key that is always written to keeps no other waiting. Not here: telling it.
+//! The queue of overlay keys that wait for absorption, ordered by their first change, so that a hot key
+//! cannot starve the others. Not here: proposing them.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-/// Keys that changed since this node last took them to the log, each once.
+/// The keys that changed since this node last proposed them, each once.
 #[derive(Default)]
 pub(super) struct Fresh {
     turns: BTreeMap<Turn, Bytes>,
@@ -14,21 +14,21 @@ pub(super) struct Fresh {
     next: u64,
 }
 
-/// Since when a key waits; of several at one moment, the number of its coming.
+/// A position in the queue: when the key was queued, and a sequence number that breaks ties.
 pub(super) type Turn = (Instant, u64);
 
 impl Fresh {
-    /// A key changed now; one that waits already keeps its turn.
+    /// Queues a key that just changed. A key that is already queued keeps its position.
     pub(super) fn insert(&mut self, key: Bytes) {
         self.insert_since(key, Instant::now());
     }
 
-    /// As `insert`, of a key that changed a while ago.
+    /// Like `insert`, for a key that changed at `since`.
     pub(super) fn insert_since(&mut self, key: Bytes, since: Instant) {
         if self.turn_of.contains_key(&key) {
             return;
         }
-        // A copy: it may be a part of a message with many values, and may wait for as long as a partition.
+        // Copy the key: it may be a slice of a large message, and may wait for as long as a partition lasts.
         let key = Bytes::copy_from_slice(&key);
         let turn = (since, self.next);
         self.next += 1;
@@ -36,20 +36,19 @@ impl Fresh {
         self.turns.insert(turn, key);
     }
 
-    /// There is nothing to be told of a key any more.
+    /// Removes a key that no longer needs absorption.
     pub(super) fn remove(&mut self, key: &Bytes) {
         if let Some(turn) = self.turn_of.remove(key) {
             self.turns.remove(&turn);
         }
     }
 
-    /// A turn behind those of all keys that have changed so far, and before those of all that
-    /// change from now on.
+    /// A position after all keys queued so far, and before all keys that change from now on.
     pub(super) fn turn(&self) -> Turn {
         (Instant::now(), self.next)
     }
 
-    /// The key that has waited longest, and since when, if its turn comes before `until`.
+    /// Removes the oldest key and returns it with its queue time, if its position is before `until`.
     pub(super) fn take_before(&mut self, until: Turn) -> Option<(Bytes, Instant)> {
         let first = self.turns.first_entry()?;
         if *first.key() >= until {
@@ -60,13 +59,13 @@ impl Fresh {
         Some((key, since))
     }
 
-    /// Whether no key waits whose turn comes before `until`.
+    /// Whether no key is queued before `until`.
     pub(super) fn is_empty_before(&self, until: Turn) -> bool {
         let first = self.turns.first_key_value();
         first.is_none_or(|(turn, _)| *turn >= until)
     }
 
-    /// Since when the log has not been told all.
+    /// When the oldest key was queued.
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.turns.first_key_value().map(|((since, _), _)| *since)
     }
@@ -99,7 +98,7 @@ mod tests {
         let round = fresh.turn();
         let first = fresh.take_before(round).unwrap();
         assert_eq!(first, (Bytes::from_static(b"z"), began));
-        // In its new turn it belongs to the next round.
+        // Queued again, it belongs to the next round.
         fresh.insert(Bytes::from_static(b"z"));
         assert!(!fresh.is_empty_before(round));
         assert_eq!(fresh.take_before(round).unwrap().0, "m");

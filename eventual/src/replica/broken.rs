@@ -1,12 +1,12 @@
-//! Mistakes of a replica that take more than a condition: the negative controls of tests. Never
-//! reached in a server that was not told to make them.
+//! Planted bugs of a replica that need more than one condition. They are negative controls for tests, and are
+//! never reached unless enabled.
 
 use quorate_types::causal::{Clock, Delta, Dots, Outcome, Record, accept_all, settle};
 
 use super::Replica;
 
 impl Replica {
-    /// Takes a write in as if nothing were known of it but what is live.
+    /// Applies a write while ignoring the clock, so that dead dots can come back.
     pub(super) fn accept_the_dead(
         &self,
         clock: &mut Clock,
@@ -22,7 +22,7 @@ impl Replica {
         Outcome { record, clock_grew }
     }
 
-    /// Forgets the names of values that are no longer live.
+    /// Removes the dots of replaced values from the clock.
     pub(super) fn forget_replaced(&self, clock: &mut Clock, before: &Record, after: &Record) {
         let is_live = |dot| after.live().any(|(live, _)| *live == dot);
         let replaced = before.live().map(|(dot, _)| *dot);

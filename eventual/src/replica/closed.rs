@@ -1,6 +1,6 @@
-//! A clock beside a log that grows by more than a row: at the end of a repair, and where the log has
-//! closed starts. All rows first take in what the log has committed: one that has not heard of a value
-//! which the grown clock covers would say that it is dead.
+//! Bulk growth of an overlay's clock: at the end of a repair, and when the log has closed incarnations. Every
+//! row must first join the committed state. Otherwise a row that lacks a value which the grown clock covers
+//! would mark that value as dead.
 //!
 //! Not here: when a clock may grow (`repair`, `retire_incarnations`).
 
@@ -15,8 +15,8 @@ use crate::log_entry::Step;
 use crate::rows::Rows;
 
 impl Replica {
-    /// Has all rows take in what the log has committed, if they are to. Returns their keys, and the
-    /// entries of the node's log that this makes.
+    /// If `joins` is set, joins the committed state into every row. Returns the keys of all rows, and the
+    /// resulting WAL entries.
     pub(super) fn join_committed(
         &self,
         state: &mut State,
@@ -27,7 +27,7 @@ impl Replica {
             keys.push(Rows::key_of(&row));
             Ok(())
         })?;
-        // All is asked for before the first row changes: entries must not be left out of the log.
+        // Read everything before the first row changes, so that a failed read loses no WAL entries.
         let joined = keys.iter().filter(|_| joins).map(|key| {
             let state = self.committed(key)?.0.encode();
             let key = key.clone();
@@ -41,8 +41,8 @@ impl Replica {
         Ok((keys, entries))
     }
 
-    /// The clock has grown beside these rows: they are to be absorbed again, for what they say to be
-    /// dead has grown with it.
+    /// Appends the entries after the clock has grown, and queues the rows for absorption again, because they
+    /// now mark more dots as dead.
     pub(super) fn grown(
         &self,
         state: &mut State,
@@ -59,10 +59,10 @@ impl Replica {
         synced
     }
 
-    /// Closes names that the log's state on this disk has closed.
+    /// Closes the dots that the committed state on this disk has closed.
     ///
     /// # Errors
-    /// [`EventualError`] where there are too many rows for now, or one cannot be read.
+    /// [`EventualError`] if there are currently too many rows, or one cannot be read.
     pub(crate) fn close_beside_log(&self, names: &Clock) -> Result<Synced, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -75,8 +75,7 @@ impl Replica {
         Ok(self.grown(state, keys, entries))
     }
 
-    /// Rows of which the log does not know all, as far as it is applied here: keys with what is
-    /// known of them, encoded.
+    /// The rows that the locally applied committed state does not fully cover, as keys with encoded states.
     ///
     /// # Errors
     /// As [`Replica::close_beside_log`].
@@ -96,7 +95,7 @@ impl Replica {
         Ok(rows)
     }
 
-    /// Whether all rows may be looked at in one go, with writers waiting.
+    /// Checks that the overlay is small enough to process in one pass while writers wait.
     fn has_few_rows(&self, state: &State) -> Result<(), EventualError> {
         if state.warming.is_none() && state.overlay.rows <= MERGE_ROWS_MAX {
             Ok(())

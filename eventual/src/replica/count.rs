@@ -1,7 +1,7 @@
-//! The count from which a start of a node names its writes in one range. While two ranges are to be
-//! joined they draw from one count, so that no name is given in both.
+//! The counter from which an incarnation issues dots in one range. Two ranges that are about to merge share
+//! one counter, so that no dot is issued in both.
 //!
-//! Not here: when they do (`merging`).
+//! Not here: when they start sharing it (`merging`).
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use quorate_types::planted::{Bug, is_planted};
 
 use super::Replica;
 
-/// The last count that was given out in either of two ranges.
+/// The last counter issued in either of two ranges.
 type Shared = Arc<Mutex<u64>>;
 
-/// The last count that was given out as a dot.
+/// The last counter issued as a dot.
 pub(super) struct Count {
     own: u64,
-    /// The neighbour, and what is counted with it.
+    /// The neighbour range, and the counter shared with it.
     shared: Option<(RangeId, Shared)>,
 }
 
@@ -34,7 +34,7 @@ impl Count {
         self.own.max(shared.unwrap_or(0))
     }
 
-    /// Has `name` give out counts above the last one, and note there how far it has come.
+    /// Calls `name` with the last counter, which it must advance for each dot that it issues.
     pub(super) fn give_out<T>(&mut self, name: impl FnOnce(&mut u64) -> T) -> T {
         let Some((_, shared)) = &self.shared else {
             return name(&mut self.own);
@@ -44,7 +44,7 @@ impl Count {
         name(&mut last)
     }
 
-    /// No count up to this one is given out any more.
+    /// Ensures that only counters above `count` are issued from now on.
     pub(super) fn skip_to(&mut self, count: u64) {
         self.give_out(|last| *last = count.max(*last));
     }
@@ -56,26 +56,26 @@ impl Count {
 }
 
 impl Replica {
-    /// The last count that this start has given out as a dot.
+    /// The last counter that this incarnation has issued.
     pub(crate) fn counter(&self) -> u64 {
         self.state.lock().count.last()
     }
 
-    /// The same, if the range counts by itself: then no other has a name up to it that this one's clock
-    /// could come to speak for.
+    /// The last counter, unless it is shared. Only an unshared counter guarantees that no other range has a
+    /// dot below it that this range's clock could come to cover.
     pub(crate) fn own_counter(&self) -> Option<u64> {
         let count = &self.state.lock().count;
         count.shared.is_none().then_some(count.own)
     }
 
-    /// The range with which this one counts.
+    /// The range with which this one shares its counter.
     pub(crate) fn counts_with(&self) -> Option<RangeId> {
         let count = &self.state.lock().count;
         count.shared.as_ref().map(|(with, _)| *with)
     }
 
-    /// Counts with a neighbour from now on, above all that either has given out. `held`: its replica, if
-    /// it is open; `gone`: where one that was open before had come to.
+    /// Shares the counter with a neighbour from now on, continuing above all dots that either has issued.
+    /// `held`: the neighbour's replica, if it is open. `gone`: the last counter of its removed replica.
     pub(crate) fn count_with(&self, neighbour: RangeId, held: Option<&Replica>, gone: u64) {
         let theirs = held.and_then(|held| held.state.lock().count.shared_with(self.range));
         let least = held.map_or(0, Replica::counter).max(gone);
@@ -87,7 +87,7 @@ impl Replica {
         count.skip_to(last);
     }
 
-    /// Counts by itself again.
+    /// Stops sharing the counter.
     pub(crate) fn count_alone(&self) {
         let count = &mut self.state.lock().count;
         *count = Count::new(count.last());

@@ -1,5 +1,5 @@
-//! How long a replica beside a log lets its rows go before its range ends. Those that are left then go to the
-//! heirs in one piece, through memory. Not here: holding writes back meanwhile (`draining`).
+//! How long a range waits for its overlay to drain before it ends. The remaining rows are passed to the
+//! successors in one piece, in memory. Not here: throttling writes meanwhile (`draining`).
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use tokio::time::Instant;
 
 use super::overlay::MERGE_ROWS_MAX;
 
-/// Beside so many rows a range ends at once: writes that have waited come all together.
+/// With at most this many rows a range ends at once. Allows for the burst of writes that were throttled.
 const FEW_ROWS: usize = 1_024;
-/// Beside more it never does. The heirs could not take over a peer's clock either.
+/// With more rows a range never ends. Its successors could not merge a peer's clock either.
 const HANDED_DOWN_ROWS_MAX: usize = MERGE_ROWS_MAX;
-/// Rows are waited for so long: they may be waiting for a repair.
+/// Maximum time to wait for rows to drain: they may be waiting for a repair.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Of a range that is about to end.
+/// The drain progress of a range that is about to end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Drain {
     began: Instant,
-    /// When rows went last.
+    /// When rows were last trimmed.
     progressed: Instant,
 }
 
@@ -35,7 +35,7 @@ impl Drain {
         self.progressed = Instant::now();
     }
 
-    /// Whether rows are to go as soon as they may, and writes to wait. Not for rows that stay where they are.
+    /// Whether to keep trimming eagerly and throttling writes. False once the drain has timed out or stalled.
     pub(super) fn goes_on(self, rows: usize) -> bool {
         let since = if rows > HANDED_DOWN_ROWS_MAX {
             self.progressed
@@ -45,7 +45,7 @@ impl Drain {
         since.elapsed() < PATIENCE
     }
 
-    /// Whether the range may end beside so many rows.
+    /// Whether the range may end with this many rows.
     pub(super) fn is_done(self, rows: usize) -> bool {
         rows <= FEW_ROWS || rows <= HANDED_DOWN_ROWS_MAX && !self.goes_on(rows)
     }

@@ -1,5 +1,5 @@
-//! Opening a replica: from its rows in the table, then from the entries that the table does not have
-//! yet, and last, in the background, the tree of hashes.
+//! Opens a replica: loads its rows from the table, replays the WAL entries that the table lacks, and then
+//! builds the Merkle tree in the background.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -22,24 +22,24 @@ use crate::rows::{Rows, plane_id};
 use crate::seam::CommittedState;
 use crate::tree::HashTree;
 
-/// Entries read at once at a start.
+/// Bytes of WAL entries read per batch during replay.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;
 
-/// What a replica is opened with.
+/// Parameters for opening a replica.
 pub(crate) struct Opening {
     pub(crate) range: RangeId,
-    /// Who names this start's writes.
+    /// The actor that issues this incarnation's dots.
     pub(crate) actor: Actor,
-    /// The node was there from the range's first moment, so its replica needs no filling.
+    /// The node is an initial member of the range, so its replica needs no filling.
     pub(crate) is_founder: bool,
-    /// The last count that this start has given out as a dot.
+    /// The last counter that this incarnation has issued.
     pub(crate) counter: u64,
-    /// Of a range that has a log.
+    /// The committed state, if the range has a Raft log.
     pub(crate) committed_state: Option<Arc<dyn CommittedState>>,
 }
 
 impl Replica {
-    /// Opens what this node holds of a range, and repeats what the table does not have yet.
+    /// Opens this node's replica of a range, and replays the WAL entries that the table lacks.
     pub(crate) fn open(
         opening: Opening,
         log: &NodeLog,
@@ -104,13 +104,13 @@ impl Replica {
         })
     }
 
-    /// Repeats the entries behind the table's position. Where the table is ahead of the log (it
-    /// was flushed before the log was synced, and the power went), the log goes on behind it.
+    /// Replays the entries after the table's position. If the table is ahead of the WAL (it was flushed
+    /// before the WAL was synced, and the power failed), the WAL continues after the table's position.
     fn replay(&self) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let durable = state.index;
         if durable == 0 && self.log.purged().is_some() {
-            // What is left of a replica whose table was dropped before the power went.
+            // Leftover WAL of a replica whose table was dropped before a power failure.
             self.log
                 .node()
                 .remove_group(self.log.id(), Box::new(|_| {}));

@@ -1,6 +1,6 @@
-//! A replica beside a log: the rows of a `mixed` range, which stay until the log's state on this
-//! disk knows all that they know. The rules are `quorate_types::causal::overlay`'s; here are the
-//! rows, what is to be absorbed, and when a row may go.
+//! The overlay of a `mixed` range: rows that stay until the committed state on this disk covers them. The
+//! rules are in `quorate_types::causal::overlay`. This module stores the rows, selects the keys to absorb,
+//! and decides when a row may be trimmed.
 
 use std::time::Duration;
 
@@ -22,31 +22,31 @@ use crate::tree::Sum;
 
 /// Bytes of the states that one entry absorbs; the key that crosses it is the last.
 const ABSORB_BYTES_MAX: usize = 512 << 10;
-/// Rows looked at, or let go, before others have their turn.
+/// Most rows examined or trimmed before yielding.
 const TRIM_ROWS_MAX: usize = 1_024;
-/// Bytes of the rows looked at. While the log is behind they are read in vain, each round and in each
-/// range, on a thread that heartbeats need too.
+/// Most bytes of rows examined at once. While the log lags, these reads are wasted in every round and every
+/// range, on a thread that heartbeats also need.
 const TRIM_BYTES_MAX: usize = 64 << 10;
-/// Rows that wait together for the log's state to be brought to the disk.
+/// Most rows that wait together for a flush of the committed state.
 const LEAVING_ROWS_MAX: usize = 65_536;
-/// A range that has taken in nothing for this long rests: its rows go at once.
+/// A range without changes for this long is idle, and its rows are trimmed at once.
 const REST_MILLISECONDS: u64 = 300;
-/// Where it does not rest, a pass waits this long for each change since the last one, so that
-/// bringing the log's state to the disk costs a few percent of what was written, ...
+/// In a busy range, a pass waits this long per change since the last pass, so that flushing the committed
+/// state costs only a few percent of the writes.
 const TRIM_PER_CHANGE_MICROSECONDS: u64 = 1_000;
-/// ... but not longer than this. The engine by itself waits as long.
+/// Upper bound on that wait. The engine flushes on its own after the same time.
 const TRIM_WAIT_MAX_MILLISECONDS: u64 = 5_000;
-/// When a flush that was asked for is asked for again.
+/// Time after which a requested flush is requested again.
 const FLUSH_AGAIN: Duration = Duration::from_secs(2);
-/// Rows beside which a peer's clock is taken over, in one go.
+/// Most overlay rows with which a peer's clock can be merged, because they are processed in one pass.
 pub(super) const MERGE_ROWS_MAX: usize = 16_384;
-/// Looks that a mark is kept for though the log has not been told of its base.
+/// How many attempts a mark is kept for while the log has not absorbed its base.
 const MARK_PASSES_MAX: u32 = 10;
 
-/// A key's row as a step finds it.
+/// A key's row before a step.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
-    /// What is stored, or what a new row begins with.
+    /// The stored record, or the initial record of a new row.
     pub(super) record: Record,
     pub(super) is_stored: bool,
 }
@@ -59,23 +59,23 @@ impl Row {
         }
     }
 
-    /// Whether a new row begins with what the log has committed.
+    /// Whether this is a new row seeded from the committed state.
     pub(super) fn is_seed(&self) -> bool {
         !self.is_stored && !self.record.is_gone()
     }
 
-    /// What a step with news leaves of a new row whose record it did not change: the row is
-    /// written, and tree and overlay are to know of it.
+    /// The seed of a new row, for a step that grew the clock but left the record unchanged. The row is still
+    /// written, so the tree and the overlay must track it.
     pub(super) fn begun(&self) -> Option<Record> {
         self.is_seed().then(|| self.record.clone())
     }
 
-    /// What the hash tree has of it.
+    /// Its hash in the Merkle tree; `None` if it is not stored.
     pub(super) fn hash(&self, key: &[u8]) -> Option<Sum> {
         self.is_stored.then(|| record_hash(key, &self.record))
     }
 
-    /// What is stored.
+    /// The stored record; empty for a new row.
     pub(super) fn known(self) -> Record {
         if self.is_stored {
             self.record
@@ -85,36 +85,36 @@ impl Row {
     }
 }
 
-/// What is to be taken to the log: all keys that had changed at some moment, and then the base of
-/// the clock as of that moment. Were the base told only when no key is fresh, a range that always
-/// takes writes would never tell it, and its log's clock would keep an interval for each of them.
+/// One absorption round: all keys that had changed at some moment, followed by the clock's base at that
+/// moment. If the base were proposed only when the queue is empty, a range under constant writes would never
+/// propose it, and the log's clock would keep an interval for each write.
 struct Round {
     until: Turn,
     base: Dots,
 }
 
-/// The base of the clock at some moment, and the last entry then.
+/// The start of a trim pass: the clock's base and the last WAL index at that moment.
 struct Mark {
     base: Dots,
     index: u64,
     passes: u32,
 }
 
-/// Rows that may go once the log's state as of an entry is on this disk.
+/// Rows that may be trimmed once the committed state as of entry `committed` is on this disk.
 #[derive(Default)]
 struct Leaving {
     rows: Vec<(Bytes, u64)>,
     committed: u64,
-    /// When that was asked for.
+    /// When the flush was requested.
     asked: Option<Instant>,
 }
 
-/// When rows are looked at.
+/// Schedules trim passes.
 struct Pace {
     changes: u64,
-    /// The last of them.
+    /// The time of the last change.
     changed: Instant,
-    /// The last pass that found some to go, and how many changes there had been.
+    /// When the last pass found rows to trim, and the change count at that time.
     passed: (Instant, u64),
 }
 
@@ -150,43 +150,43 @@ impl Pace {
     }
 }
 
-/// What is to follow on a step of trimming.
+/// What the caller must do after a trim step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trimming {
     /// Nothing, until the next round.
     Done,
-    /// The next step, after others have had their turn.
+    /// Yield, then run the next step.
     GoOn,
-    /// The log's state is to be brought to the disk.
+    /// Flush the committed state to disk.
     Flush,
 }
 
-/// What a replica beside a log remembers of its rows.
+/// The in-memory bookkeeping of an overlay.
 #[derive(Default)]
 pub(super) struct Overlay {
     pub(super) rows: usize,
-    /// Keys whose rows changed since this node last took them to the log.
+    /// Keys whose rows changed since this node last proposed them.
     pub(super) fresh: Fresh,
-    /// The base that this node last took to the log.
+    /// The base that this node last proposed.
     pub(super) told: Option<Dots>,
     round: Option<Round>,
     stillness: Stillness,
     mark: Option<Mark>,
-    /// What the pass that is under way has found.
+    /// The trimmable rows that the current pass has found.
     found: Leaving,
     leaving: Option<Leaving>,
-    /// Where it goes on.
+    /// The key at which the pass continues.
     next: Bytes,
     pace: Pace,
-    /// What was there a while ago.
+    /// An earlier snapshot, used to detect stalled absorption.
     watched: Option<Watched>,
-    /// How often rows have gone.
+    /// The number of trim steps so far.
     trims: u32,
-    /// None: the range is not known to be about to end.
+    /// `None` unless the range is known to be about to end.
     drain: Option<Drain>,
 }
 
-/// What a replica beside a log held at some moment.
+/// A snapshot of an overlay's progress.
 struct Watched {
     since: Instant,
     index: u64,
@@ -195,21 +195,21 @@ struct Watched {
 }
 
 impl Overlay {
-    /// A row was written; `is_new`: there was none.
+    /// Records that a row was written; `is_new` if it did not exist before.
     pub(super) fn note(&mut self, key: &Bytes, is_new: bool) {
         self.rows += usize::from(is_new);
         self.pace.changed();
         self.fresh.insert(key.clone());
     }
 
-    /// A row has gone.
+    /// Records that a row was removed.
     pub(super) fn forget(&mut self, key: &Bytes) {
         self.rows = self.rows.saturating_sub(1);
         self.fresh.remove(key);
     }
 
-    /// Keys that were to be absorbed may not have been. With them a new round begins: the base
-    /// is not to be told before them.
+    /// Requeues keys whose absorption may have failed. Starts a new round, because the base must not be
+    /// proposed before them.
     fn tell_again(&mut self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
         (self.told, self.round) = (None, None);
         for ((key, _), since) in items.into_iter().zip(since) {
@@ -221,7 +221,7 @@ impl Overlay {
         self.drain.is_some_and(|drain| drain.goes_on(self.rows))
     }
 
-    /// Rows have gone.
+    /// Records that rows were trimmed.
     pub(super) fn trimmed(&mut self) {
         self.trims = self.trims.wrapping_add(1);
         if let Some(drain) = &mut self.drain {
@@ -229,13 +229,14 @@ impl Overlay {
         }
     }
 
-    /// The clock took in dots without their records: what was marked before says nothing of them.
+    /// Discards the current trim pass. The clock gained dots without their records, which the mark does not
+    /// cover.
     pub(super) fn unmark(&mut self) {
         (self.mark, self.leaving) = (None, None);
         (self.found, self.next) = (Leaving::default(), Bytes::new());
     }
 
-    /// The pass that is under way ends, and the next one begins with a new mark.
+    /// Ends the current pass. The next one starts with a new mark.
     fn end_pass(&mut self) {
         (self.mark, self.next) = (None, Bytes::new());
         let found = std::mem::take(&mut self.found);
@@ -246,20 +247,20 @@ impl Overlay {
     }
 }
 
-/// What one entry is to absorb.
+/// The content of one absorption entry.
 pub(crate) struct Absorption {
-    /// Keys with what is known of them, encoded.
+    /// Keys with their encoded states.
     pub(crate) items: Vec<(Bytes, Bytes)>,
-    /// Since when each of them waited.
+    /// When each key was queued.
     pub(crate) since: Vec<Instant>,
-    /// The base of the clock as the round began, if with these keys the log knows all of then.
+    /// The clock's base at the start of the round, if these keys complete the round.
     pub(crate) base: Option<Dots>,
-    /// Nothing else of this round is left.
+    /// Whether this is the last entry of the round.
     pub(crate) is_last: bool,
 }
 
 impl State {
-    /// The round that is under way, or the next one, if there is anything to tell.
+    /// The current round, or a new one if there is anything to absorb.
     fn next_round(&mut self) -> Option<Round> {
         if let Some(round) = self.overlay.round.take() {
             return Some(round);
@@ -273,9 +274,9 @@ impl State {
     }
 }
 
-/// Reading beside a log.
+/// Reading the overlay.
 impl Replica {
-    /// A key's row as a step begins, and what the log has committed of the key.
+    /// A key's row before a step, and its committed state.
     pub(super) fn begin(
         &self,
         state: &State,
@@ -287,14 +288,15 @@ impl Replica {
         Ok((row, committed))
     }
 
-    /// A row that is not there yet begins with what the log has committed.
+    /// Seeds a row that does not exist yet from the committed state.
     fn begin_with(&self, state: &State, row: &mut Row, committed: &KeyState) {
         if !row.is_stored && committed.live().len() > 0 && !is_planted(Bug::RowWithoutSeed) {
             row.record = overlay::seed(&state.clock, committed);
         }
     }
 
-    /// As `begin`, for a step that changes one key beside a log.
+    /// Like `begin`, for a step that changes one key of a `mixed` range. Returns the seed, if any, and the
+    /// row.
     #[expect(clippy::type_complexity, reason = "a pair of two options")]
     pub(super) fn begin_step(
         &self,
@@ -316,7 +318,7 @@ impl Replica {
         Ok((seed, Some(row)))
     }
 
-    /// What the log has committed of a key, and the entry as of which that is so at the least.
+    /// A key's committed state, and a log index as of which it holds.
     pub(super) fn committed(&self, key: &[u8]) -> Result<(KeyState, u64), EventualError> {
         let Some(committed_state) = &self.committed_state else {
             return Ok(Default::default());
@@ -325,7 +327,7 @@ impl Replica {
         Ok(committed.unwrap_or_default())
     }
 
-    /// What the view shows of a key with this row.
+    /// The view of a key with this row.
     pub(super) fn view_of(&self, state: &State, row: &Row, committed: KeyState) -> KeyState {
         if self.committed_state.is_none() {
             return row.record.state(&state.clock);
@@ -337,21 +339,21 @@ impl Replica {
         )
     }
 
-    /// What the view shows of a key.
+    /// The view of a key: its row joined with its committed state.
     pub(super) fn view(&self, state: &State, key: &[u8]) -> Result<KeyState, EventualError> {
-        // The row first: where it goes meanwhile, the log's state knows what it knew.
+        // Read the row first: if it is trimmed meanwhile, the committed state covers it.
         let row = self.row(key)?;
         let committed = self.committed(key)?.0;
         Ok(self.view_of(state, &row, committed))
     }
 
-    /// Whether it is a replica of a range that has a log.
+    /// Whether the range has a Raft log, that is, whether it is `mixed`.
     pub(crate) fn has_log(&self) -> bool {
         self.committed_state.is_some()
     }
 
-    /// Whether there are rows, or gaps in the clock, that have not changed for as long as
-    /// `within`: the log does not absorb them by itself. Looks once in that time.
+    /// Whether any row or clock gap has been unchanged for `within`, which means that absorption alone will
+    /// not clear it. Checks at most once per `within`.
     pub(crate) fn lingers(&self, within: Duration) -> bool {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -377,13 +379,13 @@ impl Replica {
             return false;
         };
         let has_rows = state.overlay.rows > 0;
-        // Writers do not wait for the look at the rows.
+        // Release the lock, so that writers do not wait for the scan.
         drop(guard);
         !gaps.common(&before.gaps).is_empty()
             || has_rows && self.has_row_as_old_as(before.index).unwrap_or(true)
     }
 
-    /// Whether a row has not changed since an entry. Reads up to the first one that has not.
+    /// Whether any row is unchanged since WAL entry `index`. Stops at the first such row.
     fn has_row_as_old_as(&self, index: u64) -> Result<bool, EventualError> {
         let (start, end) = self.rows.records_from(&[]);
         let mut next = Some(start);
@@ -397,23 +399,23 @@ impl Replica {
         Ok(false)
     }
 
-    /// Whether the log's state on this disk may not know all of a key.
+    /// Whether a key has a row, so that the committed state on this disk may not cover it.
     pub(crate) fn has_row(&self, key: &[u8]) -> Result<bool, EventualError> {
         Ok(self.may_have_rows() && self.row(key)?.is_stored)
     }
 
-    /// Whether it may have any rows. They are counted while the tree is built.
+    /// Whether there may be any rows. The count is incomplete while the tree is being built.
     pub(crate) fn may_have_rows(&self) -> bool {
         let state = self.state.lock();
         state.warming.is_some() || state.overlay.rows > 0
     }
 
-    /// Rows that the log's state on this disk may not know yet.
+    /// The number of rows, which the committed state on this disk may not cover yet.
     pub(crate) fn overlay_rows(&self) -> usize {
         self.state.lock().overlay.rows
     }
 
-    /// Takes note whether the range is about to end.
+    /// Records whether the range is about to end.
     pub(crate) fn note_ending(&self, is_ending: bool) {
         let drain = &mut self.state.lock().overlay.drain;
         *drain = is_ending.then(|| drain.unwrap_or_else(Drain::begin));
@@ -423,25 +425,25 @@ impl Replica {
     pub(crate) fn is_drained(&self) -> bool {
         let state = self.state.lock();
         let Overlay { drain, rows, .. } = state.overlay;
-        // They are counted while the tree is built.
+        // The row count is incomplete while the tree is being built.
         state.is_over || state.warming.is_none() && drain.is_some_and(|it| it.is_done(rows))
     }
 
-    /// Whether rows go as soon as they may, since the range is about to end.
+    /// Whether rows are trimmed eagerly because the range is about to end.
     pub(crate) fn is_draining(&self) -> bool {
         let state = self.state.lock();
         !state.is_over && state.overlay.is_draining()
     }
 
-    /// How long the oldest change has waited that this node has not taken to the log, or seen
-    /// there: where another leads, until the row goes.
+    /// The age of the oldest change that this node has not proposed. On a follower, a change counts until its
+    /// row is trimmed.
     pub(crate) fn overlay_age(&self) -> Option<Duration> {
         let since = self.state.lock().overlay.fresh.oldest()?;
         Some(since.elapsed())
     }
 
-    /// Puts a new row into the table, of a key that the step behind it changes: that one tells
-    /// tree and overlay of it. Adds its entry of the log to `entries`.
+    /// Writes a seeded row to the table and adds its WAL entry to `entries`. The following step, which
+    /// changes the key, updates the tree and the overlay.
     pub(super) fn seeded(
         &self,
         state: &mut State,
@@ -461,14 +463,15 @@ impl Replica {
 
 /// Absorption and trimming.
 impl Replica {
-    /// Takes note that a comparison begins. Returns what changes with each start, and whenever rows go.
+    /// Records that a repair comparison begins. Returns an epoch that changes with every restart and every
+    /// trim.
     pub(crate) fn begin_comparison(&self) -> u64 {
         let mut state = self.state.lock();
         state.overlay.stillness.comparison_begins();
         self.epoch_of(&state)
     }
 
-    /// Takes note that one has found nothing to do.
+    /// Records that a comparison found no differences.
     pub(crate) fn found_equal(&self) {
         self.state.lock().overlay.stillness.comparison_ends(false);
     }
@@ -477,13 +480,13 @@ impl Replica {
         u64::from(self.actor.start) << 32 | u64::from(state.overlay.trims)
     }
 
-    /// Takes over a peer's clock at the end of a comparison that began at `epoch`. Returns none
-    /// where rows went meanwhile: a row that is gone was not compared, and a later row of its key
-    /// would lean on the peer's clock.
+    /// Merges a peer's clock at the end of a comparison that began at `epoch`. Returns `None` if there are
+    /// too many rows, or if rows were trimmed meanwhile: a trimmed row was not compared, and a later row of
+    /// its key would rely on the peer's clock.
     ///
-    /// First all rows take in what the log has committed: one that was begun during the comparison
-    /// may lack a value that the peer's clock covers, and would claim it dead. Afterwards all rows
-    /// are to be absorbed again, for what they say to be dead has grown with the clock.
+    /// All rows first join the committed state, because a row created during the comparison may lack a value
+    /// that the peer's clock covers, and would mark it as dead. Afterwards all rows are queued for absorption
+    /// again, because they now mark more dots as dead.
     pub(crate) fn merge_beside_log(
         &self,
         clock: Bytes,
@@ -503,8 +506,7 @@ impl Replica {
         Ok(Some(self.grown(state, keys, entries)))
     }
 
-    /// What the next entry is to absorb, of at most `keys_max` keys; `None`: the log has been told
-    /// all.
+    /// The next absorption entry, with at most `keys_max` keys. `None` if there is nothing to propose.
     pub(crate) fn next_absorption(
         &self,
         keys_max: usize,
@@ -558,22 +560,22 @@ impl Replica {
         }))
     }
 
-    /// For a negative control of tests: rows go before the log has them.
+    /// For a planted bug: trims rows before the log has them.
     pub(crate) fn trim_at_once(&self, items: &[(Bytes, Bytes)]) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let keys = items.iter().map(|(key, _)| key.clone()).collect();
         self.commit(&mut state, &Step::Trim { keys }).map(drop)
     }
 
-    /// The entry may not be committed: its keys are to be absorbed again.
+    /// Requeues the keys of an entry that may not have been committed.
     pub(crate) fn absorb_again(&self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
         self.state.lock().overlay.tell_again(items, since);
     }
 
-    /// One step of letting rows go of which the log's state on this disk knows all.
+    /// Runs one step of trimming the rows that the committed state on this disk fully covers.
     ///
-    /// A pass looks at rows that have not changed since a mark; those that may go wait until the
-    /// log's state as it was then is on this disk. `may_begin`: a new one may begin now.
+    /// A pass examines the rows that are unchanged since its mark. Absorbed rows then wait until the
+    /// committed state that covers them is on this disk. `may_begin`: a new pass may start now.
     pub(crate) fn trim(&self, may_begin: bool) -> Result<Trimming, EventualError> {
         let Some(committed_state) = &self.committed_state else {
             return Ok(Trimming::Done);
@@ -622,7 +624,7 @@ impl Replica {
         self.find_leaving()
     }
 
-    /// Looks at the next rows that have not changed since the mark.
+    /// Examines the next page of rows that are unchanged since the mark.
     fn find_leaving(&self) -> Result<Trimming, EventualError> {
         let (base, index, start) = {
             let state = self.state.lock();
@@ -653,7 +655,7 @@ impl Replica {
                 rows.push((key, version.revision));
                 committed = committed.max(at);
             } else if !base.is_within(in_log.context()) {
-                // The log has yet to be told of the mark's base: then no row may go.
+                // The log has not absorbed the mark's base yet, so no row may be trimmed.
                 behind = true;
                 break;
             }
@@ -661,11 +663,11 @@ impl Replica {
         let mut guard = self.state.lock();
         let overlay = &mut guard.overlay;
         let Some(mark) = &mut overlay.mark else {
-            // A peer's clock was taken over meanwhile.
+            // A peer's clock was merged meanwhile.
             return Ok(Trimming::Done);
         };
         if behind {
-            // This page is looked at again.
+            // Retry this page later.
             mark.passes += 1;
             if mark.passes >= MARK_PASSES_MAX {
                 overlay.end_pass();
@@ -695,7 +697,7 @@ impl Replica {
             }
         }
         if !keys.is_empty() {
-            // Nobody waits: a row that comes back after a crash is let go again.
+            // No need to wait for the sync: a row that reappears after a crash is trimmed again.
             drop(self.commit(state, &Step::Trim { keys })?);
         }
         Ok(())

@@ -1,8 +1,8 @@
-//! Pages of a replica beside a log: what the log shows and the rows beside it, key by key.
+//! Scans of a `mixed` range's view: the committed state joined with the overlay rows, key by key.
 //!
-//! Rows are read first: one that goes meanwhile is in the log's state, which is read afterwards. A
-//! key that is in neither page is judged by what the log knew before both: beside a log the clock
-//! of the rows claims nothing of keys without one.
+//! Rows are read first, because a row that is trimmed meanwhile is in the committed state, which is read
+//! afterwards. A key in neither page is judged by the log's base from before both reads; the overlay's clock
+//! says nothing about keys without a row.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ use super::Replica;
 use crate::error::EventualError;
 use crate::rows::Rows;
 
-/// Some keys with what the view shows of them.
+/// A page of keys with their states in the view.
 #[derive(Default)]
 pub(crate) struct ViewPage {
     pub(crate) states: Vec<(Bytes, KeyState)>,
-    /// What is known of every key that is not among them.
+    /// The dots known for every key that is not in the page.
     pub(crate) base: Dots,
     pub(crate) resume: Option<Bytes>,
-    /// Whether there was a row among them.
+    /// Whether any of the keys has an overlay row.
     pub(crate) tentative: bool,
 }
 
@@ -42,7 +42,7 @@ impl Replica {
         for entry in &mut page.entries {
             entry.key = Rows::key_of(&entry.key);
         }
-        // It may be a place among the rows of other ranges, which are in another order than their keys.
+        // The resume position may lie among the rows of other ranges, whose order differs from key order.
         if let Some(resume) = &mut page.resume {
             if resume.key >= end {
                 resume.term = [&resume.term[..], &[0]].concat().into();
@@ -59,7 +59,7 @@ impl Replica {
         Ok(IndexPage::joined(committed.into_iter().chain([page])))
     }
 
-    /// What the view shows of some keys, which are in their order, until their values take so many bytes.
+    /// The view of these sorted keys, until their values reach `bytes_max`.
     pub(crate) fn view_of_keys(
         &self,
         keys: &[Bytes],
@@ -79,7 +79,7 @@ impl Replica {
         Ok(page)
     }
 
-    /// A page of the view, in the order of the keys or against it.
+    /// A page of the view, in ascending or descending key order.
     pub(crate) fn scan_view(
         &self,
         (start, end, reverse): (&Bytes, &Bytes, bool),
@@ -101,7 +101,7 @@ impl Replica {
             bytes_max,
             keys_only: false,
         };
-        // Before both pages: what is known then is no more than what they show.
+        // Read the base before both pages, so that it does not run ahead of them.
         let nothing = request(start.clone(), start.clone());
         let before = committed_state
             .keys(self.range, &nothing)?

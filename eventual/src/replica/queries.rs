@@ -1,4 +1,4 @@
-//! Looking at a replica: records, hints, pages, the tree and its leaves. Nothing here changes it.
+//! Read-only queries of a replica: records, hints, pages, and the Merkle tree.
 
 use std::collections::BTreeMap;
 
@@ -14,24 +14,24 @@ use crate::log_entry::Hint;
 use crate::rows::Rows;
 use crate::tree::{HashTree, Sum, hash_of};
 
-/// Rows read at once, with writers waiting.
+/// Most rows read at once, possibly while writers wait.
 const PAGE_ROWS_MAX: usize = 512;
-/// Bytes of them.
+/// Most bytes read at once.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Keys whose values are removed in one step because they expired.
+/// Most keys in one expiry step.
 const EXPIRED_KEYS_MAX: usize = 256;
 
 impl Replica {
-    /// What this primary knows of a key.
+    /// A key's state on this primary.
     ///
     /// # Errors
-    /// [`EventualError::Filling`] where it does not know all that it acknowledged.
+    /// [`EventualError::Filling`] if the replica may lack acknowledged writes.
     pub(crate) fn fetch(&self, key: &[u8]) -> Result<KeyState, EventualError> {
         Ok(self.fetch_with(key, &Dots::new())?.0)
     }
 
-    /// What this primary knows of a key, and which of some dots of the range it does not know,
-    /// whichever keys they are of.
+    /// A key's state on this primary, and the dots in `wanted`, of any key of the range, that it does not
+    /// know.
     ///
     /// # Errors
     /// As [`Replica::fetch`].
@@ -49,7 +49,7 @@ impl Replica {
         Ok((known, missing))
     }
 
-    /// Whether it may speak for what it acknowledged.
+    /// Checks that the replica is filled.
     ///
     /// # Errors
     /// As [`Replica::fetch`].
@@ -61,7 +61,7 @@ impl Replica {
         }
     }
 
-    /// Which of some dots this primary has not taken in.
+    /// The dots in `wanted` that this primary has not received.
     ///
     /// # Errors
     /// As [`Replica::fetch`].
@@ -72,7 +72,7 @@ impl Replica {
         }
         let missing = wanted.without(state.clock.dots());
         drop(state);
-        // Beside a log, rows whose values it has are gone, and with them what they brought.
+        // In a `mixed` range, the dots of trimmed rows may be known only to the log.
         let committed = self.committed_state.as_ref();
         let committed = committed.and_then(|committed_state| committed_state.taken_in(self.range));
         Ok(match committed {
@@ -81,13 +81,13 @@ impl Replica {
         })
     }
 
-    /// What this replica holds of a key for repair, filled or not.
+    /// A key's state for repair, whether or not the replica is filled.
     pub(crate) fn held(&self, key: &[u8]) -> Result<KeyState, EventualError> {
         let state = self.state.lock();
         self.view(&state, key)
     }
 
-    /// What this stand-in's hints say of a key; `None`: nothing.
+    /// The join of this stand-in's hints for a key; `None` if it has none.
     pub(crate) fn fetch_hinted(&self, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
         self.hinted(&self.state.lock(), key)
     }
@@ -130,7 +130,7 @@ impl Replica {
         })?)
     }
 
-    /// Looks at all rows of an interval, page by page.
+    /// Calls `look` for every row of an interval, page by page.
     pub(super) fn each_row(
         &self,
         (mut start, end): (Bytes, Bytes),
@@ -148,13 +148,13 @@ impl Replica {
         }
     }
 
-    /// Looks at the hints, under the replica's lock: briefly.
+    /// Calls `look` with the hints while holding the replica's lock; it must be brief.
     pub(crate) fn with_hints<T>(&self, look: impl FnOnce(&Hints) -> T) -> T {
         look(&self.state.lock().hints)
     }
 
-    /// A page of records in the order of their keys (or against it): what is known of each, the
-    /// base of the clock, which was copied before, and where to go on.
+    /// A page of records in ascending or descending key order: their states, the base of the clock from
+    /// before the scan, and the key to resume from.
     pub(crate) fn scan(
         &self,
         start: &[u8],
@@ -188,7 +188,7 @@ impl Replica {
         let states = page.rows.into_iter().map(|(row, version)| {
             let key = Rows::key_of(&row);
             if version.revision > index {
-                // Written after the clock was copied, which so cannot speak for it.
+                // Written after the clock was copied, so the copy is not valid for it.
                 let state = self.held(&key)?;
                 return Ok((key, state));
             }
@@ -199,24 +199,24 @@ impl Replica {
         Ok((states, clock.base(), resume))
     }
 
-    /// Whether it may answer as a primary.
+    /// Whether it is filled, and may therefore serve as a primary.
     pub(crate) fn is_filled(&self) -> bool {
         self.state.lock().filled
     }
 
-    /// Whether there is something here that no node will ask for: no hints, and rows that others have.
+    /// Whether the replica is a leftover that no node will ask for: no hints, and only rows that others have.
     pub(crate) fn is_left(&self) -> bool {
         let state = self.state.lock();
-        // Stand-ins take nothing into their clock.
+        // A stand-in's clock is always empty.
         !state.filled && state.hints.is_empty() && state.clock != Clock::default()
     }
 
-    /// What the clock covers without a gap, encoded: what repair compares and hands over.
+    /// The encoded base of the clock, which repair compares and sends.
     pub(crate) fn base(&self) -> Bytes {
         Clock::of(self.state.lock().clock.base()).encode()
     }
 
-    /// The clock as of now.
+    /// A copy of the current clock.
     pub(crate) fn clock(&self) -> Clock {
         self.state.lock().clock.clone()
     }
@@ -226,20 +226,20 @@ impl Replica {
         self.state.lock().warming.is_none()
     }
 
-    /// Looks at the tree, under the replica's lock: briefly.
+    /// Calls `look` with the tree while holding the replica's lock; it must be brief.
     pub(crate) fn with_tree<T>(&self, look: impl FnOnce(&HashTree) -> T) -> T {
         look(&self.state.lock().tree)
     }
 
-    /// The last entry: changes with every change.
+    /// The index of the last WAL entry. It increases with every change.
     pub(crate) fn index(&self) -> u64 {
         self.state.lock().index
     }
 
-    /// The hash of all that the replica holds: its records and its clock.
+    /// The hash of the replica's records and clock; `None` while the tree is being built.
     pub(crate) fn hash(&self) -> Option<Sum> {
         let state = self.state.lock();
-        // Beside a log, clocks differ by what the log alone has brought.
+        // In a `mixed` range, clocks differ by the writes that arrived only through the log.
         let clock = if self.has_log() {
             0
         } else {
@@ -307,8 +307,8 @@ impl Replica {
         Ok((records, hints))
     }
 
-    /// Whether all records and the tree keep their rules: `broken` names the rule of records that
-    /// one breaks.
+    /// Checks the invariants of all records and of the tree. `broken` returns the invariant that a record
+    /// violates.
     pub(crate) fn validate(
         &self,
         broken: impl Fn(&Clock, &Record) -> Option<&'static str>,

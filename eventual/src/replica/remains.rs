@@ -1,4 +1,4 @@
-//! The records and hints of a range in a copy of a folder whose cluster is gone.
+//! Salvages a range's records and hints from a copy of a data directory whose cluster is gone.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::error::EventualError;
 use crate::rows::{Rows, plane_id};
 use crate::seam::{CommittedState, NoLogs};
 
-/// What one node had of one range, as a primary or as a stand-in.
+/// One node's data for one range, as a primary or as a stand-in.
 pub struct Remains(Replica);
 
 impl Remains {
-    /// None: the node had nothing. `has_log`: the keyspace is `mixed`.
+    /// Returns `None` if the node has no data for the range. `has_log`: the keyspace is `mixed`.
     ///
     /// # Errors
-    /// Here and below: log or table cannot be read.
+    /// This and the other methods fail if the WAL or the table cannot be read.
     pub fn open(
         range: RangeId,
         has_log: bool,
@@ -41,8 +41,8 @@ impl Remains {
         Ok(Some(Remains(Replica::open(opening, log, engine)?)))
     }
 
-    /// Encoded keys that have a record, from one on, and where to go on. The last page also has those
-    /// with hints alone.
+    /// A page of the encoded keys that have a record, starting at `from`, and the key to resume from. The
+    /// last page also includes the keys that have only hints.
     pub fn keys(&self, from: &[u8]) -> Result<(Vec<Bytes>, Option<Bytes>), EventualError> {
         let (start, end) = self.0.rows.records_from(from);
         let page = self.0.page(start, end)?;
@@ -57,10 +57,10 @@ impl Remains {
         Ok((keys, page.resume.as_ref().map(Rows::key_of)))
     }
 
-    /// Adds what is known here of a key. Says whether the key is among [`Remains::keys`].
+    /// Joins the key's salvaged state into `known`. Returns whether the key is among [`Remains::keys`].
     pub fn join_into(&self, key: &[u8], known: &mut KeyState) -> Result<bool, EventualError> {
         let (row, state) = (self.0.row(key)?, self.0.state.lock());
-        // Beside a log the clock says nothing of a key without a row.
+        // In a `mixed` range the clock says nothing about a key without a row.
         if row.is_stored || !self.0.has_log() {
             known.join(&row.record.state(&state.clock));
         }

@@ -1,20 +1,21 @@
-//! When a replica beside a log keeps its rows, so that a comparison can end.
+//! Pauses the trimming of an overlay so that a repair comparison can complete.
 //!
-//! A peer's clock is taken over only if no row went during the comparison. A leader lets rows go all the time,
-//! so a long comparison would never end that way, and the peer's rows, which wait for that clock to reach the
-//! log, would stay and be compared again for ever.
+//! A peer's clock is merged only if no row was trimmed during the comparison. A leader trims constantly, so a
+//! long comparison would never succeed. The peer's rows, which wait for that clock to reach the log, would
+//! then stay and be compared again forever.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Rows are kept for one comparison no longer than this.
+/// Maximum pause for one comparison.
 const STILL_MAX: Duration = Duration::from_secs(60);
 
-/// Nothing is kept until a comparison was in vain; then for twice as long as that one took.
+/// Trimming is not paused until a comparison is wasted; then the next one gets twice as long as that one
+/// took.
 #[derive(Debug, Default)]
 pub(super) struct Stillness {
-    /// Of the comparison that began last, while it goes on.
+    /// The start of the latest comparison, while it runs.
     began: Option<Instant>,
     lasts: Duration,
 }
@@ -24,7 +25,7 @@ impl Stillness {
         self.began = Some(Instant::now());
     }
 
-    /// `in_vain`: rows went meanwhile.
+    /// `in_vain`: rows were trimmed during the comparison.
     pub(super) fn comparison_ends(&mut self, in_vain: bool) {
         let took = self.began.take().map_or(Duration::ZERO, |at| at.elapsed());
         self.lasts = if in_vain {
@@ -34,7 +35,7 @@ impl Stillness {
         };
     }
 
-    /// Whether no row is to go now.
+    /// Whether trimming is paused now.
     pub(super) fn is_kept(&self) -> bool {
         self.began.is_some_and(|at| at.elapsed() < self.lasts)
     }

@@ -1,6 +1,6 @@
-//! What a replica leaves when its range ends, and what those of the ranges that have its keys take over.
+//! The state that a replica leaves when its range ends, and how the successors' replicas inherit it.
 //!
-//! Not here: who gets what, and when (`held`).
+//! Not here: which successor gets what, and when (`held`).
 
 use std::sync::atomic::Ordering;
 
@@ -12,34 +12,35 @@ use crate::error::EventualError;
 use crate::log_entry::{Hint, Step};
 use crate::rows::Rows;
 
-/// All that a replica held when its range ended.
+/// A replica's whole state when its range ended.
 pub(crate) struct Estate {
-    /// Encoded.
+    /// The encoded clock.
     pub(crate) clock: Bytes,
-    /// It knew all that it had acknowledged.
+    /// It had every write that it had acknowledged.
     pub(crate) filled: bool,
-    /// The last count that this start has given out as a dot.
+    /// The last counter that this incarnation has issued.
     pub(crate) counter: u64,
-    /// Keys of which the log may not know all, with what is known of them, encoded.
+    /// The overlay rows, as keys with encoded states.
     pub(crate) rows: Vec<(Bytes, Bytes)>,
     pub(crate) hints: Vec<(Dot, Hint)>,
 }
 
-/// What of it goes to one replica.
+/// The part of that state that one successor inherits.
 #[derive(Default)]
 pub(crate) struct Share {
     pub(crate) rows: Vec<(Bytes, Bytes)>,
     pub(crate) hints: Vec<(Dot, Hint)>,
-    /// Where the log goes on here from where the other one has ended.
+    /// The parent's encoded clock, if the successor may merge it: normally when its log continues from the
+    /// parent's.
     pub(crate) clock: Option<Bytes>,
-    /// The replica may answer.
+    /// Whether the successor becomes filled.
     pub(crate) filled: bool,
-    /// From which this start goes on counting.
+    /// The counter from which this incarnation continues.
     pub(crate) counter: u64,
 }
 
 impl Replica {
-    /// Whether it has all that this node held of its keys in ranges before it.
+    /// Whether it has inherited all of this node's state from its ancestor ranges.
     pub(crate) fn is_whole(&self) -> bool {
         self.whole.load(Ordering::Acquire)
     }
@@ -48,15 +49,15 @@ impl Replica {
         self.whole.store(true, Ordering::Release);
     }
 
-    /// Whether its range has ended: it takes in nothing more.
+    /// Whether its range has ended, so that it accepts no more changes.
     pub(crate) fn is_over(&self) -> bool {
         self.state.lock().is_over
     }
 
-    /// Takes in nothing from now on, and says what there is.
+    /// Stops accepting changes, and returns the replica's state.
     ///
     /// # Errors
-    /// [`EventualError`] where a row cannot be read.
+    /// [`EventualError`] if a row cannot be read.
     pub(crate) fn end(&self) -> Result<Estate, EventualError> {
         let mut state = self.state.lock();
         state.is_over = true;
@@ -82,11 +83,11 @@ impl Replica {
         })
     }
 
-    /// Takes over what another replica of this node knew of some keys. The clock comes last, as at the
-    /// end of a repair: it never speaks for a row that is not there.
+    /// Inherits state from another replica on this node. The clock is merged last, as in a repair, so that it
+    /// never covers a row that is missing.
     ///
     /// # Errors
-    /// [`EventualError`] where the log cannot say yet what it has committed; then nothing is taken over.
+    /// [`EventualError`] if the committed state is not available yet; nothing is inherited then.
     pub(crate) fn inherit(&self, share: Share) -> Result<(), EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;

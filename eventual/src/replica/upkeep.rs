@@ -1,4 +1,5 @@
-//! What a replica does from time to time: values expire, records settle, log and table forget.
+//! Periodic maintenance of a replica: expiring values, settling records, flushing the table and purging the
+//! WAL.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,7 @@ fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
 }
 
 impl Replica {
-    /// Values whose time is over are dead from now on, here and wherever these records are joined.
+    /// Removes expired values. They are then dead here and on every replica that joins these records.
     pub(super) fn expire(
         &self,
         state: &mut State,
@@ -37,7 +38,7 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
         let keys: BTreeSet<&Bytes> = keys.iter().collect();
-        // All are read before the first one changes.
+        // Read all records before changing any.
         let records = keys.into_iter().map(|key| Ok((key, self.row(key)?)));
         let records = records.collect::<Result<Vec<_>, EventualError>>()?;
         let due = self.expired(deadline)?;
@@ -59,9 +60,8 @@ impl Replica {
         Ok(!changes.is_empty())
     }
 
-    /// Removes some of the values that expired at or before `deadline`: the clock of this node,
-    /// which is known to be within bounds, less what it may be wrong. Returns whether there was
-    /// any.
+    /// Removes one batch of values that expired at or before `deadline`, which is this node's time minus the
+    /// maximum clock offset; its clock must be within bounds. Returns whether anything changed.
     pub(crate) fn expire_some(
         &self,
         deadline: Timestamp,
@@ -84,7 +84,7 @@ impl Replica {
         Ok(state.index > index)
     }
 
-    /// Trims some of what is due. Returns whether there was any.
+    /// Settles one batch of the records that are due. Returns whether anything changed.
     pub(crate) fn settle_some(&self) -> Result<bool, EventualError> {
         let mut state = self.state.lock();
         let index = state.index;
@@ -95,7 +95,7 @@ impl Replica {
         Ok(state.index > index)
     }
 
-    /// Lets log and table forget what they may.
+    /// Freezes the table for a flush if one is due, and purges the WAL entries that the table has on disk.
     pub(crate) fn tend(&self) -> Result<(), EventualError> {
         let state = self.state.lock();
         if self.table.wants_flush() {

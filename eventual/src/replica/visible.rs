@@ -1,8 +1,8 @@
-//! What became visible in a replica lately, for those who subscribe to it: one window in memory, shared by
-//! all of them. Taking in never waits for a subscriber: what does not fit leaves at the old end, and
-//! who stood before it is told how much it missed. Nothing of it outlives the process.
+//! A replica's recently visible writes, kept in one in-memory window that all subscribers share. Writes never
+//! wait for a subscriber: the oldest are evicted, and a subscriber that lagged is told how many it missed.
+//! The window is not persisted.
 //!
-//! Not here: whether the log has committed a write, and what clients are told of it.
+//! Not here: whether the log has committed a write, and the events that clients receive.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use super::{Replica, State};
 
 /// Most writes in the window of one replica.
 const WINDOW_WRITES_MAX: usize = 4_096;
-/// Most bytes of keys and values in it, but that one write always fits.
+/// Most bytes of keys and values in the window. A single write always fits.
 const WINDOW_BYTES_MAX: usize = 1 << 20;
-/// What a write costs beside its bytes. An estimate.
+/// Estimated memory overhead per write.
 const WRITE_OVERHEAD_BYTES: usize = 200;
-/// How long a window is kept that has no subscriber.
+/// How long a window is kept after its last subscriber leaves.
 const LINGER: Duration = Duration::from_secs(30);
-/// Writes looked at for one reader while others may be waiting.
+/// Most writes examined per read, because the replica's lock is held meanwhile.
 const LOOKED_AT_MAX: usize = 1_024;
 
 /// A write of one key that became visible.
@@ -33,9 +33,9 @@ const LOOKED_AT_MAX: usize = 1_024;
 pub struct VisibleWrite {
     /// The encoded key.
     pub key: Bytes,
-    /// The names of what is new; none where a repair brought a delete, of which it has no name.
+    /// The new dots. Empty if a repair brought a delete, whose dot it does not know.
     pub dots: Vec<Dot>,
-    /// The key's live values then, without a context.
+    /// The key's live values after the write, without a context.
     pub state: KeyState,
 }
 
@@ -46,34 +46,34 @@ impl VisibleWrite {
     }
 }
 
-/// A place in what becomes visible at one start of one node.
+/// A position in the stream of visible writes of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VisiblePlace {
-    /// The start.
+    /// The incarnation that numbers the writes.
     pub actor: Actor,
-    /// Behind so many writes.
+    /// The number of writes before this position.
     pub number: u64,
 }
 
-/// What a subscriber found.
+/// The result of a subscriber's read.
 #[derive(Debug, PartialEq, Eq)]
 pub struct FoundVisible {
-    /// In the order in which they became visible.
+    /// The writes, in the order in which they became visible.
     pub writes: Vec<VisibleWrite>,
-    /// Where to go on.
+    /// The position to resume from.
     pub place: VisiblePlace,
-    /// Writes of the replica, of whichever keys, that had left the window.
+    /// How many writes, of any key of the replica, were evicted before they could be read.
     pub missed: u64,
 }
 
-/// The window of one replica. Plain code over values, but for who waits.
+/// The window of one replica, and the channel that wakes its subscribers.
 pub(super) struct Visible {
     is_on: bool,
     subscribers: usize,
     left_at: Instant,
     writes: VecDeque<VisibleWrite>,
     bytes: usize,
-    /// Writes counted so far, those before the window included.
+    /// The number of writes so far, including those before the window.
     end: u64,
     changed: watch::Sender<u64>,
 }
@@ -93,8 +93,8 @@ impl Default for Visible {
 }
 
 impl Visible {
-    /// Those of the names of a step that are new to a record, without the log's own, if anybody
-    /// wants to be told; else the step is counted.
+    /// The dots of a step that are new to a record, excluding those of the log. If the window is off, only
+    /// counts the step and returns `None`.
     pub(super) fn unknown(
         &mut self,
         record: &Record,
@@ -156,8 +156,7 @@ impl Visible {
     }
 }
 
-/// A subscription to what becomes visible in a replica of this node: while there is one, the
-/// window is kept.
+/// A subscription to the writes that become visible in a local replica. The window is kept while one exists.
 pub struct VisibleSubscriber {
     replica: Arc<Replica>,
     changed: watch::Receiver<u64>,
@@ -180,7 +179,7 @@ impl VisibleSubscriber {
         VisibleSubscriber { replica, changed }
     }
 
-    /// Behind all that is visible now.
+    /// The position after all writes that are visible now.
     pub fn now(&self) -> VisiblePlace {
         VisiblePlace {
             actor: self.replica.actor,
@@ -188,8 +187,8 @@ impl VisibleSubscriber {
         }
     }
 
-    /// The next writes behind a place, so many at most; the one that makes their bytes reach the
-    /// other number is the last. Behind a place of another start of a node: all that are kept.
+    /// Reads the writes after `from`. `most` limits their number and their bytes; the write that reaches the
+    /// byte limit is the last. If `from` belongs to another incarnation, reads from the start of the window.
     pub fn read(
         &mut self,
         from: VisiblePlace,
@@ -217,7 +216,7 @@ impl VisibleSubscriber {
         }
     }
 
-    /// Returns once there is more than the last read has looked at.
+    /// Returns once there are writes that the last read did not examine.
     pub async fn changed(&mut self) {
         if self.changed.changed().await.is_err() {
             std::future::pending().await
@@ -234,8 +233,8 @@ impl Drop for VisibleSubscriber {
 }
 
 impl Replica {
-    /// Tells subscribers what a step has made visible of a key. `dots`: what was new; none: nobody
-    /// follows.
+    /// Publishes a step's effect on a key to subscribers. `dots`: the new dots, or `None` if the window is
+    /// off.
     pub(super) fn tell(
         &self,
         state: &mut State,
@@ -247,7 +246,7 @@ impl Replica {
         let (Some(dots), Some(after)) = (dots, after) else {
             return;
         };
-        // What a repair removes beside a log, the log tells of.
+        // In a `mixed` range, the log reports the removals that a repair brings.
         let is_removed = !self.has_log() && before.live().len() > after.live().len();
         if dots.is_empty() && !is_removed {
             return;
@@ -259,7 +258,7 @@ impl Replica {
         state.visible.push(VisibleWrite {
             key: key.clone(),
             dots,
-            // Without what was seen: no more memory than the values take.
+            // Drop the context to save memory.
             state: KeyState::of(view.live().cloned(), Dots::new()),
         });
     }
@@ -317,7 +316,7 @@ mod tests {
         let (found, at, missed) = visible.read(3, &KeyInterval::all(), (9, 1));
         assert_eq!((missed, found[0].dots[0].counter), (extra - 3, extra + 1));
         assert_eq!(at, extra + 1);
-        // What had no subscriber is counted too.
+        // Writes made while there was no subscriber are counted too.
         visible.is_on = false;
         let end = visible.end;
         (visible.writes, visible.bytes) = (VecDeque::new(), 0);
