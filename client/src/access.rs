@@ -1,4 +1,4 @@
-//! Users, roles and tokens, as an operator changes them, and logging in. Part of [`Admin`].
+//! The [`Admin`] calls that manage users, roles and access tokens, and that log in.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::endpoints::Endpoint;
 use crate::error::ClientError;
 
 impl Admin {
-    /// Whether rights are checked, and the users and roles that the caller may know of.
+    /// Returns whether access control is on, and the users and roles that the caller may see.
     ///
     /// # Errors
     ///
@@ -26,11 +26,12 @@ impl Admin {
         .await
     }
 
-    /// Changes users, roles, or whether rights are checked.
+    /// Changes users or roles, or turns access control on or off.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` says why it is refused, and what to do first.
+    /// See [`ClientError`]; `FIELD_INVALID` explains why the change was rejected and what to do
+    /// first.
     pub async fn change_access(&self, change: Change) -> Result<(), ClientError> {
         let request = v1::ChangeAccessRequest {
             change: Some(change),
@@ -44,7 +45,8 @@ impl Admin {
         changed.await.map(drop)
     }
 
-    /// Makes an access token. `user` empty: the caller's; no time: 90 days.
+    /// Creates an access token for `user`, or for the caller if `user` is empty. `valid_for`
+    /// defaults to 90 days.
     ///
     /// # Errors
     ///
@@ -70,7 +72,7 @@ impl Admin {
         .await
     }
 
-    /// A session for a name and a password, to be used as an access token is
+    /// Logs in with a user name and password. Use the returned session like an access token
     /// ([`Client::with_access_token`](crate::Client::with_access_token)).
     ///
     /// # Errors

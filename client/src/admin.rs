@@ -1,8 +1,8 @@
-//! The operator's side: keyspaces, nodes, ranges, the ring. Answers are the messages of
-//! `quorate.v1` as they travel.
+//! The administration API: keyspaces, nodes, ranges and the ring. Responses are the wire messages
+//! of `quorate.v1`.
 //!
-//! These requests carry no name, so those that change something are sent again only where
-//! the attempt before surely did nothing.
+//! These requests carry no request ID, so one that is not idempotent is retried only if the
+//! previous attempt certainly had no effect.
 
 use std::future::Future;
 use std::time::Duration;
@@ -26,39 +26,41 @@ use crate::liveness::Liveness;
 use crate::retry::{Course, Next};
 use crate::telling::Telling;
 
-/// What of a keyspace can be changed; none: stays as it is.
+/// Changes to a keyspace's options. A field that is `None` stays unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceChange {
     /// How long superseded versions are kept.
     pub history: Option<Duration>,
-    /// Zero: no expiry.
+    /// Default time to live of keys. Zero disables expiry.
     pub ttl: Option<Duration>,
-    /// Longest key.
+    /// Maximum key length in bytes.
     pub key_max_bytes: Option<u32>,
-    /// Longest value.
+    /// Maximum value length in bytes.
     pub value_max_bytes: Option<u32>,
-    /// 0: no quota.
+    /// Size quota of the keyspace in bytes. 0 removes the quota.
     pub quota_bytes: Option<u64>,
-    /// JSON Schemas by the prefix of the keys that they are for; an empty one is dropped.
+    /// JSON Schemas as (key prefix, schema). An empty schema removes the prefix's schema.
     pub schemas: Vec<(String, String)>,
-    /// What keys of a prefix may take, by the prefix; one without limits is dropped.
+    /// Quotas as (key prefix, quota). A quota without limits removes the prefix's quota.
     pub quotas: Vec<(String, PrefixQuota)>,
 }
 
-/// How the cluster looks after a new keyspace.
+/// Maintenance settings of a new keyspace: splitting, eviction and placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Upkeep {
-    /// Who cuts its ranges in two.
+    /// Whether ranges are split automatically, manually or never.
     pub splitting: Splitting,
-    /// Keys that are the same up to the first such separator stay in one range; empty: cuts go anywhere.
+    /// Keys that are equal up to the first occurrence of this separator stay in one range. If
+    /// empty, a range may split at any key.
     pub together: String,
-    /// See [`Admin::set_eviction`]; 0: no key is evicted.
+    /// See [`Admin::set_eviction`]. 0 disables eviction.
     pub evict_above_bytes: u64,
     /// See [`Admin::set_geography`].
     pub geography: Option<v1::Geography>,
 }
 
-/// On the wire; what is usual is not said, since older programs do not know of it.
+/// Wire form of `splitting`. The default is sent as empty, because older servers do not know the
+/// field.
 fn said(splitting: Splitting) -> String {
     match splitting {
         Splitting::ByHand => String::new(),
@@ -66,7 +68,7 @@ fn said(splitting: Splitting) -> String {
     }
 }
 
-/// An older program passes over what it does not know: then the keyspace promises nothing of it.
+/// Fails if the geography was not stored: an older server ignores fields that it does not know.
 fn has_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     if keyspace.geography.is_none() {
         return Err(ClientError::malformed(
@@ -76,13 +78,13 @@ fn has_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     Ok(keyspace)
 }
 
-/// The operator's side of a [`Client`].
+/// The administration API of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Admin {
     client: Client,
 }
 
-/// Whether a request may be sent again after its answer was lost.
+/// Whether a request may be retried after its response was lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
     Freely,
@@ -94,7 +96,7 @@ impl Admin {
         Self { client }
     }
 
-    /// Makes a keyspace.
+    /// Creates a keyspace.
     ///
     /// # Errors
     ///
@@ -108,11 +110,11 @@ impl Admin {
             .await
     }
 
-    /// Makes a keyspace, and says who is to cut its ranges in two.
+    /// Creates a keyspace with the given split policy.
     ///
     /// # Errors
     ///
-    /// As [`Admin::create_keyspace`]; `FIELD_INVALID` where they cannot be cut.
+    /// As [`Admin::create_keyspace`]; `FIELD_INVALID` if its ranges cannot be split.
     pub async fn create_keyspace_splitting(
         &self,
         name: &str,
@@ -126,7 +128,7 @@ impl Admin {
         self.create_keyspace_with(name, options, upkeep).await
     }
 
-    /// Makes a keyspace, and says in the same step how the cluster looks after it.
+    /// Creates a keyspace and applies its maintenance settings in the same step.
     ///
     /// # Errors
     ///
@@ -162,7 +164,7 @@ impl Admin {
         }
     }
 
-    /// Changes a keyspace.
+    /// Changes a keyspace's options.
     ///
     /// # Errors
     ///
@@ -181,11 +183,11 @@ impl Admin {
         self.alter(request).await
     }
 
-    /// Says who is to cut a keyspace's ranges in two from now on.
+    /// Sets a keyspace's split policy.
     ///
     /// # Errors
     ///
-    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` where they cannot be cut.
+    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` if its ranges cannot be split.
     pub async fn set_splitting(
         &self,
         name: &str,
@@ -201,11 +203,12 @@ impl Admin {
         self.alter(request).await
     }
 
-    /// Keeps keys that are the same up to the first `separator` in one range from now on; empty: no longer.
+    /// Keeps keys that are equal up to the first `separator` in one range from now on. An empty
+    /// separator turns this off.
     ///
     /// # Errors
     ///
-    /// As [`Admin::set_splitting`]; also where a range begins among such keys.
+    /// As [`Admin::set_splitting`]; also fails if a range boundary already lies between such keys.
     pub async fn set_together(
         &self,
         name: &str,
@@ -220,8 +223,8 @@ impl Admin {
         self.alter(request).await
     }
 
-    /// Makes a cache of a keyspace of mode `eventual`: the keys that were written longest ago are deleted while
-    /// keys and values take more than so many bytes; 0: no longer.
+    /// Turns a keyspace of mode `eventual` into a cache: the least recently written keys are
+    /// deleted while its keys and values exceed `above_bytes`. 0 disables eviction.
     ///
     /// # Errors
     ///
@@ -240,12 +243,13 @@ impl Admin {
         self.alter(request).await
     }
 
-    /// Says what a keyspace survives, where its leaders are, and whether they serve reads by a lease; what is
-    /// not named stays as it is. Replicas and leaders follow by themselves.
+    /// Sets which failures a keyspace must survive, where its leaders run, and whether they use
+    /// read leases. Unset fields stay unchanged. Replicas and leaders then move automatically.
     ///
     /// # Errors
     ///
-    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` where the nodes are not spread for it.
+    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` if the nodes are not spread widely enough for
+    /// it.
     pub async fn set_geography(
         &self,
         name: &str,
@@ -261,7 +265,7 @@ impl Admin {
     }
 
     async fn alter(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::Keyspace, ClientError> {
-        // Setting the same options twice is setting them once.
+        // Setting options is idempotent.
         let answer = self
             .ask(Repeat::Freely, request, async |mut admin, request| {
                 admin.alter_keyspace(request).await
@@ -272,7 +276,7 @@ impl Admin {
             .ok_or_else(|| ClientError::malformed("a keyspace"))
     }
 
-    /// Drops a keyspace with all that is in it.
+    /// Drops a keyspace and all its data.
     ///
     /// # Errors
     ///
@@ -289,7 +293,7 @@ impl Admin {
         .map(|_| ())
     }
 
-    /// All keyspaces.
+    /// Lists all keyspaces.
     ///
     /// # Errors
     ///
@@ -298,7 +302,7 @@ impl Admin {
         self.keyspaces_named(String::new()).await
     }
 
-    /// One keyspace; none if there is none of that name.
+    /// Returns the keyspace with this name, or `None` if it does not exist.
     ///
     /// # Errors
     ///
@@ -318,7 +322,7 @@ impl Admin {
         .map(|answer| answer.keyspaces)
     }
 
-    /// The nodes, as the one that answers sees them.
+    /// Returns the status of all nodes, as the responding node sees it.
     ///
     /// # Errors
     ///
@@ -331,8 +335,8 @@ impl Admin {
         .await
     }
 
-    /// Whether the cluster wants another node or could do with fewer, and what else there is to do, as the
-    /// node that answers sees it.
+    /// Returns the responding node's recommendations: whether the cluster needs another node or
+    /// could run with fewer, and any other actions to take.
     ///
     /// # Errors
     ///
@@ -345,8 +349,8 @@ impl Admin {
         .await
     }
 
-    /// The ranges of a keyspace, of all keyspaces if `keyspace` is empty. `hash` has each
-    /// replica hash its state, which reads all of it.
+    /// Lists the ranges of a keyspace, or of all keyspaces if `keyspace` is empty. With `hash`,
+    /// each replica hashes its state, which reads all its data.
     ///
     /// # Errors
     ///
@@ -368,7 +372,7 @@ impl Admin {
         .map(|answer| answer.ranges)
     }
 
-    /// Each node's share of the ring.
+    /// Returns each node's share of the placement ring.
     ///
     /// # Errors
     ///
@@ -382,11 +386,11 @@ impl Admin {
         .map(|answer| answer.shares)
     }
 
-    /// Has the node that answers hand the ranges that it leads to others.
+    /// Makes the responding node transfer leadership of all its ranges to other nodes.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. If its answer was lost, it may have handed over, or some of it.
+    /// See [`ClientError`]. If the response was lost, some or all transfers may have happened.
     pub async fn hand_over(&self) -> Result<v1::HandOverResponse, ClientError> {
         let request = v1::HandOverRequest {};
         self.ask(Repeat::IfUndone, request, async |mut admin, request| {
@@ -395,8 +399,8 @@ impl Admin {
         .await
     }
 
-    /// What each level would get now for a key, or, without one, for the worst range of a
-    /// keyspace: as the node that answers sees it.
+    /// Reports how each level would be served now for `key` or, without a key, for the keyspace's
+    /// worst range, as the responding node sees it.
     ///
     /// # Errors
     ///
@@ -416,12 +420,12 @@ impl Admin {
         .await
     }
 
-    /// Puts `with` (0: the one registered node without ranges) in the place of the lost
-    /// `node`. Calls `progress` with each step, and returns the last one.
+    /// Replaces the lost `node` with the node `with` (0 selects the only registered node without
+    /// ranges). Calls `progress` for each step and returns the last step.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. If it breaks off in the middle, the same call takes it up again.
+    /// See [`ClientError`]. If the replacement is interrupted, repeat the call to resume it.
     pub async fn replace_node(
         &self,
         node: u64,
@@ -451,12 +455,12 @@ impl Admin {
         }
     }
 
-    /// Begins to move a replica of a range to another node (`to` 0: the one that holds least), or
-    /// says how far that is, if it has begun. It goes on without the caller.
+    /// Starts moving a range's replica to another node (`to` = 0 selects the node that holds the
+    /// least), or reports the progress of that move. The move continues in the background.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` says why it cannot move so.
+    /// See [`ClientError`]; `FIELD_INVALID` explains why the move is not possible.
     pub async fn move_range(
         &self,
         range: u64,
@@ -470,12 +474,12 @@ impl Admin {
         .await
     }
 
-    /// Begins to cut the range of a key in two, or says how far that is, if it has begun: the key is the
-    /// first one of the right half. It goes on without the caller.
+    /// Starts splitting a range at `key`, or reports the progress of that split. `key` becomes the
+    /// first key of the right half. The split continues in the background.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` says why it cannot be cut so.
+    /// See [`ClientError`]; `FIELD_INVALID` explains why the split is not possible.
     pub async fn split_range(
         &self,
         keyspace: &str,
@@ -491,12 +495,12 @@ impl Admin {
         .await
     }
 
-    /// Begins to join the two ranges that meet at a key, or says how far that is, if it has begun: the key
-    /// is the first one of the right range. It goes on without the caller.
+    /// Starts merging the two ranges that meet at `key`, or reports the progress of that merge.
+    /// `key` is the first key of the right range. The merge continues in the background.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` says why they cannot be joined.
+    /// See [`ClientError`]; `FIELD_INVALID` explains why the merge is not possible.
     pub async fn merge_range(
         &self,
         keyspace: &str,
@@ -512,8 +516,8 @@ impl Admin {
         .await
     }
 
-    /// Has all ranges of a node move to others (`cancel`: no more), and says what it still holds. It
-    /// goes on without the caller, who asks again to see how far it is.
+    /// Starts moving all replicas off a node, or stops that with `cancel`, and reports what the
+    /// node still holds. Draining continues in the background; call again to check its progress.
     ///
     /// # Errors
     ///
@@ -530,12 +534,12 @@ impl Admin {
         .await
     }
 
-    /// Takes a node that holds nothing out of the cluster, for ever. `force`: although it does not
-    /// answer, so that writes which it kept for other nodes are lost.
+    /// Permanently removes a node that holds no replicas. With `force`, removes it even if it does
+    /// not respond; writes that it stored for other nodes (hints) are then lost.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` says what it still holds.
+    /// See [`ClientError`]; `FIELD_INVALID` reports what the node still holds.
     pub async fn remove_node(&self, node: u64, force: bool) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node, force };
         let asked = self.ask(Repeat::Freely, request, async |mut admin, request| {
@@ -544,12 +548,12 @@ impl Admin {
         asked.await.map(drop)
     }
 
-    /// Has the cluster use all that its nodes know; none can go back to an older program after that.
-    /// Returns the cluster's version.
+    /// Finalizes an upgrade: enables all features that every node supports, and returns the cluster
+    /// version. No node can be downgraded afterwards.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` names the nodes that do not answer.
+    /// See [`ClientError`]; `FIELD_INVALID` names the nodes that do not respond.
     pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
         let request = v1::FinishUpgradeRequest {};
         let asked = self.ask(Repeat::Freely, request, async |mut admin, request| {
@@ -558,12 +562,12 @@ impl Admin {
         Ok(asked.await?.cluster_version)
     }
 
-    /// Compares the replicas of the eventual store of `keyspace` (empty: of all) now. Calls
-    /// `progress` after each range.
+    /// Runs anti-entropy repair now on the eventual store of `keyspace`, or of all keyspaces if it
+    /// is empty. Calls `progress` after each range.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. If it breaks off in the middle, what was mended stays.
+    /// See [`ClientError`]. If the repair is interrupted, completed repairs are kept.
     pub async fn repair(
         &self,
         keyspace: &str,
@@ -602,7 +606,7 @@ impl Admin {
         self.ask_of(Endpoint::admin, repeat, request, send).await
     }
 
-    /// Sends a request to one endpoint after the other, until one answers.
+    /// Sends a request to one endpoint after another until one responds.
     pub(crate) async fn ask_of<S, Q, A, F>(
         &self,
         service: fn(&Endpoint) -> S,
@@ -648,8 +652,8 @@ impl Admin {
             telling.note(&failure);
             let is_view = telling.is_one_nodes_view();
             let next = match course.after(&failure, untried, false) {
-                // A change is refused by the newest that the cluster knows; of other things no
-                // endpoint knows better.
+                // A change was rejected against the cluster's latest state. For other requests, all
+                // endpoints have been tried.
                 _ if is_view && (repeat == Repeat::IfUndone || !untried) => Next::GiveUp,
                 next => next,
             };
@@ -682,7 +686,7 @@ impl Admin {
         }
     }
 
-    /// A failure as callers see it.
+    /// Converts a failure into the error returned to the caller.
     fn told(
         &self,
         failure: Failure,

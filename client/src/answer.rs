@@ -1,6 +1,6 @@
-//! What requests are answered with, in the words of `quorate-types`.
+//! Response types, expressed with the types of `quorate-types`.
 //!
-//! Not here: errors (see `error`).
+//! Errors are in `error`.
 
 use std::time::Duration;
 
@@ -18,252 +18,254 @@ pub use quorate_proto::v1::Role;
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The value; empty if only keys were asked for.
+    /// The value. Empty if only keys were requested.
     pub value: Bytes,
-    /// Of the write that made it so.
+    /// Revision of the write that stored this value.
     pub revision: Revision,
-    /// After which the key may be gone; none: it stays.
+    /// Time after which the key may be deleted. `None` if it does not expire.
     pub expires_at: Option<Timestamp>,
-    /// Of a value of the eventual store: the name of its write, `NODE.START:COUNT`; empty: a
-    /// committed value.
+    /// For a value in the eventual store, the dot (unique ID) of its write, as
+    /// `NODE.INCARNATION:COUNT`. Empty for a committed value.
     pub dot: String,
-    /// Of a row of a scan at an eventual level: live values beside this one, which a get shows.
+    /// In a scan at an eventual level, the number of other concurrent values. A get returns them.
     pub siblings: u32,
 }
 
-/// Where the time went, as the serving node saw it.
+/// Latency breakdown measured by the serving node, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Micros {
-    /// Waiting to be served.
+    /// Time spent waiting to be served.
     pub queue: u64,
-    /// In consensus.
+    /// Time spent in consensus.
     pub consensus: u64,
-    /// On the disk.
+    /// Time spent on disk I/O.
     pub disk: u64,
-    /// In all.
+    /// Total time.
     pub total: u64,
 }
 
-/// What was really delivered.
+/// Describes how a request was actually served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The level that was met; none if this version does not know it.
+    /// The level that was met. `None` if this client version does not know it.
     pub level: Option<Level>,
-    /// Its place in the ladder, from 0.
+    /// Zero-based index of that level in the ladder.
     pub rung: u32,
-    /// The node that served.
+    /// The node that served the request.
     pub node: NodeId,
-    /// As what it served.
+    /// The role in which that node served it.
     pub role: Role,
     /// Primaries known to have taken part.
     pub replicas: Vec<NodeId>,
-    /// Stand-ins that took part.
+    /// Stand-ins (fallback nodes for unreachable primaries) that took part.
     pub stand_ins: Vec<NodeId>,
-    /// Of the write, or of the state that was read.
+    /// Revision of the write, or of the state that was read.
     pub revision: Revision,
     /// Causal context of the key (eventual store).
     pub context: Bytes,
-    /// Upper bound on the age of what was read; none: no bound is known.
+    /// Upper bound on the age of the data read. `None` if no bound is known.
     pub staleness: Option<Duration>,
-    /// An estimate, of reads at eventual levels: 999 of 1,000 such reads show what was
-    /// acknowledged with one copy this long before; none: too little is known.
+    /// For reads at eventual levels, an estimate: 99.9 % of such reads see a write that one replica
+    /// acknowledged this long before. `None` if there is too little data.
     pub visible_after: Option<Duration>,
-    /// Values exist that the log has not decided on.
+    /// Whether values exist that the log has not committed yet.
     pub tentative: bool,
-    /// Concurrent values beside the first.
+    /// Number of concurrent values in addition to the first.
     pub siblings: u32,
-    /// Committed values that a put replaced unseen.
+    /// Number of committed values that a put replaced without having seen them.
     pub replaced_unseen: u32,
-    /// The answer is that of an earlier attempt of the same request.
+    /// Whether this is the stored result of an earlier attempt of the same request.
     pub replayed: bool,
-    /// Where the time went.
+    /// Latency breakdown.
     pub micros: Micros,
-    /// The range that served.
+    /// The range that served the request.
     pub range: RangeId,
-    /// The new session token; empty: none was given.
+    /// The new session token. Empty if the server returned none.
     pub session_token: Bytes,
-    /// Of a ladder: why the rungs above the one that was met were not.
+    /// For a ladder, why each rung before the served one failed.
     pub failed: Vec<String>,
-    /// What the session had seen and the answer may not show, where the best that is there was
-    /// asked for; empty: nothing.
+    /// With `best_available`, describes writes that the session has seen but the response may lack.
+    /// Empty if nothing is missing.
     pub session_missing: String,
-    /// It came from this client's own copy (see [`cached`](crate::cached)), which was last known to
-    /// be what servers have so long ago; none: a server answered.
+    /// If the response came from this client's local copy (see [`cached`](crate::cached)), the time
+    /// since the copy was last known to match the servers. `None` if a server responded.
     pub cached_age: Option<Duration>,
-    /// The region of the node that served; empty: it has none.
+    /// Region of the serving node. Empty if it has none.
     pub region: String,
-    /// The round trip to that region from the node that was asked; zero: it is the same one.
+    /// Round-trip time from the contacted node to that region. Zero within the same region.
     pub distance: Duration,
-    /// A linearizable read was served by the leader's lease: it rests on the clocks.
+    /// Whether a linearizable read was served under the leader's read lease, which relies on
+    /// clocks.
     pub by_lease: bool,
 }
 
-/// The answer to a get.
+/// The response to a get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Got {
-    /// What is there; none: no such key.
+    /// The key's entry. `None` if the key does not exist.
     pub entry: Option<Entry>,
-    /// More live values than one (eventual store).
+    /// Further concurrent values (eventual store).
     pub siblings: Vec<Entry>,
-    /// Of a counter, set or map: what the key's live writes come to; the entry's value is
-    /// empty then.
+    /// For a counter, set or map, the merged value of the key's live writes. The entry's value is
+    /// then empty.
     pub typed: Option<TypedValue>,
-    /// No primary was among those asked: there may be more than is shown.
+    /// Whether the read reached no primary, so that values may be missing.
     pub partial: bool,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The answer to a put.
+/// The response to a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// The key's new revision; zero at eventual levels.
     pub revision: Revision,
-    /// Eventual levels: the name of the write, `NODE.START:COUNT`; empty: a committed write.
+    /// At eventual levels, the write's dot, as `NODE.INCARNATION:COUNT`. Empty for a committed
+    /// write.
     pub dot: String,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The answer to a delete, or to one step of a prefix delete.
+/// The response to a delete, or to one step of a prefix delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deleted {
-    /// Keys that existed and are gone.
+    /// Number of existing keys that were deleted.
     pub deleted: u64,
-    /// Of the delete; zero at eventual levels.
+    /// Revision of the delete; zero at eventual levels.
     pub revision: Revision,
-    /// Eventual levels: the name of the delete; empty: a committed one.
+    /// At eventual levels, the delete's dot. Empty for a committed delete.
     pub dot: String,
-    /// Prefix deletes: where the next step begins; empty: done.
+    /// For a prefix delete, where the next step starts. Empty after the last step.
     pub next_page_token: Bytes,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The answer to a change of a counter, set or map.
+/// The response to an update of a counter, set or map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Updated {
-    /// What the key has come to at the node that took the change; none: nothing is left.
+    /// The resulting value on the node that accepted the update. `None` if no value is left.
     pub typed: Option<TypedValue>,
-    /// The name of the write, `NODE.START:COUNT`.
+    /// The write's dot, as `NODE.INCARNATION:COUNT`.
     pub dot: String,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The answer to a compare-and-set.
+/// The response to a compare-and-set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasOutcome {
-    /// The key was as expected, and is written.
+    /// The condition held and the key was written.
     Done(Written),
-    /// It was not; nothing was changed.
+    /// The condition did not hold; nothing was changed.
     Refused {
-        /// What is there; none: no such key. In the answer of an earlier attempt
-        /// ([`Receipt::replayed`]) always none, for that is not remembered.
+        /// The current entry, or `None` if the key does not exist. Always `None` in a replayed
+        /// result ([`Receipt::replayed`]), which does not store it.
         current: Option<Entry>,
-        /// What was delivered.
+        /// How the request was served.
         receipt: Receipt,
     },
 }
 
-/// The answer to one operation of a batch or transaction.
+/// The result of one operation in a batch or transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OperationDone {
-    /// The key exists (get), or had existed (delete).
+    /// Whether the key exists (get) or existed (delete).
     pub found: bool,
-    /// What a get found.
+    /// The entry that a get found.
     pub entry: Option<Entry>,
-    /// Of a write.
+    /// For a write, its revision.
     pub revision: Revision,
 }
 
-/// The answer to a transaction.
+/// The response to a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnOutcome {
-    /// Whether all compares held, so `then` ran; if not, `otherwise` did.
+    /// True if all conditions held and `then` ran; false if `otherwise` ran.
     pub succeeded: bool,
-    /// One for each operation that ran.
+    /// One result per executed operation.
     pub results: Vec<OperationDone>,
-    /// Of the transaction.
+    /// Revision of the transaction.
     pub revision: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The answer to a batch: each operation succeeds or fails by itself.
+/// The response to a batch. Each operation succeeds or fails independently.
 #[derive(Clone, Debug)]
 pub struct BatchDone {
-    /// One for each operation, in their order.
+    /// One result per operation, in request order.
     pub results: Vec<Result<OperationDone, crate::ClientError>>,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanPage {
-    /// In the order that was asked for.
+    /// The entries, in the requested order.
     pub entries: Vec<Entry>,
-    /// For the next page; empty: this was the last one.
+    /// Token for the next page. Empty on the last page.
     pub next_page_token: Bytes,
-    /// The snapshot that was read.
+    /// Revision of the snapshot that was read.
     pub at: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
 /// One version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
-    /// The version; without a value if `deleted`.
+    /// The version. It has no value if `deleted` is set.
     pub entry: Entry,
-    /// The key was removed at this revision.
+    /// Whether the key was deleted at this revision.
     pub deleted: bool,
 }
 
 /// The versions of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
-    /// Newest first.
+    /// The versions, newest first.
     pub entries: Vec<HistoryEntry>,
-    /// Versions superseded at or below it are collected; zero: none yet.
+    /// Versions superseded at or below this revision have been garbage-collected. Zero if none has.
     pub floor: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// The versions of a key, and who wrote them.
+/// The versions of a key, with their authors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AuthoredHistory {
     /// The versions.
     pub history: History,
-    /// The user behind each of them, in the same order; none: not known.
+    /// The user who wrote each version, in the same order. `None` if unknown.
     pub authors: Vec<Option<String>>,
 }
 
-/// What became of a write whose answer was lost.
+/// The outcome of a write whose response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutcomeState {
-    /// It took effect.
+    /// The write was applied.
     Applied {
-        /// At this revision.
+        /// Revision of the write.
         revision: Revision,
         /// For compare-and-set and transactions: whether the condition held.
         succeeded: bool,
     },
-    /// It did not, and will not: its id has been closed.
+    /// The write was not applied and never will be: its request ID has been closed.
     NotApplied,
-    /// Its id is below what the range remembers.
+    /// The request ID is older than the range's deduplication window, so the outcome is unknown.
     TooOld,
 }
 
-/// The answer to a question for an outcome.
+/// The response to an outcome query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// What became of it.
+    /// The outcome of the write.
     pub state: OutcomeState,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
@@ -282,7 +284,7 @@ impl From<v1::KeyValue> for Entry {
     }
 }
 
-/// A missing receipt reads as one that promises nothing.
+/// Converts a receipt. A missing one becomes a default receipt, which guarantees nothing.
 pub(crate) fn receipt(wire: Option<v1::Receipt>) -> Receipt {
     let wire = wire.unwrap_or_default();
     let nodes = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
@@ -443,7 +445,7 @@ impl From<v1::HistoryResponse> for History {
     }
 }
 
-/// None if the state is not one that this version knows.
+/// Returns `None` if this client version does not know the state.
 pub(crate) fn outcome(wire: v1::OutcomeResponse) -> Option<Outcome> {
     use v1::outcome_response::State;
     let state = match wire.state() {

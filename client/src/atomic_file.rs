@@ -1,7 +1,7 @@
-//! Files that are replaced as a whole: whoever opens one finds the old content or the new one, after a
-//! power cut too.
+//! Atomic file replacement: a reader sees either the old or the new content, even after a power
+//! failure.
 //!
-//! For Quorate's own programs; it is no part of the client's interface.
+//! For Quorate's own programs; not part of the client's API.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -9,14 +9,16 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Puts `bytes` in the place of a file, and returns once they are on the disk.
+/// Replaces a file's content with `bytes`, and returns once they are durable.
 ///
-/// A file that is there keeps its permissions; a new one gets `permissions`, or what is usual. A link
-/// stays, and its target is replaced. What is no file (`/dev/stdout`, a pipe) is written to.
+/// An existing file keeps its permissions; a new one gets `permissions`, or the default. A symbolic
+/// link is kept and its target is replaced. Anything other than a regular file (`/dev/stdout`, a
+/// pipe) is written to directly.
 ///
 /// # Errors
 ///
-/// As the system has them. The old file is there as it was, and nothing is left beside it.
+/// Any I/O error. The old file is unchanged and no temporary file is left, unless only the final
+/// directory sync failed.
 pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
     let path = &match fs::canonicalize(path) {
         Ok(found) => found,
@@ -35,7 +37,7 @@ pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> i
     write(&partial, bytes, permissions)
         .and_then(|()| fs::rename(&partial, path))
         .inspect_err(|_| {
-            // Best effort: the caller is told of the first error.
+            // Best effort: the caller gets the first error.
             let _ = fs::remove_file(&partial);
         })?;
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
@@ -43,7 +45,7 @@ pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> i
 }
 
 fn write(partial: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
-    // Whoever may not read it must not be able to open it, not even for a moment.
+    // Start with mode 0600, so that unauthorized users cannot open the file even briefly.
     let mode = if permissions.is_some() { 0o600 } else { 0o666 };
     let mut file = OpenOptions::new()
         .write(true)

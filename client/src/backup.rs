@@ -1,4 +1,4 @@
-//! The calls that backups and restores are made of, as `backup.proto` describes them. Part of [`Admin`].
+//! The [`Admin`] calls for backup and restore. See `backup.proto` for details.
 
 use quorate_proto::v1;
 
@@ -13,7 +13,7 @@ macro_rules! calls {
             ///
             /// # Errors
             ///
-            /// See [`ClientError`]; it may be repeated.
+            /// See [`ClientError`]. The call is safe to retry.
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$answer, ClientError> {
                 self.ask_of(Endpoint::backup, Repeat::Freely, request, async |mut backup, request| {
                     backup.$name(request).await
@@ -25,19 +25,19 @@ macro_rules! calls {
 }
 
 calls! {
-    /// What there is to save.
+    /// Describes the data to back up.
     survey(SurveyRequest) -> SurveyResponse;
-    /// Has keyspaces keep their history for a backup.
+    /// Makes keyspaces retain their history for a backup.
     keep_history(KeepHistoryRequest) -> KeepHistoryResponse;
-    /// Waits until a range's log has what was acknowledged so far.
+    /// Waits until a range's log contains all writes acknowledged so far.
     settle(SettleRequest) -> SettleResponse;
-    /// A page of one range.
+    /// Reads one page of a range.
     read_rows(ReadRowsRequest) -> SavedPage;
-    /// Makes a keyspace that is closed to clients.
+    /// Creates a keyspace to restore into, closed to clients.
     begin_restore(BeginRestoreRequest) -> BeginRestoreResponse;
-    /// Puts a page into it.
+    /// Loads one page into a keyspace that is being restored.
     load_rows(LoadRowsRequest) -> LoadRowsResponse;
-    /// Opens it.
+    /// Opens a restored keyspace to clients.
     end_restore(EndRestoreRequest) -> EndRestoreResponse;
     /// Adds the users and roles that the cluster does not have.
     restore_users(RestoreUsersRequest) -> RestoreUsersResponse;

@@ -1,6 +1,6 @@
-//! Batches that were done in part. Their operations succeed or fail one by one, so what may
-//! still succeed is inside an answer: the batch is sent again under its name, and ranges that
-//! have done their part answer from memory.
+//! Retries of partially applied batches. Operations succeed or fail individually, so retryable
+//! errors arrive inside a successful response. The batch is resent with the same request ID, and
+//! ranges that already applied their part return the stored result.
 
 use quorate_proto::v1;
 use quorate_proto::v1::operation::Operation;
@@ -10,8 +10,8 @@ use crate::failure::{Failure, error_from_wire};
 use crate::request::{Request, Response};
 use crate::retry::is_passing;
 
-/// Why it is worth to send the request again, though it was answered. Of several operations
-/// that may still succeed the most doubtful one speaks.
+/// Returns a retryable error from a batch response, if any. Prefers one whose operation may have
+/// had an effect.
 pub(crate) fn unfinished(response: &Response) -> Option<Failure> {
     let Response::Batch(batch) = response else {
         return None;
@@ -36,7 +36,7 @@ pub(crate) fn has_reused_id(response: &Response) -> bool {
     errors.any(|error| error.reason == Reason::RequestIdReused.as_str())
 }
 
-/// Says of refused writes that an earlier attempt may have applied them.
+/// Marks the effect of failed writes as unknown, because an earlier attempt may have applied them.
 pub(crate) fn cast_doubt(request: &Request, response: &mut Response) {
     let (Request::Batch(request), Response::Batch(response)) = (request, response) else {
         return;

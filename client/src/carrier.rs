@@ -1,4 +1,4 @@
-//! A connection that shows an access token with each call, if its client has one.
+//! A connection that adds the client's access token, if any, to each call.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,16 +12,16 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::Channel;
 use tonic::transport::channel::ResponseFuture;
 
-/// What stands in the header of each call.
+/// The value of the `authorization` header.
 #[derive(Clone, Debug)]
 pub(crate) struct Bearer(HeaderValue);
 
 impl Bearer {
-    /// Of an access token, or of a session's text.
+    /// Builds the header from an access token or a login session.
     ///
     /// # Errors
     ///
-    /// It is empty, or has what no header has.
+    /// The token is empty or contains characters that are invalid in a header.
     pub(crate) fn new(token: &str) -> Result<Bearer, FieldError> {
         let refused = || {
             let problem = "it is one line of letters, digits and underscores, as `quorate token create` prints it";
@@ -31,7 +31,7 @@ impl Bearer {
             return Err(refused());
         }
         let mut value: HeaderValue = format!("Bearer {token}").parse().map_err(|_| refused())?;
-        // It is in no log.
+        // Keeps the token out of logs.
         value.set_sensitive(true);
         Ok(Bearer(value))
     }
@@ -40,18 +40,18 @@ impl Bearer {
 /// Services in this process, which are called without a connection.
 #[doc(hidden)]
 pub trait InProcess: std::fmt::Debug + Send + Sync {
-    /// Answers a call of gRPC's.
+    /// Handles one gRPC call.
     fn call(&self, call: Request<Body>) -> BoxFuture<'static, Response<Body>>;
 }
 
-/// How calls get to a node.
+/// How calls reach a node.
 #[derive(Clone, Debug)]
 pub(crate) enum Way {
     Network(Channel),
     Process(Arc<dyn InProcess>),
 }
 
-/// One connection, as calls are made over it.
+/// One connection and the token to send on it.
 #[derive(Clone, Debug)]
 pub(crate) struct Carrier {
     pub(crate) channel: Way,

@@ -1,7 +1,6 @@
-//! The client: connections, a name for its writes, a keyspace. How it learns where keys live.
+//! The client: its connections, write identity and keyspace, and how it learns routes.
 //!
-//! Not here: the operations (`reads`, `writes`, `scans`, `admin`), and how they are sent
-//! (`attempts`).
+//! Operations are in `reads`, `writes`, `scans` and `admin`; the retry loop is in `attempts`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,18 +21,18 @@ use crate::request::{self, Request, Response};
 use crate::request_ids::Identity;
 use crate::session::Session;
 
-/// A connection to a Quorate cluster, and a keyspace in it. Cheap to clone; clones share
-/// connections and the name under which writes are applied once.
+/// A connection to a Quorate cluster, bound to one keyspace. Cheap to clone: clones share
+/// connections and the client ID that deduplicates writes.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) identity: Arc<Identity>,
     pub(crate) keyspace: Arc<str>,
-    /// Requests travel on streams, not as calls of their own.
+    /// If set, requests use pipeline streams instead of unary calls.
     pub(crate) lanes: Option<Arc<Lanes>>,
 }
 
-/// The stores that a request may be served by: a ladder may name both.
+/// The stores that may serve a request. A ladder may include both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Planes {
     pub(crate) eventual: bool,
@@ -44,7 +43,7 @@ fn is_eventual(rung: &v1::Rung) -> bool {
     rung.level() == v1::Level::Eventual
 }
 
-/// What all clones of a client share.
+/// State shared by all clones of a client.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
@@ -55,8 +54,8 @@ pub(crate) struct Shared {
 }
 
 impl Client {
-    /// Prepares a client. Connections are made when the first request needs them, so this
-    /// succeeds while no server is up. Must be called within a tokio runtime.
+    /// Creates a client. Connections are opened on first use, so this succeeds even if no server is
+    /// up. Must be called within a tokio runtime.
     ///
     /// # Errors
     ///
@@ -65,7 +64,8 @@ impl Client {
         Self::open(options, None)
     }
 
-    /// The same, with TLS to all endpoints but those with `http://` in front.
+    /// Like [`connect`](Self::connect), but uses TLS for all endpoints that do not start with
+    /// `http://`.
     ///
     /// # Errors
     ///
@@ -80,7 +80,8 @@ impl Client {
         Ok(Self::over(options, endpoints))
     }
 
-    /// A client of services in this process, as a node's console has one. Its options' endpoints do not count.
+    /// Creates a client for services in this process, as the console uses. Ignores
+    /// `options.endpoints`.
     ///
     /// # Errors
     ///
@@ -113,12 +114,12 @@ impl Client {
         }
     }
 
-    /// The same client, as the user of an access token, or of the session that a login has answered with. The
-    /// token counts before the certificate's name. It goes over the network as it is: use it with TLS.
+    /// Returns a client that authenticates with an access token or a login session. The token takes
+    /// precedence over the certificate's user. It is sent as is, so use TLS.
     ///
     /// # Errors
     ///
-    /// [`ClientError::Invalid`]: it cannot be a token.
+    /// [`ClientError::Invalid`]: the token is malformed.
     pub fn with_access_token(&self, token: &str) -> Result<Self, ClientError> {
         let shared = &self.shared;
         Ok(Self {
@@ -135,11 +136,11 @@ impl Client {
         })
     }
 
-    /// The same client in another keyspace.
+    /// Returns a clone of this client that uses another keyspace.
     ///
     /// # Errors
     ///
-    /// [`ClientError::Invalid`]: not a name of a keyspace.
+    /// [`ClientError::Invalid`]: `name` is not a valid keyspace name.
     pub fn keyspace(&self, name: &str) -> Result<Self, ClientError> {
         validate_keyspace_name(name)?;
         Ok(Self {
@@ -153,31 +154,32 @@ impl Client {
         &self.keyspace
     }
 
-    /// The id that this client's writes carry now. With more than [`SEQUENCE_SPREAD_MAX`]
-    /// writes under way, or when another process turns out to share it, the client takes a new one.
+    /// The client ID that writes currently carry. The client switches to a new ID when its writes
+    /// in flight span more than [`SEQUENCE_SPREAD_MAX`] sequence numbers, or when it detects that
+    /// another process uses the same ID.
     ///
     /// [`SEQUENCE_SPREAD_MAX`]: crate::limits::SEQUENCE_SPREAD_MAX
     pub fn client_id(&self) -> ClientId {
         self.identity.client()
     }
 
-    /// The endpoints as they were given.
+    /// The endpoints as configured.
     pub fn endpoints(&self) -> Vec<String> {
         self.shared.endpoints.addresses()
     }
 
-    /// How long a request may take, unless it says otherwise.
+    /// The default timeout of a request.
     pub fn timeout(&self) -> Duration {
         self.shared.timeout
     }
 
-    /// The operator's side: keyspaces, nodes, ranges.
+    /// Returns the administration API: keyspaces, nodes, ranges.
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
 
-    /// A client whose requests travel on one bidirectional stream for each endpoint, many in
-    /// flight. Each pipeline has streams and a client id of its own.
+    /// Returns a client that multiplexes requests over one bidirectional stream per endpoint. Each
+    /// pipeline has its own streams and client ID.
     pub fn pipeline(&self) -> Pipeline {
         let lanes = Lanes::new(self.shared.endpoints.len());
         Pipeline::new(Self {
@@ -187,13 +189,12 @@ impl Client {
         })
     }
 
-    /// A session: it reads what it has written and read, or newer.
+    /// Starts a session, whose reads see at least its own earlier reads and writes.
     pub fn session(&self) -> Session {
         Session::new(self.clone())
     }
 
-    /// The range that the request goes to, if known. Asks to learn it if requests keep
-    /// coming that do not know.
+    /// The request's target range, if the routing cache knows it.
     pub(crate) fn range_for(&self, request: &Request) -> Option<RangeId> {
         let (keyspace, key) = request::routing(request)?;
         self.shared.routes.range_of(keyspace, key)
@@ -216,7 +217,7 @@ impl Client {
         }
     }
 
-    /// Takes note of what an answer tells by the way.
+    /// Updates the routing cache and the endpoint's health from a response.
     pub(crate) fn learn_from(
         &self,
         request: &Request,
@@ -238,14 +239,14 @@ impl Client {
         ) {
             shared.routes.note_default(keyspace, eventual);
         }
-        // Whoever serves the eventual store leads nothing by that.
+        // A node that serves an eventual request is not necessarily the leader.
         if receipt.role() == v1::Role::Leader && range.0 != 0 && !eventual {
             shared.routes.note_leader(range, NodeId(receipt.node));
         }
         if expected == Some(range) {
             return;
         }
-        // Which of several keys the range has is not known here.
+        // A transaction has several keys, and it is not known here which of them the range holds.
         let tells = range.0 != 0 && !matches!(request, Request::Txn(_));
         match (expected, request::routing(request)) {
             (_, Some((keyspace, key))) if tells && shared.routes.note_key(keyspace, key, range) => {
@@ -260,7 +261,7 @@ impl Client {
         }
     }
 
-    /// Learns where the request's keys live, if that was not tried just now.
+    /// Refreshes the routes of the request's keyspace, unless that was tried recently.
     pub(crate) fn learn_in_background(&self, request: &Request) {
         let shared = &self.shared;
         if shared.routes.take_lesson(shared.endpoints.now_millis()) {
@@ -276,8 +277,8 @@ impl Client {
     }
 }
 
-/// Asks who answers at each endpoint, and how the keyspace is laid out. Failures are not
-/// told: requests find their way without, and the next lesson comes.
+/// Fetches each endpoint's node ID and the keyspace's ranges. Failures are ignored: requests work
+/// without routes, and the refresh is repeated later.
 async fn learn(shared: Weak<Shared>, keyspace: String) {
     let Some(shared) = shared.upgrade() else {
         return;

@@ -1,7 +1,7 @@
-//! The endpoints of a client and their connections: which one to ask next, which one to let
-//! rest. Connections are made when first needed, and again whenever they break.
+//! A client's endpoints and connections: which endpoint to try next, and which to avoid after a
+//! failure. Connections are opened on first use and reopened when they break.
 //!
-//! Not here: what is asked (see `attempts`), who leads which range (see `leader_cache`).
+//! Requests are sent by `attempts`; range leaders are tracked in `leader_cache`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,28 +29,28 @@ use crate::options::{ClientOptions, TlsOptions};
 pub(crate) struct Endpoints {
     all: Vec<Endpoint>,
     turn: AtomicUsize,
-    /// Where requests go that any node serves as well as any other.
+    /// The sticky endpoint for requests that any node can serve equally well.
     at_hand: AtomicUsize,
-    /// Times are kept as milliseconds since then.
+    /// Times are stored as milliseconds since this instant.
     born: Instant,
 }
 
-/// One node, as the caller named it.
+/// One configured node address.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     address: String,
     channels: Vec<Way>,
     bearer: Option<Bearer>,
     turn: AtomicUsize,
-    /// Passed over until then, while others are well; 0: it is well.
+    /// The endpoint is avoided until this time if others are healthy. 0 if it is healthy.
     rests_until_millis: AtomicU64,
     /// When it last responded; 0: never.
     responded_at_millis: AtomicU64,
-    /// The node that answers there; 0: not learned.
+    /// The ID of the node at this address. 0 if unknown.
     node: AtomicU64,
 }
 
-/// The endpoints that a request has been to, one bit each.
+/// The endpoints that a request has tried, one bit each.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Visited(u64);
 
@@ -70,11 +70,11 @@ impl Visited {
 }
 
 impl Endpoints {
-    /// Prepares the connections, without making them. Needs a tokio runtime around it.
+    /// Prepares the connections without opening them. Requires a tokio runtime.
     ///
     /// # Errors
     ///
-    /// An address that is none, or certificates that cannot be used.
+    /// An address is invalid, or the certificates cannot be used.
     pub(crate) fn prepare(
         options: &ClientOptions,
         tls: Option<&TlsOptions>,
@@ -86,12 +86,12 @@ impl Endpoints {
         Ok(Self::of(all.collect::<Result<_, _>>()?))
     }
 
-    /// The same endpoints over the same connections, with a token shown at each call.
+    /// The same endpoints and connections, sending a token with each call.
     pub(crate) fn showing(&self, bearer: &Bearer) -> Self {
         Self::of(self.all.iter().map(|it| it.showing(bearer)).collect())
     }
 
-    /// One endpoint, which needs no address.
+    /// A single endpoint without an address.
     pub(crate) fn over(way: Way) -> Self {
         Self::of(vec![Endpoint::new("this node", vec![way], None)])
     }
@@ -118,8 +118,8 @@ impl Endpoints {
         self.all.iter().map(address).collect()
     }
 
-    /// Where to go next: to the preferred node if it is well and was not visited, else by
-    /// turns, first to those that are well and not visited, last to any.
+    /// Picks the next endpoint: the preferred node if it is healthy and untried. Otherwise uses
+    /// round robin, starting with healthy, untried endpoints and falling back to any.
     pub(crate) fn pick(&self, preferred: Option<NodeId>, visited: Visited) -> usize {
         let now = self.now_millis();
         let good = |index: usize| !visited.has(index) && !self.all[index].rests_at(now);
@@ -137,9 +137,8 @@ impl Endpoints {
             .unwrap_or(first)
     }
 
-    /// Where to go next with a request of the eventual store: always to the same endpoint, as
-    /// long as that is well, so that what this client writes meets what it has written. The
-    /// first one given is the first one asked.
+    /// Picks the endpoint for an eventual request. It stays the same while it is healthy, so that
+    /// this client's writes see its earlier writes. Starts with the first configured endpoint.
     pub(crate) fn pick_at_hand(&self, visited: Visited) -> usize {
         let now = self.now_millis();
         let first = self.at_hand.load(Ordering::Relaxed);
@@ -154,7 +153,8 @@ impl Endpoints {
         index
     }
 
-    /// Passes the endpoint over for a while. Another node may come up behind it.
+    /// Avoids the endpoint for a while, and forgets its node ID: another node may take over the
+    /// address.
     pub(crate) fn rest(&self, index: usize) {
         let rest_millis = millis(ENDPOINT_REST);
         let endpoint = &self.all[index];
@@ -164,7 +164,7 @@ impl Endpoints {
         endpoint.node.store(0, Ordering::Relaxed);
     }
 
-    /// Takes note that the endpoint answered.
+    /// Marks the endpoint as healthy after a response.
     pub(crate) fn is_well(&self, index: usize) {
         self.note_response(index);
         let endpoint = &self.all[index];
@@ -185,7 +185,7 @@ impl Endpoints {
         responded_at != 0 && self.now_millis().saturating_sub(responded_at) < millis(period)
     }
 
-    /// Endpoints that are well, of which it is not known who answers there.
+    /// Healthy endpoints whose node ID is unknown.
     pub(crate) fn strangers(&self) -> Vec<usize> {
         let now = self.now_millis();
         let is_stranger = |index: &usize| {
@@ -195,7 +195,7 @@ impl Endpoints {
         (0..self.all.len()).filter(is_stranger).collect()
     }
 
-    /// Takes note of who answers there.
+    /// Records the endpoint's node ID.
     pub(crate) fn introduce(&self, index: usize, node: NodeId) {
         self.all[index].node.store(node.0, Ordering::Relaxed);
     }
@@ -205,7 +205,7 @@ impl Endpoints {
         self.all.iter().position(is_it)
     }
 
-    /// Milliseconds since this client was made; never 0, which means "none".
+    /// Milliseconds since this client was created; never 0, which means "none".
     pub(crate) fn now_millis(&self) -> u64 {
         millis(self.born.elapsed()).saturating_add(1)
     }
@@ -234,7 +234,7 @@ impl Endpoint {
             .map_err(|_| refused(address, "is not an address"))?;
         let secure_dialer = dialer.clone().origin(origin);
         let connect = || match secure {
-            // The connector has a time for TCP, and one for the handshake.
+            // The connector has its own timeouts for TCP and for the handshake.
             Some(secure) => secure_dialer.connect_with_connector_lazy(Gathered(secure.clone())),
             None => dialer
                 .clone()
@@ -266,14 +266,14 @@ impl Endpoint {
         self.rests_until_millis.load(Ordering::Relaxed) > now_millis
     }
 
-    /// The data surface, over the next of this endpoint's connections.
+    /// The key-value service, over the next of this endpoint's connections.
     pub(crate) fn kv(&self) -> KvClient<Carrier> {
         KvClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    /// The operator surface, over the next of this endpoint's connections.
+    /// The admin service, over the next of this endpoint's connections.
     pub(crate) fn admin(&self) -> AdminClient<Carrier> {
         AdminClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
@@ -321,7 +321,7 @@ impl Endpoint {
     }
 }
 
-/// How connections with TLS are made.
+/// Builds the TLS connector.
 fn secure(options: &TlsOptions) -> Result<Connector, FieldError> {
     let holder = options.user.clone().map_or(Holder::AnyUser, Holder::User);
     let credentials = Credentials::open(&options.certs_dir, holder).map_err(|error| {
@@ -336,7 +336,7 @@ fn refused(address: &str, problem: &str) -> FieldError {
     FieldError::new("endpoints", problem)
 }
 
-/// Everything that a connection is to be, set explicitly.
+/// Parses an address and sets all connection parameters explicitly.
 fn dialer(address: &str) -> Result<Dialer, FieldError> {
     let authority = address.strip_prefix("http://");
     let authority = authority.or_else(|| address.strip_prefix("https://"));

@@ -1,5 +1,5 @@
-//! The client's seam to the world: wall clock, uptime and chance. Nothing else in this crate
-//! reads a wall clock or draws a random number.
+//! The client's access to the wall clock, uptime and randomness. Nothing else in this crate reads a
+//! wall clock or generates a random number.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -8,34 +8,34 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_types::{ClientId, Timestamp};
 
-/// The local wall clock. A clock before 1970 reads as 0, which is merely a bad stamp.
+/// The local wall clock. A time before 1970 reads as 0, which is merely an inaccurate timestamp.
 pub(crate) fn wall_clock() -> Timestamp {
     Timestamp::ZERO.saturating_add(since_epoch())
 }
 
-/// How long this machine has been up, with the time that it was suspended, which `Instant` leaves
-/// out. None where the system does not say.
+/// This machine's uptime, including time spent suspended, which `Instant` omits. `None` if the
+/// system does not report it.
 pub(crate) fn uptime() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/uptime").ok()?;
     let seconds: f64 = text.split_ascii_whitespace().next()?.parse().ok()?;
     Duration::try_from_secs_f64(seconds).ok()
 }
 
-/// A client id that no other client has drawn, nearly surely. Never 0, which means "none".
+/// A random client ID, unique with high probability. Never 0, which means "none".
 pub(crate) fn draw_client_id() -> ClientId {
     ClientId(draw().max(1))
 }
 
-/// A duration drawn evenly between half of `longest` and `longest`, so that clients that
-/// failed together do not come back together.
+/// A uniformly random duration between half of `longest` and `longest`, so that clients that failed
+/// together do not retry together.
 pub(crate) fn jittered(longest: Duration) -> Duration {
     let half = longest / 2;
     let span_nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
     half + Duration::from_nanos(draw() % span_nanos)
 }
 
-/// 64 bits of chance. `RandomState` is seeded by the operating system and differs in each
-/// instance; the counter tells apart draws that share a seed.
+/// 64 random bits. `RandomState` is seeded by the operating system and differs in each instance;
+/// the counter distinguishes calls that share a seed.
 fn draw() -> u64 {
     static DRAWS: AtomicU64 = AtomicU64::new(0);
     let mut hasher = RandomState::new().build_hasher();

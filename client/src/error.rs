@@ -1,7 +1,6 @@
-//! What a caller of the client sees when a request fails: what went wrong, what it did to
-//! the data, and how to ask for the outcome.
+//! The errors returned to callers: the cause, the effect on the data, and how to query the outcome.
 //!
-//! Not here: reading errors off the wire (see `failure`), deciding to retry (see `retry`).
+//! `failure` decodes errors from the wire; `retry` decides whether to retry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,22 +9,21 @@ use quorate_types::{Effect, FieldError, Reason, RequestHandle, RequestId};
 use thiserror::Error;
 use tonic::Code;
 
-/// Why a request failed. Every variant knows what the failure did to the data: see
-/// [`ClientError::effect`].
+/// Why a request failed. Every variant reports its effect on the data: see [`ClientError::effect`].
 #[derive(Clone, Debug, Error)]
 pub enum ClientError {
-    /// The request was refused before it was sent: an option or argument is not valid.
+    /// The request was not sent because an option or argument is invalid.
     #[error(transparent)]
     Invalid(#[from] FieldError),
-    /// A server answered with an error.
+    /// A server responded with an error.
     #[error(transparent)]
     Server(Box<ServerError>),
-    /// No server gave an answer in time.
+    /// No server responded in time.
     #[error(transparent)]
     Lost(Box<LostError>),
 }
 
-/// One field that a server refused.
+/// One field that a server rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldViolation {
     /// The field's name on the wire.
@@ -34,16 +32,16 @@ pub struct FieldViolation {
     pub problem: String,
 }
 
-/// What is known of the write that failed.
+/// The known state of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fate {
-    /// Over all attempts: what they did to the data.
+    /// The combined effect of all attempts on the data.
     pub effect: Effect,
-    /// The id that all attempts carried; none for reads and unnamed writes.
+    /// The request ID of all attempts. `None` for reads and for writes without an ID.
     pub request: Option<RequestId>,
-    /// What to ask [`outcome`](crate::Client::outcome) with, if the range is known.
+    /// The handle to pass to [`outcome`](crate::Client::outcome), if the range is known.
     pub handle: Option<RequestHandle>,
-    /// Attempts made, those included that never left this machine.
+    /// Number of attempts, including those that were never sent.
     pub attempts: u32,
 }
 
@@ -57,39 +55,39 @@ impl Fate {
     };
 }
 
-/// An error that a server gave as its answer.
+/// An error returned by a server.
 #[derive(Clone, Debug, Error)]
 #[error("{message}")]
 pub struct ServerError {
     /// The gRPC status code.
     pub code: Code,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
-    /// For programs; none if the server gave none that this version knows.
+    /// Machine-readable reason. `None` if the server sent none that this client version knows.
     pub reason: Option<Reason>,
-    /// When the server suggests to try again.
+    /// The delay that the server suggests before a retry.
     pub retry_after: Option<Duration>,
-    /// What the reason is about: field, limit, revision, ranges, replicas, levels, handle.
+    /// Details of the reason: field, limit, revision, ranges, replicas, levels, handle.
     pub metadata: BTreeMap<String, String>,
-    /// Fields that were refused.
+    /// The rejected fields.
     pub violations: Vec<FieldViolation>,
-    /// What became of the write.
+    /// The effect of the request, and its ID.
     pub fate: Fate,
 }
 
-/// No server gave an answer: they could not be reached, or the time was up.
+/// No server responded: none was reachable, or the request timed out.
 #[derive(Clone, Debug, Error)]
 #[error("no answer within {waited:.1?} in {} attempt(s) at {}: {problem}", fate.attempts, endpoints.join(", "))]
 pub struct LostError {
-    /// Whether time ran out (and not: every endpoint failed and retries are off).
+    /// True if the request timed out; false if the client gave up earlier, as when retries are off.
     pub timed_out: bool,
-    /// How long was waited in all.
+    /// Total time spent on the request.
     pub waited: Duration,
-    /// What the last attempt ran into.
+    /// The most informative failure among the attempts.
     pub problem: String,
     /// The endpoints of this client.
     pub endpoints: Vec<String>,
-    /// What became of the write.
+    /// The effect of the request, and its ID.
     pub fate: Fate,
 }
 
@@ -113,12 +111,12 @@ impl ClientError {
         }
     }
 
-    /// What the failed request did to the data, over all its attempts.
+    /// The combined effect of all attempts on the data.
     pub fn effect(&self) -> Effect {
         self.fate().effect
     }
 
-    /// All that is known of the failed write.
+    /// The effect, request ID, handle and attempt count of the failed request.
     pub fn fate(&self) -> Fate {
         match self {
             Self::Invalid(_) => Fate::UNTOUCHED,
@@ -127,19 +125,19 @@ impl ClientError {
         }
     }
 
-    /// What to ask [`outcome`](crate::Client::outcome) with, if the effect is unknown.
+    /// The handle to pass to [`outcome`](crate::Client::outcome) if the effect is unknown.
     pub fn handle(&self) -> Option<RequestHandle> {
         self.fate().handle
     }
 
-    /// The id that the write carried. With it and
-    /// [`WriteOptions::request_id`](crate::WriteOptions::request_id) the same write can be
-    /// tried again, and is still applied once.
+    /// The write's request ID. Pass it as
+    /// [`WriteOptions::request_id`](crate::WriteOptions::request_id) to retry the write without
+    /// applying it twice.
     pub fn request(&self) -> Option<RequestId> {
         self.fate().request
     }
 
-    /// When the server suggests to try again.
+    /// The delay that the server suggests before a retry.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Server(error) => error.retry_after,
@@ -147,7 +145,7 @@ impl ClientError {
         }
     }
 
-    /// One detail that came with the reason, by its name.
+    /// Looks up one detail of the reason by name.
     pub fn metadata(&self, name: &str) -> Option<&str> {
         match self {
             Self::Server(error) => error.metadata.get(name).map(String::as_str),
@@ -155,8 +153,8 @@ impl ClientError {
         }
     }
 
-    /// Whether the same request may succeed later, unchanged. With
-    /// [`effect`](Self::effect) unknown it must then carry the same request id.
+    /// Whether the unchanged request may succeed later. If the [`effect`](Self::effect) is unknown,
+    /// the retry must carry the same request ID.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Invalid(_) => false,
@@ -165,7 +163,7 @@ impl ClientError {
         }
     }
 
-    /// An answer of the wrong kind: the server is not one of ours, or of another version.
+    /// A response of the wrong type: the server is not Quorate, or runs another version.
     pub(crate) fn malformed(expected: &'static str) -> Self {
         Self::Server(Box::new(ServerError {
             code: Code::Internal,
@@ -174,7 +172,7 @@ impl ClientError {
             retry_after: None,
             metadata: BTreeMap::new(),
             violations: Vec::new(),
-            // It answered, and not with an error: the request itself was done.
+            // The server returned no error, so the request may have been executed.
             fate: Fate {
                 effect: Effect::Unknown,
                 ..Fate::UNTOUCHED

@@ -1,7 +1,7 @@
-//! What one attempt can run into, read off gRPC statuses and off the in-band errors of
+//! Failures of a single attempt, decoded from gRPC statuses and from the in-band errors of
 //! pipelines.
 //!
-//! Not here: what to do about it (see `retry`).
+//! `retry` decides how to handle them.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -17,24 +17,24 @@ use crate::error::{Fate, FieldViolation, ServerError};
 /// How one attempt failed.
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
-    /// A server answered with an error.
+    /// A server responded with an error.
     Refused(Box<ServerError>),
     /// The request never left this machine.
     NotSent {
         /// What went wrong.
         problem: String,
     },
-    /// It may have been sent; no answer came.
+    /// The request may have been sent, but no response arrived.
     Lost {
         /// What went wrong.
         problem: String,
-        /// The attempt's time was up, the connection may be well.
+        /// The attempt timed out; the connection may still be healthy.
         timed_out: bool,
     },
 }
 
 impl Failure {
-    /// What this attempt did to the data, as far as this attempt alone can tell.
+    /// This attempt's effect on the data, without regard to other attempts.
     pub(crate) fn effect(&self) -> Effect {
         match self {
             Self::Refused(error) => error.fate.effect,
@@ -43,7 +43,7 @@ impl Failure {
         }
     }
 
-    /// What went wrong, for people.
+    /// A human-readable description of the failure.
     pub(crate) fn problem(self) -> String {
         match self {
             Self::Refused(error) => error.message,
@@ -51,7 +51,7 @@ impl Failure {
         }
     }
 
-    /// Reads the status of a unary call, or of the opening of a stream.
+    /// Decodes the status of a unary call, or of opening a stream.
     pub(crate) fn from_status(status: &Status) -> Self {
         if let Some(info) = status.get_details_error_info() {
             return Self::Refused(Box::new(server_error(status, info)));
@@ -72,7 +72,7 @@ impl Failure {
                 problem: deepest_problem(status),
                 timed_out: matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled),
             },
-            // The port has hung up before any request was read, and said why.
+            // The server closed the connection before reading any request, and gave a reason.
             Code::PermissionDenied if status.source().is_some() => {
                 let problem = deepest_problem(status);
                 Self::Refused(Box::new(bare_error(status.code(), last_words(&problem))))
@@ -81,13 +81,13 @@ impl Failure {
         }
     }
 
-    /// Reads an error inside an answer.
+    /// Decodes an error embedded in a response.
     pub(crate) fn from_wire(error: v1::Error) -> Self {
         Self::Refused(Box::new(error_from_wire(error)))
     }
 }
 
-/// Reads an error inside an answer.
+/// Decodes an error embedded in a response.
 pub(crate) fn error_from_wire(error: v1::Error) -> ServerError {
     let metadata: BTreeMap<_, _> = error.metadata.into_iter().collect();
     let violations = metadata
@@ -141,7 +141,7 @@ fn server_error(status: &Status, info: tonic_types::ErrorInfo) -> ServerError {
 /// An error without details: from a proxy, or from the gRPC library on either side.
 fn bare_error(code: Code, message: &str) -> ServerError {
     let effect = match code {
-        // These are told before a handler runs.
+        // These codes are returned before a handler runs.
         Code::InvalidArgument
         | Code::NotFound
         | Code::PermissionDenied
@@ -149,7 +149,7 @@ fn bare_error(code: Code, message: &str) -> ServerError {
         | Code::FailedPrecondition
         | Code::AlreadyExists
         | Code::Unimplemented => Effect::None,
-        // An answer too large to be read is `OutOfRange`: the request itself was done.
+        // For example, `OutOfRange` means an oversized response to a request that was executed.
         _ => Effect::Unknown,
     };
     ServerError {
@@ -176,7 +176,7 @@ fn fate(effect: &str, metadata: &BTreeMap<String, String>) -> Fate {
     }
 }
 
-/// Whether the connection could not even be made.
+/// Whether the connection could not be established.
 fn is_connect_error(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
@@ -188,7 +188,7 @@ fn is_connect_error(status: &Status) -> bool {
     false
 }
 
-/// The innermost cause says most: "Connection refused", not "transport error".
+/// The innermost cause is the most informative: "Connection refused", not "transport error".
 fn deepest_problem(status: &Status) -> String {
     let mut problem = status.message().to_owned();
     let mut source = status.source();
@@ -202,7 +202,8 @@ fn deepest_problem(status: &Status) -> String {
     problem
 }
 
-/// What a server says as it hangs up stands in quotes behind the library's own words.
+/// Extracts the server's reason for closing the connection, which the library quotes after its own
+/// message.
 fn last_words(problem: &str) -> &str {
     let quoted = problem.split_once("(b\"").map(|(_, quoted)| quoted);
     let quoted = quoted.and_then(|quoted| quoted.strip_suffix("\")"));

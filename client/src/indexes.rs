@@ -1,4 +1,4 @@
-//! Making, listing and dropping secondary indexes. Reading by them is in `queries`.
+//! Creates, lists and drops secondary indexes. Index reads are in `queries`.
 
 use std::time::Duration;
 
@@ -7,23 +7,23 @@ use quorate_proto::v1::{self, index::State};
 use crate::admin::{Admin, Repeat};
 use crate::error::ClientError;
 
-/// Between two looks at an index that is being built.
+/// Polling interval while an index is being built.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What an index is of.
+/// The definition of an index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IndexOptions {
-    /// What keys are found by: `$.mail`, `split_part(key, '/', 2)`, `lower($.name)`.
+    /// The indexed expression, such as `$.mail`, `split_part(key, '/', 2)` or `lower($.name)`.
     pub on: String,
-    /// Only keys that begin with it.
+    /// Only keys with this prefix are indexed.
     pub prefix: String,
-    /// No two keys may have the same term. In keyspaces of mode `strong`.
+    /// Forbids two keys with the same term. Only for keyspaces of mode `strong`.
     pub unique: bool,
 }
 
 impl IndexOptions {
-    /// Of all keys, by an expression.
+    /// An index of all keys on `expression`.
     pub fn on(expression: impl Into<String>) -> Self {
         Self {
             on: expression.into(),
@@ -33,11 +33,12 @@ impl IndexOptions {
 }
 
 impl Admin {
-    /// Begins to build an index, unless the same one is there. The cluster goes on by itself.
+    /// Starts building an index in the background, unless an identical one exists.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `ALREADY_EXISTS` where another one has its name, `FIELD_INVALID`.
+    /// See [`ClientError`]; reason `ALREADY_EXISTS` if a different index has this name, or
+    /// `FIELD_INVALID`.
     pub async fn create_index(
         &self,
         keyspace: &str,
@@ -61,8 +62,8 @@ impl Admin {
         index.ok_or_else(|| ClientError::malformed("an index"))
     }
 
-    /// Waits, however long it takes, until an index that was made is ready or has failed, and returns it; none:
-    /// it was dropped. `progress` is shown it until then.
+    /// Waits, without a timeout, until an index is ready or has failed, and returns it. Returns
+    /// `None` if it was dropped. Calls `progress` with its state while waiting.
     ///
     /// # Errors
     ///
@@ -85,7 +86,7 @@ impl Admin {
         }
     }
 
-    /// The indexes of a keyspace, and how far they are.
+    /// Lists a keyspace's indexes and their build progress.
     ///
     /// # Errors
     ///
@@ -100,7 +101,7 @@ impl Admin {
         Ok(answer.await?.indexes)
     }
 
-    /// Drops an index. The keys stay.
+    /// Drops an index. The indexed keys are not affected.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Which keys lie in which range of an ordered keyspace, as far as answers have shown it: between two keys
-//! of one range lies nothing else.
+//! Maps the keys of an ordered keyspace to ranges, based on responses: a range that served two keys
+//! also holds all keys between them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,18 +7,18 @@ use std::ops::Bound;
 use bytes::Bytes;
 use quorate_types::RangeId;
 
-/// Ranges past which all is learned anew.
+/// The cache is cleared when it reaches this number of ranges.
 const RANGES_MAX: usize = 8_192;
 
-/// Of each range the first and the last key that it has served.
+/// The lowest and highest key that each range has served.
 #[derive(Debug, Default)]
 pub(crate) struct KeyHulls {
-    /// By the first key.
+    /// Indexed by the lowest key.
     hulls: BTreeMap<Bytes, (Bytes, RangeId)>,
 }
 
 impl KeyHulls {
-    /// The range of a key that lies between two that it has served.
+    /// Returns the range whose known interval contains `key`.
     pub(crate) fn range_of(&self, key: &[u8]) -> Option<RangeId> {
         let (_, (last, range)) = self
             .hulls
@@ -27,7 +27,7 @@ impl KeyHulls {
         (key <= &last[..]).then_some(*range)
     }
 
-    /// A range has served a key. What contradicts that is older, and forgotten.
+    /// Records that a range served a key, and drops older entries that contradict it.
     pub(crate) fn note(&mut self, key: &[u8], range: RangeId) {
         if self.range_of(key) == Some(range) {
             return;
@@ -66,13 +66,13 @@ mod tests {
             ranges.collect::<Vec<_>>()
         };
         assert_eq!(found(&hulls, "abcfgmnpz"), [0, 1, 1, 1, 0, 2, 2, 2, 0]);
-        // The first range was cut in two: one half shows itself, and the other one.
+        // The first range was split: each half appears in a response.
         hulls.note(b"d", RangeId(3));
         assert_eq!(found(&hulls, "bdfn"), [0, 3, 0, 2]);
         hulls.note(b"c", RangeId(4));
         hulls.note(b"f", RangeId(3));
         assert_eq!(found(&hulls, "bcefn"), [0, 4, 3, 3, 2]);
-        // They were joined again, with their neighbour.
+        // The halves were merged again, together with their neighbour.
         hulls.note(b"b", RangeId(5));
         hulls.note(b"n", RangeId(5));
         assert_eq!(found(&hulls, "abmnp"), [0, 5, 5, 5, 0]);

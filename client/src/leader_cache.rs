@@ -1,6 +1,5 @@
-//! Where keys live, as far as it was learned: from a keyspace and a key to the range, from
-//! the range to its leader. A hint that saves a hop: what is out of date is slower, never
-//! wrong, for any node takes any request.
+//! The routing cache: maps a keyspace and key to a range, and a range to its leader. It only saves
+//! a hop. Stale entries cost latency but not correctness, because any node accepts any request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,14 +11,14 @@ use quorate_types::{Mode, NodeId, Partitioning, RangeId};
 use crate::key_hulls::KeyHulls;
 use crate::limits::{LEARN_AFTER_REQUESTS, LEARN_PAUSE};
 
-/// What one client has learned.
+/// The routes that one client has learned.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     keyspaces: RwLock<HashMap<String, KeyspaceRoute>>,
     leaders: RwLock<HashMap<RangeId, NodeId>>,
     /// Keyspaces whose default level is an eventual one.
     eventual: RwLock<HashSet<String>>,
-    /// Requests whose way was not known.
+    /// Number of requests whose range was unknown.
     lost_ways: AtomicU64,
     next_lesson_millis: AtomicU64,
 }
@@ -29,12 +28,12 @@ struct KeyspaceRoute {
     partitioning: Partitioning,
     /// In the order of buckets, or of keys.
     ranges: Vec<RangeId>,
-    /// Of several ordered ranges, whose bounds the ids do not tell.
+    /// Learned key bounds, used if an ordered keyspace has several ranges.
     hulls: KeyHulls,
 }
 
 impl KeyspaceRoute {
-    /// None where that was not seen yet.
+    /// Returns `None` if the key's range is not known yet.
     fn range_of(&self, key: &[u8]) -> Option<RangeId> {
         match self.partitioning.bucket_of(key) {
             Some(bucket) => self.ranges.get(usize::from(bucket)).copied(),
@@ -43,7 +42,7 @@ impl KeyspaceRoute {
         }
     }
 
-    /// Whether its ranges are learned by what they serve.
+    /// Whether range bounds must be learned from responses.
     fn has_several_ordered(&self) -> bool {
         self.partitioning == Partitioning::Ordered && self.ranges.len() != 1
     }
@@ -69,7 +68,8 @@ impl Routes {
         self.keyspaces.read().get(keyspace)?.range_of(key)
     }
 
-    /// A range has served a key. Returns whether that is how the keyspace's ranges are learned.
+    /// Records that a range served a key. Returns false unless the keyspace has several ordered
+    /// ranges.
     pub(crate) fn note_key(&self, keyspace: &str, key: &[u8], range: RangeId) -> bool {
         let mut keyspaces = self.keyspaces.write();
         let route = keyspaces.get_mut(keyspace);
@@ -80,24 +80,24 @@ impl Routes {
         true
     }
 
-    /// The node that led the range last.
+    /// The range's last known leader.
     pub(crate) fn leader_of(&self, range: RangeId) -> Option<NodeId> {
         self.leaders.read().get(&range).copied()
     }
 
-    /// Takes note of who served as leader.
+    /// Records the node that served as leader.
     pub(crate) fn note_leader(&self, range: RangeId, node: NodeId) {
         if self.leader_of(range) != Some(node) {
             self.leaders.write().insert(range, node);
         }
     }
 
-    /// The leader did not answer: whoever follows it will be noted.
+    /// Forgets a leader after a failed attempt. A later response identifies its successor.
     pub(crate) fn forget_leader(&self, range: RangeId) {
         self.leaders.write().remove(&range);
     }
 
-    /// Takes note of a keyspace. Older leaders stay: ids of ranges are never given again.
+    /// Records a keyspace's layout. Known leaders are kept, because range IDs are never reused.
     pub(crate) fn note_keyspace(&self, keyspace: &v1::Keyspace) {
         let options = keyspace.options.as_ref();
         if let Some(mode) = options.and_then(|options| options.mode.parse::<Mode>().ok()) {
@@ -112,12 +112,12 @@ impl Routes {
         }
     }
 
-    /// Whether requests that name no level are of the eventual store, as far as is known.
+    /// Whether the keyspace's default level is known to be eventual.
     pub(crate) fn is_eventual(&self, keyspace: &str) -> bool {
         self.eventual.read().contains(keyspace)
     }
 
-    /// Takes note of the store that requests without a level are served by.
+    /// Records which store serves requests without a level.
     pub(crate) fn note_default(&self, keyspace: &str, eventual: bool) {
         if self.is_eventual(keyspace) == eventual {
             return;
@@ -130,13 +130,13 @@ impl Routes {
         }
     }
 
-    /// An answer came from another range than was expected: what was learned is old.
+    /// Forgets a keyspace's stale routes after a response from an unexpected range.
     pub(crate) fn forget_keyspace(&self, keyspace: &str) {
         self.keyspaces.write().remove(keyspace);
     }
 
-    /// Whether it is time to learn: enough requests did not know their way, and the last
-    /// lesson is some time ago. Says so once; the caller then learns.
+    /// Counts a cache miss and returns whether to refresh routes: there were enough misses, and no
+    /// recent refresh. Returns true to only one caller, which must do the refresh.
     pub(crate) fn is_lesson_due(&self, now_millis: u64) -> bool {
         if self.lost_ways.fetch_add(1, Ordering::Relaxed) < LEARN_AFTER_REQUESTS {
             return false;
@@ -144,7 +144,7 @@ impl Routes {
         self.take_lesson(now_millis)
     }
 
-    /// Whether no lesson was taken lately; if so, the caller has the next one.
+    /// Claims the next route refresh, unless one started recently.
     pub(crate) fn take_lesson(&self, now_millis: u64) -> bool {
         let due = self.next_lesson_millis.load(Ordering::Relaxed);
         let pause = u64::try_from(LEARN_PAUSE.as_millis()).unwrap_or(u64::MAX);

@@ -1,5 +1,5 @@
-//! Leases: keys that go when nobody says any more that they are needed; and the keeper, which says
-//! so in the background and tells when it is of no use any more.
+//! Leases, whose attached keys are deleted unless the lease is renewed, and the keeper, which
+//! renews a lease in the background and reports when it is lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,91 +21,92 @@ use crate::error::ClientError;
 use crate::options::WriteOptions;
 use crate::request::{Request, Response};
 
-/// A keeper renews when so much of the time is left as one part of these.
+/// A keeper renews a lease this many times per TTL.
 const RENEW_PARTS: u32 = 3;
-/// After a keep-alive that failed, the next one waits so long.
+/// Delay before retrying a failed keep-alive.
 const RENEW_PAUSE: Duration = Duration::from_millis(100);
-/// How often a keeper looks whether this machine was suspended.
+/// How often a keeper checks whether this machine was suspended.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// Less than this is how exactly the system tells its uptime.
+/// Shortest detectable suspension. Smaller differences are due to the resolution of the uptime.
 const SUSPENDED_MIN: Duration = Duration::from_millis(100);
-/// The shortest time that a keep-alive is given.
+/// Minimum timeout of a keep-alive.
 const RENEW_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// Ranges that are asked for their leases at a time.
+/// Maximum number of ranges queried concurrently when listing leases.
 const RANGES_ASKED_MAX: usize = 16;
 
 /// A lease that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// What puts name.
+    /// The ID with which puts attach keys to the lease.
     pub id: LeaseId,
-    /// How long it lives after the grant, and after each keep-alive.
+    /// Time to live after the grant and after each keep-alive.
     pub ttl: Duration,
     /// The revision that granted it.
     pub revision: Revision,
-    /// Until then it lives for certain, by this machine's clock: counted from before it was asked
-    /// for.
+    /// The lease does not expire before this local time: the TTL, counted from before the request
+    /// was sent.
     pub lives_until: Instant,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// A lease as its range has it.
+/// The state of a lease, as reported by its range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseShown {
-    /// Which.
+    /// The lease's ID.
     pub id: LeaseId,
-    /// As granted.
+    /// The granted time to live.
     pub ttl: Duration,
-    /// Until it is over if nobody keeps it, as its leader counts.
+    /// Time until the lease expires unless it is renewed, as measured by the range's leader.
     pub remaining: Duration,
     /// The revision that granted it.
     pub granted: Revision,
-    /// The attached keys, in their order, if they were asked for.
+    /// The attached keys in key order, if requested.
     pub keys: Vec<Bytes>,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// A lease among all of a keyspace.
+/// One entry in the list of a keyspace's leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseListed {
-    /// Which.
+    /// The lease's ID.
     pub id: LeaseId,
-    /// As granted; none: it is over, and its keys are about to go.
+    /// The granted time to live. `None` if the lease has ended and its keys are about to be
+    /// deleted.
     pub ttl: Option<Duration>,
-    /// The attached keys, in their order.
+    /// The attached keys in key order.
     pub keys: Vec<Bytes>,
 }
 
 /// A lease that was revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revoked {
-    /// Keys that went with it at once; those in other ranges than the lease's follow within a
+    /// Number of keys deleted immediately. Keys outside the lease's range are deleted within a
     /// second or two.
     pub deleted: u64,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
 /// Why a lease cannot be relied on any more.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LeaseLost {
-    /// Its range says that there is no such lease.
+    /// The lease's range reports that it no longer exists.
     #[error("the lease is over: it was revoked, or its time had come")]
     Over,
-    /// No keep-alive was answered in time. It may live on, but nobody here can know.
+    /// No keep-alive succeeded in time. The lease may still exist, but this client cannot know.
     #[error("no keep-alive was answered in time: {0}")]
     Silence(ClientError),
 }
 
 impl Client {
-    /// Grants a lease; without an id it gets one.
+    /// Grants a lease. If `id` is `None`, the cluster assigns one.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `ALREADY_EXISTS` where the id is in use.
+    /// See [`ClientError`]; reason `ALREADY_EXISTS` if the ID is in use.
     pub async fn grant_lease(
         &self,
         ttl: Duration,
@@ -115,7 +116,7 @@ impl Client {
         let request = Request::LeaseGrant(v1::LeaseGrantRequest {
             keyspace: self.keyspace.to_string(),
             id: id.map_or(0, |id| id.0),
-            // The cluster says between which bounds it must lie.
+            // The server validates the bounds of the TTL.
             ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
             request_id: None,
         });
@@ -134,7 +135,7 @@ impl Client {
         }
     }
 
-    /// Ends a lease; the keys that are attached to it are deleted.
+    /// Revokes a lease and deletes its attached keys.
     ///
     /// # Errors
     ///
@@ -154,7 +155,7 @@ impl Client {
         }
     }
 
-    /// What is left of a lease; with `keys` what is attached to it.
+    /// Returns a lease's remaining time and, with `keys`, its attached keys.
     ///
     /// # Errors
     ///
@@ -179,13 +180,13 @@ impl Client {
         }
     }
 
-    /// All leases of the keyspace with their keys, by id. Each range tells what it has at its own
-    /// moment.
+    /// Lists the keyspace's leases and their keys, ordered by ID. Each range is read at a different
+    /// moment, so this is not a snapshot.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; `FIELD_INVALID` where a node is too old to tell, `RANGE_MOVED` where ranges
-    /// were split or joined meanwhile.
+    /// See [`ClientError`]; `FIELD_INVALID` if a node is too old to list leases, `RANGE_MOVED` if
+    /// ranges split or merged meanwhile.
     pub async fn leases(&self) -> Result<Vec<LeaseListed>, ClientError> {
         let name = self.keyspace.to_string();
         let keyspace = self.admin().keyspace(&name).await?.unwrap_or_default();
@@ -213,7 +214,7 @@ impl Client {
         Ok(leases)
     }
 
-    /// What one range knows of all leases, page by page.
+    /// Reads one range's lease records, page by page.
     async fn leases_in(&self, range: u64) -> Result<Vec<v1::LeaseHeld>, ClientError> {
         let mut held = Vec::new();
         let mut next = Some(0);
@@ -239,12 +240,12 @@ impl Client {
         Ok(held)
     }
 
-    /// Gives leases their whole time again, once. For each: how long it lives from when its range
-    /// committed so; none: there is no such lease.
+    /// Sends one keep-alive, which resets each lease to its full TTL. Returns each lease's TTL,
+    /// counted from when its range committed the renewal, or `None` if the lease does not exist.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. A keep-alive can always be sent again.
+    /// See [`ClientError`]. A keep-alive is always safe to retry.
     pub async fn renew_leases(
         &self,
         ids: &[LeaseId],
@@ -273,8 +274,8 @@ impl Client {
         }
     }
 
-    /// Keeps a lease alive in the background, until it is lost or the keeper is dropped. The lease
-    /// itself stays when the keeper goes: [`Client::revoke_lease`] ends it at once.
+    /// Renews a lease in the background until it is lost or the keeper is dropped. Dropping the
+    /// keeper does not revoke the lease; use [`Client::revoke_lease`] to end it immediately.
     pub fn keep_lease(&self, granted: &Granted) -> LeaseKeeper {
         let (tell, lost) = watch::channel(None);
         let client = self.clone();
@@ -286,7 +287,7 @@ impl Client {
         LeaseKeeper { lost, task }
     }
 
-    /// Renews until that is of no use, and says why.
+    /// Renews the lease until it is lost, and returns the reason.
     async fn keep(&self, id: LeaseId, ttl: Duration, mut lives_until: Instant) -> LeaseLost {
         let step = ttl / RENEW_PARTS;
         let mut next = lives_until.checked_sub(ttl - step).unwrap_or(lives_until);
@@ -311,8 +312,8 @@ impl Client {
     }
 }
 
-/// Waits until then, or until this machine is awake again after it was suspended: `Instant` stands
-/// still meanwhile, and leases do not. Says how long that was.
+/// Sleeps until `until`, or until this machine resumes from suspension, and returns the time spent
+/// suspended. `Instant` stops during suspension, but leases keep expiring.
 async fn wait_until(until: Instant) -> Duration {
     loop {
         let (began, up) = (Instant::now(), environment::uptime());
@@ -329,7 +330,7 @@ async fn wait_until(until: Instant) -> Duration {
     }
 }
 
-/// Keeps one lease alive while it is there.
+/// Renews one lease in the background until dropped.
 #[derive(Debug)]
 pub struct LeaseKeeper {
     lost: watch::Receiver<Option<LeaseLost>>,
@@ -337,8 +338,8 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    /// Waits until the lease is lost. What depends on it must stop then; what was on its way can
-    /// only be kept out by a fencing token.
+    /// Waits until the lease is lost. Work that depends on it must then stop. Only a fencing token
+    /// can reject writes that are already in flight.
     pub async fn lost(&mut self) -> LeaseLost {
         match self.lost.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or(LeaseLost::Over),
@@ -346,7 +347,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Whether it is lost by now.
+    /// Whether the lease has been lost.
     pub fn is_lost(&self) -> bool {
         self.lost.borrow().is_some()
     }

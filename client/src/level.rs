@@ -1,6 +1,6 @@
-//! Levels and ladders as they travel.
+//! Wire encoding of levels and ladders.
 //!
-//! Not here: what they mean (`quorate-types`), which of them a keyspace serves (the server).
+//! `quorate-types` defines their meaning; the server decides which of them a keyspace supports.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::{Ack, Copies, FieldError, Ladder, Level, Rung};
 
-/// What a request says about its consistency. No ladder: the keyspace's default.
+/// Encodes a request's consistency options. Without a ladder, the keyspace's default applies.
 ///
 /// # Errors
 ///
@@ -82,7 +82,7 @@ fn set_copies(wire: &mut v1::Rung, copies: Copies) {
     wire.copies_count = count;
 }
 
-/// On the wire 0 means "none", so a positive time below a millisecond cannot be said.
+/// On the wire 0 means "none", so a duration below one millisecond cannot be encoded.
 fn whole_millis(field: &'static str, duration: Duration) -> Result<u32, FieldError> {
     u32::try_from(duration.as_millis())
         .ok()
@@ -90,7 +90,7 @@ fn whole_millis(field: &'static str, duration: Duration) -> Result<u32, FieldErr
         .ok_or_else(|| FieldError::new(field, format!("{duration:?}; allowed: 1ms to 49d")))
 }
 
-/// The level that a receipt names; none if it names none that this version knows.
+/// Decodes the level in a receipt. Returns `None` if this client version does not know it.
 pub fn level_from_wire(rung: &v1::Rung) -> Option<Level> {
     Some(match rung.level() {
         v1::Level::Unspecified => return None,

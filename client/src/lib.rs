@@ -41,8 +41,8 @@
 //! # }
 //! ```
 //!
-//! Where the cluster checks rights, a program may show an access token (`quorate token create`) in place of its
-//! certificate's name:
+//! If access control is on, a program can authenticate with an access token
+//! (`quorate token create`) instead of its certificate:
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -53,10 +53,10 @@
 //!
 //! # Retries
 //!
-//! A request is tried until it is answered, cannot succeed, or its time is up: at the next
-//! endpoint, after a pause that grows. Reads change nothing, and a write carries a name, the
-//! same on all attempts, under which a range applies it once: so trying again is always safe.
-//! What the caller gets to see is the truth about all attempts together:
+//! The client retries a request at the next endpoint, with exponential backoff, until it succeeds,
+//! fails permanently or times out. Reads have no effect, and a write carries the same request ID on
+//! all attempts, so that a range applies it only once. Retries are therefore safe. An error reports
+//! the combined effect of all attempts:
 //!
 //! ```no_run
 //! use quorate_client::{Client, OutcomeState};
@@ -80,10 +80,10 @@
 //! # }
 //! ```
 //!
-//! At eventual levels a name is known to one node only, which a retry may not reach. Puts and
-//! deletes are sent again all the same, and may then be applied twice: as one more sibling, the
-//! same value again, or a delete of nothing. An increment is not sent again once it may have
-//! arrived: it ends with an unknown effect, and no handle to ask with.
+//! At eventual levels only one node knows a request ID, and a retry may reach another node. Puts
+//! and deletes are retried anyway and may be applied twice, which yields an extra sibling, the same
+//! value again, or a delete without effect. An increment is not retried once it may have arrived:
+//! it fails with an unknown effect and without a handle.
 //!
 //! If an attempt gets no response for an eighth of the remaining timeout (250 ms at most), the client
 //! sends the endpoint a health check. If another endpoint answers one first, the request moves on.
@@ -207,7 +207,7 @@
 //! # }
 //! ```
 //!
-//! # Configuration, flags, and reading when nothing answers
+//! # Configuration, flags, and reading during outages
 //!
 //! ```no_run
 //! use quorate_client::Client;
@@ -235,8 +235,7 @@
 //! # }
 //! ```
 //!
-//! What is *not* here: anything that runs on a node, and the meaning of levels
-//! (`quorate-types`).
+//! This crate contains no server code. Consistency levels are defined in `quorate-types`.
 
 mod access;
 mod admin;

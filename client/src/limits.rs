@@ -1,23 +1,23 @@
-//! The client's own named limits; those of the surface are in `quorate_types::limits`.
+//! The client's own limits. Limits of the API are in `quorate_types::limits`.
 
 use std::time::Duration;
 
-/// Requests of one pipeline that may be in flight; more wait their turn.
+/// Maximum number of requests in flight per pipeline. Further requests wait.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 512;
 
-/// Bytes of keys and values of one pipeline that may be in flight, in KiB; more wait. One
-/// request that is larger goes alone.
+/// Maximum size of the keys and values in flight per pipeline, in KiB. Further requests wait. A
+/// larger request is sent alone.
 pub const PIPELINE_IN_FLIGHT_MAX_KIB: u32 = 64 << 10;
 
-/// Longest time to make a connection.
+/// Timeout for establishing a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a connection may be silent before it is asked for a sign of life, and how long
-/// that may take: a hung or cut-off server is noticed after the sum.
+/// Both the idle time before an HTTP/2 ping and the ping's timeout. A hung or partitioned server is
+/// detected after twice this time.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// Time of the first attempt of a request; each attempt that runs out of time doubles it for
-/// the next, so that what is merely slow gets done.
+/// Timeout of a request's first attempt. It doubles after each attempt that times out, so that slow
+/// requests can still complete.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how
@@ -34,44 +34,44 @@ pub const PROBE_DELAY_MIN: Duration = Duration::from_millis(10);
 /// responded within this time.
 pub const RESPONSE_FRESHNESS: Duration = Duration::from_secs(1);
 
-/// Shortest time that a further attempt is worth. A shorter one would only be cut off, and
-/// put an unknown outcome in the place of a clear refusal.
+/// Minimum remaining time for another attempt. A shorter attempt would only time out, turning a
+/// definite error into an unknown outcome.
 pub const RETRY_TIME_MIN: Duration = Duration::from_millis(50);
 
-/// How much longer the client waits for an attempt than it gives the server: the server's
-/// own account of what failed says more than silence.
+/// How much longer the client waits than the timeout that it sends to the server. The server's
+/// error is more informative than a local timeout.
 pub const ATTEMPT_GRACE: Duration = Duration::from_millis(50);
 
-/// Longest pause between two attempts of which nothing better is known.
+/// Maximum backoff between two attempts, unless an overloaded server asks for more.
 pub const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// First pause; each further one doubles up to [`BACKOFF_MAX`].
+/// Initial backoff. It doubles with each failure, up to [`BACKOFF_MAX`].
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 
-/// Longest pause that a server's suggestion is followed for.
+/// Upper limit on a retry delay suggested by a server.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
-/// How long an endpoint that failed is passed over while others are well.
+/// How long a failed endpoint is avoided while others are healthy.
 pub const ENDPOINT_REST: Duration = Duration::from_secs(1);
 
-/// Most numbers from a client's oldest unfinished write to its newest. No more than the
-/// results that a range remembers of one client (1024).
+/// Maximum span of sequence numbers from a client's oldest unfinished write to its newest. Must not
+/// exceed the number of results that a range remembers per client (1024).
 pub const SEQUENCE_SPREAD_MAX: usize = 1024;
 
 /// How often a write gets a new request ID because its ID was too old or belonged to another write.
 pub const RENAMES_MAX: u32 = 2;
 
-/// Most endpoints of one client.
+/// Maximum number of endpoints per client.
 pub const ENDPOINTS_MAX: usize = 64;
 
-/// Most connections to one endpoint.
+/// Maximum number of connections per endpoint.
 pub const CONNECTIONS_PER_ENDPOINT_MAX: usize = 16;
 
-/// Requests to a keyspace before the client learns where its keys live: a client that asks
-/// once and ends does not pay for it.
+/// Number of routing cache misses before the client fetches routes, so that short-lived clients
+/// avoid that cost.
 pub const LEARN_AFTER_REQUESTS: u64 = 16;
 
-/// Shortest time between two lessons about where keys live.
+/// Minimum interval between two route refreshes.
 pub const LEARN_PAUSE: Duration = Duration::from_secs(2);
 
 /// HTTP/2 flow control windows, bytes: of one stream, of one connection.

@@ -1,4 +1,4 @@
-//! Links to other clusters: making, listing and ending them.
+//! Creates, lists and drops links to other clusters.
 
 use quorate_proto::v1;
 use quorate_proto::v1::link_step_request::Step;
@@ -7,13 +7,13 @@ use crate::admin::{Admin, Repeat};
 use crate::error::ClientError;
 
 impl Admin {
-    /// Links a keyspace with the one of its name in another cluster, and makes it here if need be. The cluster
-    /// goes on by itself.
+    /// Links a keyspace to the keyspace of the same name in another cluster, creating it here if
+    /// necessary. Replication continues in the background.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `FIELD_INVALID` where the other cluster does not answer, or the two keyspaces
-    /// do not fit.
+    /// See [`ClientError`]; reason `FIELD_INVALID` if the other cluster does not respond or the two
+    /// keyspaces are incompatible.
     pub async fn create_link(
         &self,
         request: v1::CreateLinkRequest,
@@ -27,7 +27,7 @@ impl Admin {
             .ok_or_else(|| ClientError::malformed("a link"))
     }
 
-    /// All links, and how far each one is.
+    /// Lists all links and their progress.
     ///
     /// # Errors
     ///
@@ -41,11 +41,12 @@ impl Admin {
         Ok(answer.await?.links)
     }
 
-    /// Ends a link, or promotes a copy. The keys stay.
+    /// Drops a link, or promotes a read-only copy. The keys are kept.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `FIELD_INVALID` where there is no such link, or a copy is not whole.
+    /// See [`ClientError`]; reason `FIELD_INVALID` if the link does not exist or the copy is
+    /// incomplete.
     pub async fn drop_link(
         &self,
         request: v1::DropLinkRequest,
@@ -56,7 +57,7 @@ impl Admin {
         .await
     }
 
-    /// What the cluster that works a link asks of the other one.
+    /// Sends one replication step from the cluster that drives a link to the other cluster.
     ///
     /// # Errors
     ///

@@ -1,10 +1,10 @@
-//! Locks: a key that only one client can make, and that goes with that client's lease; and writes
-//! that are done only while a lock has not moved on.
+//! Locks and fenced writes. A lock is a key that only one client can create, attached to that
+//! client's lease. A fenced write is applied only if the lock has not changed hands.
 //!
-//! A lease alone makes no lock. Whoever holds it may be held up past its end, by the collection of
-//! its garbage or a slow network, wake up, and write what it had prepared, over what the next holder
-//! has written since. Only the place that is written can tell: it is shown the **fencing token**, the
-//! revision that made the lock's key, and refuses a holder that is not the last one.
+//! A lease alone does not guarantee mutual exclusion. A garbage collection pause or a slow network
+//! can delay the holder past the lease's expiry, and its late write could overwrite the next
+//! holder's. Only the store being written can prevent that: it checks the **fencing token**, the
+//! revision that created the lock's key, and rejects all but the latest holder.
 
 use std::time::Duration;
 
@@ -23,60 +23,61 @@ use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, WriteOptions};
 use crate::watch::{Watch, WatchOptions};
 
-/// Who waits for a lock is told when it is free. Where nobody tells, it asks again after about this.
+/// Polling interval of a waiter that has no watch to notify it when the lock is released.
 const ASK_AGAIN_UNTOLD: Duration = Duration::from_millis(200);
-/// And whatever is told, after this: who tells may be cut off.
+/// Polling interval of a waiter with a watch, in case the watch's node is partitioned.
 const ASK_AGAIN_TOLD: Duration = Duration::from_secs(2);
-/// How long it may take until one is told of a lock.
+/// Timeout for starting the watch on a lock.
 const BEGIN_MAX: Duration = Duration::from_secs(1);
 
-/// A lock as its holder had it: what a write can demand.
+/// Identifies one acquisition of a lock. Fenced writes are conditional on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
     /// The lock's key.
     pub name: Bytes,
-    /// The revision that made it: rises with each holder.
+    /// The fencing token: the revision that created the key. It increases with each holder.
     pub token: Revision,
 }
 
-/// A lock that is held, while it is there and its lease is not lost.
+/// An acquired lock. It is held while its key is unchanged and its lease is not lost.
 #[derive(Debug)]
 pub struct HeldLock {
-    /// What writes demand that must not come after the next holder's.
+    /// Pass this to writes that must not be applied after another client takes the lock.
     pub fence: Fence,
-    /// Its lease.
+    /// The lease that the lock's key is attached to.
     pub lease: Granted,
     client: Client,
     keeper: LeaseKeeper,
     key: KeyFollower,
 }
 
-/// What came of a write that demanded a lock.
+/// The result of a fenced write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fenced {
-    /// The lock had not moved on, and it was done.
+    /// The lock was still held, and the write was applied.
     Done {
-        /// Of the write.
+        /// Revision of the write.
         revision: Revision,
-        /// What was delivered.
+        /// How the request was served.
         receipt: Receipt,
     },
-    /// The lock had moved on: nothing was changed.
+    /// The lock was no longer held; nothing was changed.
     MovedOn {
-        /// The token now; none: nobody holds the lock.
+        /// The current fencing token. `None` if the lock is free.
         token: Option<Revision>,
-        /// What was delivered.
+        /// How the request was served.
         receipt: Receipt,
     },
 }
 
 impl Client {
-    /// Takes a lock, waiting for it up to `wait`; none: others held it all the time. The lock is
-    /// the key `name`; `value` says who holds it, for whoever reads the key.
+    /// Acquires a lock, waiting up to `wait`. Returns `None` if other clients held it throughout.
+    /// The lock is the key `name`; `value` identifies the holder to readers of that key.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. Whatever may have been taken goes with its lease.
+    /// See [`ClientError`]. If the lock was acquired despite the error, it is released when its
+    /// lease ends.
     pub async fn lock(
         &self,
         name: impl Into<Bytes>,
@@ -100,7 +101,7 @@ impl Client {
                 keeper,
             }));
         }
-        // If it is not revoked now, it is over when its time has come.
+        // If revocation fails, the lease expires anyway.
         let _ = self.revoke_lease(lease.id).await;
         taken.map(|_| None)
     }
@@ -129,12 +130,12 @@ impl Client {
         }
     }
 
-    /// Writes a key if a lock has not moved on.
+    /// Writes a key if the lock is still held. The lock and the key may be in different ranges.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `RANGES_SPANNED` where the lock lies in another range than the
-    /// key, and not all nodes know of transactions over ranges: nothing could be promised then.
+    /// See [`ClientError`]; reason `RANGES_SPANNED` if they are in different ranges and not all
+    /// nodes support cross-range transactions yet.
     pub async fn put_fenced(
         &self,
         fence: &Fence,
@@ -151,7 +152,7 @@ impl Client {
         self.fenced(fence, put, options).await
     }
 
-    /// Removes a key if a lock in the same range has not moved on.
+    /// Deletes a key if the lock is still held. The lock and the key may be in different ranges.
     ///
     /// # Errors
     ///
@@ -186,15 +187,15 @@ impl Client {
     }
 }
 
-/// How one who waits hears that a lock may be free.
+/// Notifies a waiter that a lock may be free.
 #[derive(Debug, Default)]
 struct Freed {
-    /// Of the deletes of its key.
+    /// Watches for deletes of the lock's key.
     watch: Option<Watch>,
 }
 
 impl Freed {
-    /// Waits until it is worth asking for the lock again.
+    /// Waits until it is worth trying to acquire the lock again.
     async fn wait(&mut self, client: &Client, name: &Bytes, until: Instant) {
         let now = Instant::now();
         if let Some(watch) = &mut self.watch {
@@ -212,7 +213,7 @@ impl Freed {
         let begun =
             tokio::time::timeout_at(until.min(now + BEGIN_MAX), client.watch(options)).await;
         match begun {
-            // The lock may have gone before this could be told: it is asked for at once.
+            // The lock may have been released before the watch started, so retry immediately.
             Ok(Ok(watch)) => self.watch = Some(watch),
             Ok(Err(_)) | Err(_) => {
                 let again = now + environment::jittered(ASK_AGAIN_UNTOLD);
@@ -222,8 +223,8 @@ impl Freed {
     }
 }
 
-/// Follows the key of a lock that is held: others may delete it, or write it, while its lease is
-/// well.
+/// Watches the key of a held lock. Other clients can delete or overwrite it while its lease is
+/// valid.
 #[derive(Debug)]
 struct KeyFollower {
     moved_on: watch::Receiver<bool>,
@@ -251,10 +252,10 @@ impl Drop for KeyFollower {
 }
 
 impl Client {
-    /// Waits until a lock has moved on. False: nobody tells any more, and it had not when it was
-    /// read.
+    /// Waits until the lock's key is deleted or overwritten, and returns true. Returns false if the
+    /// watch fails before any change is seen.
     async fn has_moved_on(&self, fence: &Fence) -> bool {
-        // What comes after the watch has begun is told, and what came before is there to be read.
+        // The watch reports later changes, and the read sees earlier ones.
         let watch = self.watch(WatchOptions::key(fence.name.clone())).await;
         let options = ReadOptions {
             ladder: Some(Level::Linearizable.into()),
@@ -270,7 +271,7 @@ impl Client {
         };
         loop {
             match watch.next().await {
-                // A replica that lags may still tell of the holders before.
+                // A lagging replica may still report events of earlier holders.
                 Ok(event) if event.entry.revision > fence.token => return true,
                 Ok(_) => {}
                 Err(_) => return false,
@@ -280,8 +281,8 @@ impl Client {
 }
 
 impl HeldLock {
-    /// Waits until the lock cannot be relied on any more: its lease is lost, or its key was deleted
-    /// or written by somebody else ([`has_moved_on`](Self::has_moved_on)).
+    /// Waits until the lock is lost: its lease is lost, or another client has deleted or
+    /// overwritten its key ([`has_moved_on`](Self::has_moved_on)).
     pub async fn lost(&mut self) -> LeaseLost {
         tokio::select! {
             why = self.keeper.lost() => why,
@@ -289,16 +290,16 @@ impl HeldLock {
         }
     }
 
-    /// Whether the lock's key was seen to be gone, or another's.
+    /// Whether the lock's key was observed to be deleted or overwritten.
     pub fn has_moved_on(&self) -> bool {
         *self.key.moved_on.borrow()
     }
 
-    /// Gives the lock back at once.
+    /// Releases the lock immediately.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; the lock is free then when its lease's time has come.
+    /// See [`ClientError`]. After an error, the lock is released when its lease expires.
     pub async fn unlock(self) -> Result<(), ClientError> {
         self.client.revoke_lease(self.lease.id).await.map(drop)
     }

@@ -1,4 +1,4 @@
-//! Operations and conditions of transactions and batches, as callers say them.
+//! Operations and conditions of transactions and batches.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ pub enum Operation {
         key: Bytes,
         /// The value.
         value: Bytes,
-        /// The key goes after this time; none: the keyspace's default.
+        /// Time to live of the key. `None` uses the keyspace's default.
         ttl: Option<Duration>,
-        /// Transactions: the key goes with this lease; none: it goes with no lease.
+        /// The lease to attach the key to, if any. Transactions only.
         lease: Option<LeaseId>,
     },
     /// Removes a key.
@@ -33,7 +33,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// A put that stays as long as the keyspace says.
+    /// A put with the keyspace's default TTL and no lease.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::Put {
             key: key.into(),
@@ -43,12 +43,12 @@ impl Operation {
         }
     }
 
-    /// A delete.
+    /// A delete of `key`.
     pub fn delete(key: impl Into<Bytes>) -> Self {
         Self::Delete { key: key.into() }
     }
 
-    /// A get.
+    /// A get of `key`.
     pub fn get(key: impl Into<Bytes>) -> Self {
         Self::Get { key: key.into() }
     }
@@ -96,13 +96,13 @@ pub(crate) fn operations_into_wire(
 /// The state that a key must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// Exactly this revision.
+    /// The key has exactly this revision.
     Revision(Revision),
-    /// Exactly this value.
+    /// The key has exactly this value.
     Value(Bytes),
-    /// No such key.
+    /// The key does not exist.
     Absent,
-    /// Any value.
+    /// The key exists, with any value.
     Present,
 }
 
@@ -129,14 +129,15 @@ pub struct Compare {
     pub expect: Expect,
 }
 
-/// Compare, then one of two lists of operations, atomically, within one range.
+/// A transaction: checks conditions and runs one of two lists of operations, atomically. Its keys
+/// may be in several ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// All must hold for `then`; else `otherwise`.
+    /// The conditions. If all hold, `then` runs; if not, `otherwise` runs.
     pub compare: Vec<Compare>,
-    /// If all compares hold.
+    /// Operations to run if all conditions hold.
     pub then: Vec<Operation>,
-    /// If one does not.
+    /// Operations to run if any condition fails.
     pub otherwise: Vec<Operation>,
 }
 

@@ -1,4 +1,4 @@
-//! What a caller can choose: for a client, for one read, one write, one scan.
+//! Options for a client and for individual reads, writes and scans.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,43 +13,43 @@ use quorate_types::{
 use crate::level::consistency;
 use crate::limits::{ATTEMPT_TIMEOUT, CONNECTIONS_PER_ENDPOINT_MAX, ENDPOINTS_MAX};
 
-/// How a [`Client`](crate::Client) is set up.
+/// Configuration of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// `HOST:PORT` of nodes; any node takes any request, several survive the loss of one.
-    /// At most [`ENDPOINTS_MAX`]. Those with `https://` in front take
+    /// Node addresses as `HOST:PORT`, at most [`ENDPOINTS_MAX`]. Any node accepts any request; list
+    /// several for failover. Addresses that start with `https://` require
     /// [`Client::connect_with_tls`](crate::Client::connect_with_tls).
     pub endpoints: Vec<String>,
     /// The keyspace that requests go to; see [`Client::keyspace`](crate::Client::keyspace).
     pub keyspace: String,
-    /// How long a request may take in all, with its retries. At most an hour.
+    /// Total timeout of a request, including retries. At most one hour.
     pub timeout: Duration,
     /// How long the first attempt may take before another endpoint is tried.
     pub attempt_timeout: Duration,
-    /// Whether what failed is tried again until the time is up (only what is safe).
+    /// Whether to retry failed attempts until the timeout. Only safe retries are made.
     pub retries: bool,
     /// TCP connections to each endpoint, 1 to [`CONNECTIONS_PER_ENDPOINT_MAX`].
     pub connections_per_endpoint: usize,
-    /// The name that writes carry; none: drawn at random, which is nearly always right. A
-    /// name must not be in use by two clients at once.
+    /// The client ID that writes carry. `None` picks a random one, which is almost always right.
+    /// Two clients must not use the same ID at the same time.
     pub client_id: Option<ClientId>,
-    /// The sequence number of the first write. A client that takes up an earlier client's
-    /// id must begin above that one's last number.
+    /// The sequence number of the first write. A client that reuses an earlier client's ID must
+    /// start above that client's last number.
     pub first_sequence: u64,
 }
 
-/// Certificates for connections with TLS.
+/// Certificates for TLS connections.
 #[derive(Clone, Debug)]
 pub struct TlsOptions {
-    /// A folder with `ca.crt`, and the certificate and key of a user, as `quorate cert` writes them. New files
-    /// are used for the next connection.
+    /// A directory with `ca.crt` and a user's certificate and key, as written by `quorate cert`.
+    /// Replaced files take effect with the next connection.
     pub certs_dir: PathBuf,
-    /// Whose certificate is used; none: the only user's in that folder.
+    /// The user whose certificate is used. `None` selects the only user in the directory.
     pub user: Option<String>,
 }
 
 impl TlsOptions {
-    /// With the certificate of the only user in a folder.
+    /// Uses the certificate of the only user in `certs_dir`.
     pub fn new(certs_dir: impl Into<PathBuf>) -> Self {
         Self {
             certs_dir: certs_dir.into(),
@@ -74,7 +74,7 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
-    /// Checks what can be checked without a connection.
+    /// Validates the options without connecting.
     ///
     /// # Errors
     ///
@@ -101,7 +101,7 @@ impl ClientOptions {
     }
 }
 
-/// Refuses times that are zero, or longer than servers take.
+/// Rejects timeouts below one millisecond or above the server's maximum.
 pub(crate) fn check_timeout(field: &'static str, timeout: Duration) -> Result<(), FieldError> {
     let longest = Duration::from_secs(TIMEOUT_MAX_SECONDS);
     if timeout < Duration::from_millis(1) || timeout > longest {
@@ -111,96 +111,98 @@ pub(crate) fn check_timeout(field: &'static str, timeout: Duration) -> Result<()
     Ok(())
 }
 
-/// How one read is served.
+/// Options for one read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
-    /// Levels in order of preference; none: the keyspace's default.
+    /// Consistency levels in order of preference. `None` uses the keyspace's default.
     pub ladder: Option<Ladder>,
-    /// Read as of this revision; none: the newest.
+    /// Reads as of this revision. `None` reads the latest state.
     pub at: Option<Revision>,
-    /// A session token from an earlier receipt; empty: none.
+    /// A session token from an earlier receipt, or empty.
     pub token: Bytes,
-    /// Where what the session has seen cannot be shown in time: the best that is there, instead of
-    /// an error; the receipt says what is missing.
+    /// If the state that the session has seen is not available in time, return the best available
+    /// state instead of an error. The receipt reports what is missing.
     pub best_available: bool,
-    /// Linearizable requests of one key, in keyspaces of mode mixed: see every eventual write that
-    /// a majority of the key's primaries had acknowledged before.
+    /// For linearizable single-key requests in a `mixed` keyspace: also see every eventual write
+    /// that a majority of the key's primaries acknowledged earlier.
     pub fence: bool,
-    /// Instead of the client's.
+    /// Overrides the client's timeout.
     pub timeout: Option<Duration>,
 }
 
 impl ReadOptions {
-    /// On the wire.
+    /// Encodes the consistency options for the wire.
     pub(crate) fn consistency(&self) -> Result<Option<v1::Consistency>, FieldError> {
         let ladder = self.ladder.as_ref();
         consistency(ladder, &self.token, self.fence, self.best_available)
     }
 }
 
-/// How one write is served.
+/// Options for one write.
 #[derive(Clone, Debug, Default)]
 pub struct WriteOptions {
-    /// Levels in order of preference; none: the keyspace's default.
+    /// Consistency levels in order of preference. `None` uses the keyspace's default.
     pub ladder: Option<Ladder>,
-    /// The key goes after this time; none: the keyspace's default. Whole milliseconds.
+    /// Time to live of the key, in whole milliseconds. `None` uses the keyspace's default.
     pub ttl: Option<Duration>,
-    /// A session token from an earlier receipt; empty: none.
+    /// A session token from an earlier receipt, or empty.
     pub token: Bytes,
-    /// Where what the session has seen cannot be shown in time: the best that is there, instead of
-    /// an error; the receipt says what is missing.
+    /// If the state that the session has seen is not available in time, use the best available
+    /// state instead of failing. The receipt reports what is missing.
     pub best_available: bool,
-    /// Linearizable requests of one key, in keyspaces of mode mixed: see every eventual write that
-    /// a majority of the key's primaries had acknowledged before.
+    /// For linearizable single-key requests in a `mixed` keyspace: also see every eventual write
+    /// that a majority of the key's primaries acknowledged earlier.
     pub fence: bool,
-    /// Puts and compare-and-sets: the key goes with this lease; none: it goes with no lease.
+    /// For puts and compare-and-sets, the lease to attach the key to, if any.
     pub lease: Option<LeaseId>,
-    /// Instead of the client's.
+    /// Overrides the client's timeout.
     pub timeout: Option<Duration>,
-    /// Take up a write of this id, which was tried before: it is applied once over all
-    /// attempts. None: a new id.
+    /// Retries an earlier write with this request ID, so that it is applied only once across all
+    /// attempts. `None` generates a new ID.
     pub request_id: Option<RequestId>,
     /// When the first attempt under `request_id` was made; none: now. Every attempt of an increment
     /// must pass the same time, or it is rejected with `REQUEST_ID_REUSED`.
     pub first_tried: Option<Timestamp>,
-    /// Give up the name: a retry after a lost answer may apply the write a second time. At
-    /// eventual levels that is so in any case, but for increments, which are never repeated.
+    /// Sends no request ID, so a retry after a lost response may apply the write twice. At eventual
+    /// levels that can happen anyway, except for increments, which are never repeated.
     pub at_least_once: bool,
-    /// Deletes only: delete if the key's revision is this one.
+    /// For deletes only: delete the key only if it has this revision.
     pub if_revision: Option<Revision>,
-    /// Eventual levels: what the write replaces, from the receipt of a read of the key. None:
-    /// what the coordinator sees; empty: nothing.
+    /// At eventual levels, the causal context from the receipt of a read of the key. The write
+    /// replaces the values that it covers. `None` replaces the values that the coordinator sees; an
+    /// empty context replaces nothing.
     pub context: Option<Bytes>,
 }
 
 impl WriteOptions {
-    /// On the wire.
+    /// Encodes the consistency options for the wire.
     pub(crate) fn consistency(&self) -> Result<Option<v1::Consistency>, FieldError> {
         let ladder = self.ladder.as_ref();
         consistency(ladder, &self.token, self.fence, self.best_available)
     }
 }
 
-/// What one scan reads.
+/// Options for one scan.
 #[derive(Clone, Debug, Default)]
 pub struct ScanOptions {
-    /// Keys that start with it; or give `start` and `end`.
+    /// Scans the keys with this prefix. Alternatively, set `start` and `end`.
     pub prefix: Bytes,
     /// First key, inclusive.
     pub start: Bytes,
-    /// Last key, exclusive; empty: to the end.
+    /// End key, exclusive. If empty, there is no upper bound.
     pub end: Bytes,
-    /// Against the order of keys.
+    /// Scans in descending key order.
     pub reverse: bool,
-    /// Leave the values away.
+    /// Omits the values.
     pub keys_only: bool,
-    /// Rows in one page; 0: the server's limit.
+    /// Maximum number of rows per page. 0 uses the server's limit.
     pub limit: u32,
-    /// Bytes of keys and values in one page; 0: the server's limit.
+    /// Maximum bytes of keys and values per page. 0 uses the server's limit.
     pub bytes_max: u32,
-    /// From the page before; everything else must be as there. Empty: the first page.
+    /// The token from the previous page, or empty for the first page. All other options must stay
+    /// the same.
     pub page_token: Bytes,
-    /// Level, revision, token, timeout (of each page).
+    /// Level, revision, session token, and the timeout of each page.
     pub read: ReadOptions,
 }
 

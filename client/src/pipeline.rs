@@ -1,9 +1,9 @@
-//! Many requests in flight on few streams: one for each endpoint that is used.
+//! Pipelining: many requests in flight on one stream per endpoint.
 //!
-//! A request on a pipeline goes through the same attempts as one by itself: it is sent to
-//! the leader's endpoint where that is known, and tried again elsewhere when its stream
-//! ends. What is bounded is the whole pipeline: requests by [`PIPELINE_IN_FLIGHT_MAX`],
-//! bytes by [`PIPELINE_IN_FLIGHT_MAX_KIB`]; whoever sends more waits.
+//! A pipelined request is routed and retried like any other: it goes to the leader's endpoint if
+//! known, and is retried elsewhere if its stream ends. [`PIPELINE_IN_FLIGHT_MAX`] limits the
+//! requests of the whole pipeline and [`PIPELINE_IN_FLIGHT_MAX_KIB`] their size. Further requests
+//! wait (backpressure).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::limits::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_IN_FLIGHT_MAX_KIB};
 use crate::request::{Request, Response, payload_bytes};
 use crate::stream::Lane;
 
-/// A client whose requests share streams. All operations of [`Client`] are here as well.
+/// A client whose requests share streams. It offers all operations of [`Client`].
 #[derive(Clone, Debug)]
 pub struct Pipeline {
     client: Client,
@@ -32,9 +32,9 @@ impl Pipeline {
         Self { client }
     }
 
-    /// Sends one request as it travels, and returns its answer. An empty keyspace is filled
-    /// in with the client's, a write without a name gets one. The request is sent when the
-    /// future is first polled.
+    /// Sends a wire-format request and returns its response. An empty keyspace defaults to the
+    /// client's, and a write without a request ID gets one. The request is sent when the future is
+    /// first polled.
     ///
     /// # Errors
     ///
@@ -60,7 +60,7 @@ pub(crate) struct Lanes {
     kib: Semaphore,
 }
 
-/// A place among what is in flight; given up when dropped.
+/// A request's share of the in-flight limits, released on drop.
 pub(crate) struct Admission<'a> {
     _request: SemaphorePermit<'a>,
     _kib: SemaphorePermit<'a>,
@@ -75,7 +75,7 @@ impl Lanes {
         }
     }
 
-    /// Waits for a place in flight. None: there was none in time.
+    /// Waits until the in-flight limits admit the request. Returns `None` on timeout.
     pub(crate) async fn admit(
         &self,
         request: &Request,

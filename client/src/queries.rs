@@ -1,4 +1,4 @@
-//! Questions about values: keys by an index, and aggregates that the replicas compute.
+//! Index queries, and aggregates computed by the replicas.
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, TryStreamExt};
@@ -14,22 +14,23 @@ use crate::error::ClientError;
 use crate::options::ScanOptions;
 use crate::request::{Request, Response};
 
-/// What one query of an index reads.
+/// Options for one index query.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct QueryOptions {
     /// The index's name.
     pub index: String,
-    /// 64 at most; none: all terms.
+    /// The spans of terms to match, at most 64. If empty, all terms match.
     pub terms: Vec<TermSpan>,
-    /// Of concurrent values only the one that a scan shows. Else a key is found by each of them.
+    /// Matches only the sibling that a scan would return. Otherwise a key matches by any of its
+    /// concurrent values.
     pub first_values: bool,
-    /// Which keys, the size of a page, its token, and the level. It cannot be `reverse`.
+    /// Key bounds, page size, page token and level. `reverse` is not supported.
     pub scan: ScanOptions,
 }
 
 impl QueryOptions {
-    /// The keys that an index has under some terms.
+    /// Queries an index for the keys whose terms are in the given spans.
     pub fn new(index: impl Into<String>, terms: Vec<TermSpan>) -> Self {
         Self {
             index: index.into(),
@@ -38,7 +39,7 @@ impl QueryOptions {
         }
     }
 
-    /// The keys that it has under one term.
+    /// Queries an index for the keys with exactly this term.
     pub fn equal(index: impl Into<String>, term: Term) -> Self {
         Self::new(index, vec![TermSpan::equal(term)])
     }
@@ -48,58 +49,58 @@ impl QueryOptions {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct QueryPage {
-    /// By term, then by key.
+    /// The rows, ordered by term and then by key.
     pub rows: Vec<(Term, Entry)>,
-    /// For the next page; empty: this was the last one. A page without rows may have one.
+    /// Token for the next page. Empty on the last page. A page without rows may still have a token.
     pub next_page_token: Bytes,
-    /// The snapshot that was read; zero: none.
+    /// Revision of the snapshot that was read, or zero if there was no snapshot.
     pub at: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
-/// What one aggregate asks of some keys.
+/// Options for one aggregate query.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct AggregateOptions {
-    /// Expressions, as those of indexes. Keys for which they give the same terms are one group.
+    /// Grouping expressions, in index syntax. Keys with equal terms form one group.
     pub group_by: Vec<String>,
     /// Expressions whose terms are counted and summed in each group.
     pub summarize: Vec<String>,
-    /// Which keys, the page's token, and the level.
+    /// Key bounds, page token and level.
     pub scan: ScanOptions,
 }
 
-/// Some keys that are alike.
+/// The keys that share the same `group_by` terms.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Group {
-    /// One for each of `group_by`.
+    /// One term per `group_by` expression.
     pub terms: Vec<Option<Term>>,
-    /// How many they are.
+    /// Number of keys in the group.
     pub keys: u64,
-    /// One for each of `summarize`.
+    /// One summary per `summarize` expression.
     pub summaries: Vec<Summary>,
 }
 
-/// What a part of an aggregate's keys comes to.
+/// The partial result of an aggregate, for one page of keys.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct AggregatePage {
-    /// Other pages may have more keys of the same groups: see [`Summary::join`].
+    /// The groups in this page. A group may recur in other pages; combine with [`Summary::join`].
     pub groups: Vec<Group>,
     /// Keys of which only the first of several concurrent values was counted.
     pub keys_with_siblings: u64,
-    /// For the next page; empty: this was the last one.
+    /// Token for the next page. Empty on the last page.
     pub next_page_token: Bytes,
-    /// The snapshot that was read; zero: none.
+    /// Revision of the snapshot that was read, or zero if there was no snapshot.
     pub at: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
 impl Client {
-    /// Reads one page of the keys that an index has under some terms.
+    /// Reads one page of an index query.
     ///
     /// # Errors
     ///
@@ -134,7 +135,7 @@ impl Client {
         page.ok_or_else(|| ClientError::malformed("that of a query"))
     }
 
-    /// All keys of a query, over its pages, at one revision.
+    /// Streams all entries of an index query, across pages, at one revision.
     pub fn query_all(
         &self,
         options: QueryOptions,
@@ -152,7 +153,7 @@ impl Client {
         pages.try_flatten()
     }
 
-    /// Has the replicas count and sum the next part of some keys.
+    /// Computes one page of an aggregate on the replicas.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! The operations that read: one key, its history, what became of a write.
+//! Read operations: a key, its history, convergence, and the outcome of a write.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. A key that is not there is no error.
+    /// See [`ClientError`]. A missing key is not an error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Got, ClientError> {
         self.get_with(key, ReadOptions::default()).await
     }
 
-    /// Reads a key.
+    /// Reads a key with the given options.
     ///
     /// # Errors
     ///
@@ -46,7 +46,7 @@ impl Client {
         }
     }
 
-    /// The versions of a key, newest first, as far as they are kept.
+    /// Returns the retained versions of a key, newest first.
     ///
     /// # Errors
     ///
@@ -55,7 +55,7 @@ impl Client {
         self.history_with(key, 0, ReadOptions::default()).await
     }
 
-    /// The newest `limit` versions of a key; 0: as many as the server gives.
+    /// Returns the newest `limit` versions of a key. 0 uses the server's limit.
     ///
     /// # Errors
     ///
@@ -72,7 +72,7 @@ impl Client {
             .history)
     }
 
-    /// The same, and who wrote each version.
+    /// Like [`history_with`](Self::history_with), but also returns each version's author.
     ///
     /// # Errors
     ///
@@ -95,13 +95,13 @@ impl Client {
         }
     }
 
-    /// Waits until all primaries hold all that a session has read and written (in keyspaces of mode
-    /// mixed: until their logs have committed it), for as long as the request may take. The receipt
-    /// names the primaries, and has the session's token, which is shorter then.
+    /// Waits, up to the timeout, until all primaries have everything that a session has read and
+    /// written (in a `mixed` keyspace, until their logs have committed it). The receipt lists the
+    /// primaries and contains a shortened session token.
     ///
     /// # Errors
     ///
-    /// As [`get`](Self::get); reason `NOT_CONVERGED` says who lacks what.
+    /// As [`get`](Self::get); reason `NOT_CONVERGED` reports which replicas lack which writes.
     pub async fn await_converged(
         &self,
         token: impl Into<Bytes>,
@@ -115,12 +115,12 @@ impl Client {
         self.converged(named, timeout).await
     }
 
-    /// As [`await_converged`](Self::await_converged), of what a reader of a key has seen, by the
-    /// context of its receipt.
+    /// Like [`await_converged`](Self::await_converged), for the writes that one read of a key has
+    /// seen. Pass the causal context from that read's receipt.
     ///
     /// # Errors
     ///
-    /// As there.
+    /// As [`await_converged`](Self::await_converged).
     pub async fn await_key_converged(
         &self,
         key: impl Into<Bytes>,
@@ -148,8 +148,8 @@ impl Client {
         }
     }
 
-    /// What became of a write whose answer was lost. If it was not applied, its id is
-    /// closed, so that it never will be.
+    /// Returns the outcome of a write whose response was lost. If the write was not applied, its
+    /// request ID is closed, so that it never will be.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! The requests as they travel, as far as sending and retrying need to know them: may it be
-//! repeated, what is its name, which key does it route by.
+//! Properties of wire requests that sending and retrying need: whether a request is repeatable, its
+//! request ID, and its routing key.
 
 use bytes::Bytes;
 use quorate_proto::v1::operation;
@@ -8,7 +8,7 @@ use quorate_proto::{changes, v1};
 pub use quorate_proto::v1::pipeline_request::Request;
 pub use quorate_proto::v1::pipeline_response::Response;
 
-/// Whether it may be applied twice: all but increments, of which a second one counts.
+/// Whether the request may be applied twice. True for all but increments, which would count twice.
 pub(crate) fn is_repeatable(request: &Request) -> bool {
     match request {
         Request::Update(update) => !changes::increments(update.change.as_ref()),
@@ -31,7 +31,7 @@ pub(crate) fn is_repeatable(request: &Request) -> bool {
     }
 }
 
-/// The levels that it names; none: the keyspace's default.
+/// The requested levels. Empty means the keyspace's default.
 pub(crate) fn rungs(request: &Request) -> &[v1::Rung] {
     let consistency = match request {
         Request::Get(get) => &get.consistency,
@@ -56,7 +56,7 @@ pub(crate) fn rungs(request: &Request) -> &[v1::Rung] {
     rungs.map_or(&[], Vec::as_slice)
 }
 
-/// Where a write's name goes.
+/// The request ID field of a write.
 pub(crate) fn name_of(request: &mut Request) -> Option<&mut Option<v1::RequestId>> {
     match request {
         Request::Put(put) => Some(&mut put.request_id),
@@ -79,7 +79,7 @@ pub(crate) fn name_of(request: &mut Request) -> Option<&mut Option<v1::RequestId
     }
 }
 
-/// Where the keyspace's name goes.
+/// The request's keyspace field.
 pub(crate) fn keyspace_of(request: &mut Request) -> Option<&mut String> {
     match request {
         Request::Get(get) => Some(&mut get.keyspace),
@@ -102,7 +102,7 @@ pub(crate) fn keyspace_of(request: &mut Request) -> Option<&mut String> {
     }
 }
 
-/// The keyspace that it goes to, if it names one.
+/// The request's keyspace, if it has one.
 pub(crate) fn keyspace_name(request: &Request) -> Option<&str> {
     Some(match request {
         Request::Get(get) => &get.keyspace,
@@ -125,8 +125,7 @@ pub(crate) fn keyspace_name(request: &Request) -> Option<&str> {
     })
 }
 
-/// The keyspace, and the key whose range decides where the request goes first. None: it has
-/// no one range.
+/// The keyspace and key that the request is routed by. `None` if it has no single target range.
 pub(crate) fn routing(request: &Request) -> Option<(&str, &[u8])> {
     let (keyspace, key): (&str, &Bytes) = match request {
         Request::Get(get) => (&get.keyspace, &get.key),
@@ -151,7 +150,7 @@ pub(crate) fn routing(request: &Request) -> Option<(&str, &[u8])> {
     Some((keyspace, key))
 }
 
-/// The range of its last key decides a transaction.
+/// The range of a transaction's greatest key decides its outcome.
 fn txn_key(txn: &v1::TxnRequest) -> Option<&Bytes> {
     let compared = txn.compare.iter().map(|compare| &compare.key);
     let operations = txn.then.iter().chain(&txn.otherwise);
@@ -166,7 +165,7 @@ fn operation_key(operation: &v1::Operation) -> Option<&Bytes> {
     })
 }
 
-/// Bytes of keys and values, by which what is in flight is bounded.
+/// Size of the request's keys and values, for the in-flight limit.
 pub(crate) fn payload_bytes(request: &Request) -> usize {
     let of_all = |operations: &[v1::Operation]| operations.iter().map(operation_bytes).sum();
     match request {
@@ -202,7 +201,7 @@ fn operation_bytes(operation: &v1::Operation) -> usize {
     value + operation_key(operation).map_or(0, Bytes::len)
 }
 
-/// The receipt of an answer.
+/// The receipt of a response.
 pub(crate) fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
     match response {
         Response::Get(get) => get.receipt.as_ref(),

@@ -1,11 +1,11 @@
-//! Who a client is to the exactly-once windows: an id, the sequence of its writes, and the
-//! stamp of each first attempt.
+//! Request IDs for exactly-once writes: a client ID, a sequence number, and the time of the first
+//! attempt.
 //!
-//! A range remembers the results of a client's newest writes, a bounded number of them. A
-//! write that is still being tried must not fall out of that window, or nobody could tell
-//! whether it was applied. So between the oldest write on its way and the newest one there
-//! are never more than [`SEQUENCE_SPREAD_MAX`] numbers: before that, the client goes on under
-//! a fresh id, and the old one names nothing new.
+//! A range remembers the results of a bounded number of each client's latest writes (the
+//! deduplication window). A write that is still being retried must stay in that window, or its
+//! outcome would be lost. So the oldest write in flight and the newest write are never more than
+//! [`SEQUENCE_SPREAD_MAX`] numbers apart. At that limit, the client switches to a new client ID for
+//! all later writes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,24 +18,25 @@ use quorate_types::{ClientId, RequestId, Revision};
 use crate::environment;
 use crate::limits::SEQUENCE_SPREAD_MAX;
 
-/// The name of a client or of a pipeline, shared by all its clones.
+/// The write identity of a client or pipeline, shared by all its clones.
 #[derive(Debug)]
 pub(crate) struct Identity {
     sequence: Mutex<Sequence>,
-    /// The newest revision in any answer. A window's floor is a revision: a stamp that is no
-    /// older than what was read is not below it for a slow local clock alone.
+    /// The highest revision in any response. A window's floor is a revision, so timestamps are
+    /// raised to at least this value. A slow local clock alone then cannot put them below the
+    /// floor.
     newest_seen: AtomicU64,
     /// The caller chose the client ID, so a conflict is reported and the ID is kept.
     is_fixed: bool,
 }
 
-/// The numbers given out under one id.
+/// The sequence numbers issued under one client ID.
 #[derive(Debug)]
 struct Sequence {
     client: ClientId,
     /// The number of the first of `on_their_way`.
     oldest: u64,
-    /// Writes from the oldest unfinished one up to the newest: whether each is still tried.
+    /// For each write from the oldest unfinished one to the newest, whether it is still in flight.
     on_their_way: VecDeque<bool>,
 }
 
@@ -71,7 +72,7 @@ impl Sequence {
     }
 }
 
-/// A write's name while it is tried; when dropped, the write may fall out of the windows.
+/// The request ID of a write in flight. Once dropped, the write may leave the deduplication window.
 #[derive(Debug)]
 pub(crate) struct Name {
     identity: Arc<Identity>,
@@ -79,7 +80,7 @@ pub(crate) struct Name {
 }
 
 impl Name {
-    /// As it travels.
+    /// The wire form of the request ID.
     pub(crate) fn wire(&self) -> v1::RequestId {
         self.wire
     }
@@ -127,19 +128,19 @@ impl Identity {
         self.is_fixed
     }
 
-    /// One more, under an id of its own, that knows what this one has seen.
+    /// Creates an identity with a new client ID and the same highest seen revision.
     pub(crate) fn sibling(&self) -> Self {
         let sibling = Self::new(environment::draw_client_id(), 1);
         sibling.observe(Revision(self.newest_seen.load(Ordering::Relaxed)));
         sibling
     }
 
-    /// The id that names writes now.
+    /// The current client ID.
     pub(crate) fn client(&self) -> ClientId {
         self.sequence.lock().client
     }
 
-    /// Names a write that was never tried before.
+    /// Allocates a request ID for a new write.
     pub(crate) fn name_write(self: &Arc<Self>) -> Name {
         let (client, sequence) = self.sequence.lock().next();
         Name {
@@ -152,22 +153,22 @@ impl Identity {
         }
     }
 
-    /// The time of a first attempt that is made now.
+    /// The timestamp for a first attempt made now.
     pub(crate) fn stamp(&self) -> u64 {
         let seen = self.newest_seen.load(Ordering::Relaxed);
         environment::wall_clock().0.max(seen)
     }
 
-    /// Takes note of a revision in an answer.
+    /// Records a revision from a response.
     pub(crate) fn observe(&self, revision: Revision) {
-        // A plain load first: under load most answers bring nothing newer than a neighbour's.
+        // Load first to avoid a write: under load, most responses carry no newer revision.
         if self.newest_seen.load(Ordering::Relaxed) < revision.0 {
             self.newest_seen.fetch_max(revision.0, Ordering::Relaxed);
         }
     }
 }
 
-/// A name as the types say it.
+/// Converts a request ID from its wire form.
 pub(crate) fn request_id(name: &v1::RequestId) -> RequestId {
     RequestId {
         client: ClientId(name.client),

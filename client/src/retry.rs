@@ -1,8 +1,8 @@
-//! What to do after a failed attempt: pure decisions, no clock and no network.
+//! The retry policy: pure decisions, without clock or network.
 //!
-//! A named write may be sent any number of times, for the range's exactly-once window knows
-//! its name; reads change nothing; the exceptions, increments, `attempts` knows. So whether to try again is a question of whether it can
-//! help, and what has become of the data is a question of all attempts together.
+//! A write with a request ID may be sent any number of times, because the range deduplicates it,
+//! and reads have no effect. `attempts` handles the exception, increments. So this module decides
+//! only whether a retry can help, and tracks the combined effect of all attempts.
 
 use std::time::Duration;
 
@@ -17,35 +17,35 @@ use crate::telling::is_one_nodes_view;
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Try again after a pause of about that long.
+    /// Retry after a pause.
     Retry {
-        /// Before jitter.
+        /// The pause, before jitter is applied.
         pause: Duration,
-        /// The endpoint or its connection is to blame, so rest it.
+        /// The endpoint or its connection caused the failure, so avoid it for a while.
         rest_endpoint: bool,
     },
-    /// The write is surely not done, and its name is too old or taken: send it as a new write.
+    /// The write was certainly not applied, and its request ID is too old or taken: resend with a
+    /// new ID.
     Rename,
-    /// Tell the caller.
+    /// Return the error to the caller.
     GiveUp,
 }
 
-/// The course of one request.
+/// The retry state of one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Course {
     /// Attempts that failed.
     pub(crate) failures: u32,
-    /// Some attempt may have been applied, and no answer has said otherwise since.
+    /// An attempt may have been applied, and no later response has ruled that out.
     pub(crate) maybe_applied: bool,
-    /// Times that the write was named anew.
+    /// How often the write got a new request ID.
     pub(crate) renames: u32,
 }
 
 impl Course {
-    /// Takes note of a failed attempt, and decides. `untried` says whether there is an
-    /// endpoint that this request has not been to yet, `own_name` whether this client made
-    /// up the write's name and may make up another one (a name that the caller brought may
-    /// have been used before).
+    /// Records a failed attempt and decides the next step. `untried` is whether an untried endpoint
+    /// remains. `own_name` is whether this client generated the request ID and may replace it (an
+    /// ID from the caller may have been used before).
     pub(crate) fn after(&mut self, failure: &Failure, untried: bool, own_name: bool) -> Next {
         let next = self.decide(failure, untried, own_name);
         self.failures += 1;
@@ -78,7 +78,7 @@ impl Course {
                 pause: self.pause_after(error, untried),
                 rest_endpoint: is_the_nodes_trouble(error),
             },
-            // It may have been made a moment ago, elsewhere.
+            // The keyspace may just have been created through another node.
             Failure::Refused(error) if untried && is_one_nodes_view(error) => Next::Retry {
                 pause: Duration::ZERO,
                 rest_endpoint: false,
@@ -87,11 +87,11 @@ impl Course {
         }
     }
 
-    /// Only if no attempt can have been applied may the write take another name. The server
-    /// cannot know: to it, the name may have been used before. This client does: it made the
-    /// name up, sent it once, and keeps what it sends within the window, see `request_ids`. An
-    /// effect of `none` is another matter: the name was closed by a question for its outcome,
-    /// and who asked was told that the write is not applied.
+    /// A write may get a new request ID only if no attempt can have been applied. The server cannot
+    /// know that, since the ID may have been used before. This client can: it generated the ID,
+    /// sent it once, and keeps its writes within the window (see `request_ids`). An effect of
+    /// `none` is different: an outcome query closed the ID, and its caller was told that the write
+    /// was not applied.
     fn is_too_old_a_name(&self, error: &ServerError, own_name: bool) -> bool {
         error.reason == Some(Reason::BelowWindow)
             && error.fate.effect != Effect::None
@@ -110,7 +110,7 @@ impl Course {
         let longest = match error.reason {
             // The suggestion protects the server: follow it.
             Some(Reason::Overloaded) => RETRY_AFTER_MAX,
-            // A leader may be there any moment: ask often, it is cheap to refuse.
+            // A leader may be elected at any moment, and rejections are cheap, so retry often.
             _ => BACKOFF_MAX,
         };
         suggested.min(longest).max(self.backoff())
@@ -131,7 +131,7 @@ pub(crate) fn is_reused_id(failure: &Failure) -> bool {
         if error.reason == Some(Reason::RequestIdReused) && error.fate.effect == Effect::None)
 }
 
-/// Whether what a server refused may pass by itself.
+/// Whether a server error is transient.
 pub(crate) fn is_passing(error: &ServerError) -> bool {
     match error.reason {
         Some(
@@ -181,7 +181,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
             | Reason::Internal
             | Reason::NotImplemented,
         ) => false,
-        // A reason of a later version, or none at all: the code must do.
+        // The reason is missing or from a later version: decide by the status code.
         None => matches!(
             error.code,
             Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted
@@ -189,8 +189,8 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
     }
 }
 
-/// Whether the range itself has decided on the name that all attempts carried, and remembers
-/// it: then none of them was applied, or will be.
+/// Whether the range has recorded a final rejection of the request ID. If so, no attempt was or
+/// will be applied.
 fn is_settled(failure: &Failure) -> bool {
     match failure {
         Failure::Refused(error) => {
@@ -204,7 +204,7 @@ fn is_settled(failure: &Failure) -> bool {
     }
 }
 
-/// Whether another node would fare better.
+/// Whether the error is specific to this node, so that another node may succeed.
 fn is_the_nodes_trouble(error: &ServerError) -> bool {
     matches!(
         error.reason,

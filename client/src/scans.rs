@@ -13,7 +13,7 @@ use crate::options::ScanOptions;
 use crate::request::{Request, Response};
 
 impl Client {
-    /// Reads one page.
+    /// Reads one page of a scan.
     ///
     /// # Errors
     ///
@@ -53,8 +53,8 @@ impl Client {
         }
     }
 
-    /// All pages of a scan, each read when the one before is used up. One snapshot: the
-    /// first page picks the revision for all.
+    /// Streams all pages of a scan, fetching each on demand. All pages are from one snapshot, whose
+    /// revision the first page determines.
     pub fn scan_pages(
         &self,
         options: ScanOptions,
@@ -73,7 +73,7 @@ impl Client {
         })
     }
 
-    /// All entries of a scan, over its pages, at one revision.
+    /// Streams all entries of a scan, across pages, at one revision.
     pub fn scan_all(
         &self,
         options: ScanOptions,
@@ -84,7 +84,7 @@ impl Client {
     }
 }
 
-/// The same scan, from where the last page ended. None: that was the last one.
+/// The options for the next page, or `None` after the last page.
 fn next_page(options: ScanOptions, page_token: &Bytes) -> Option<ScanOptions> {
     (!page_token.is_empty()).then(|| ScanOptions {
         page_token: page_token.clone(),

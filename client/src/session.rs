@@ -1,5 +1,5 @@
-//! Sessions: requests that carry a token of what they have read and written, so that each
-//! sees at least what those before it saw.
+//! Sessions: each request carries a token of the session's earlier reads and writes, so that it
+//! sees at least the state that they saw.
 
 use bytes::Bytes;
 use quorate_types::{Ladder, Level};
@@ -13,8 +13,8 @@ use crate::options::{ReadOptions, WriteOptions};
 /// The token with which a session begins: nothing seen yet.
 pub const SESSION_BEGIN: Bytes = Bytes::from_static(&[0]);
 
-/// A client that remembers its session token. Requests of one session follow each other
-/// (`&mut self`): two tokens cannot be joined by a client.
+/// A client that tracks its session token. A session's requests are sequential (`&mut self`),
+/// because a client cannot merge two tokens.
 #[derive(Debug)]
 pub struct Session {
     client: Client,
@@ -30,23 +30,23 @@ impl Session {
         }
     }
 
-    /// Goes on where an earlier session ended.
+    /// Resumes an earlier session from its token.
     #[must_use]
     pub fn resume(mut self, token: impl Into<Bytes>) -> Self {
         self.token = token.into();
         self
     }
 
-    /// What this session has seen, to be kept for later.
+    /// The session's current token. Save it to [`resume`](Self::resume) the session later.
     pub fn token(&self) -> &Bytes {
         &self.token
     }
 
-    /// Reads a key, no older than what this session has seen.
+    /// Reads a key at level `session`: the result is no older than the state this session has seen.
     ///
     /// # Errors
     ///
-    /// As [`Client::get`]; reason `NOT_CAUGHT_UP` if no reachable replica is that far.
+    /// As [`Client::get`]; reason `NOT_CAUGHT_UP` if no reachable replica has caught up.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Got, ClientError> {
         let options = ReadOptions {
             ladder: Some(Ladder::from(Level::Session)),
@@ -55,7 +55,7 @@ impl Session {
         self.get_with(key, options).await
     }
 
-    /// Reads a key at a level of the caller's, and adds it to what this session has seen.
+    /// Reads a key with the given options, and updates the session token.
     ///
     /// # Errors
     ///
@@ -125,7 +125,7 @@ impl Session {
         Ok(outcome)
     }
 
-    /// Adds a receipt of a request that carried this session's token.
+    /// Updates the session token from the receipt of a request that carried it.
     pub fn remember(&mut self, receipt: &Receipt) {
         if !receipt.session_token.is_empty() {
             self.token = receipt.session_token.clone();

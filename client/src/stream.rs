@@ -1,8 +1,7 @@
-//! One bidirectional stream to one endpoint: requests go out as they come, answers come back
-//! in any order and find their callers by id.
+//! One bidirectional stream to one endpoint. Requests are sent as they arrive; responses return in
+//! any order and are matched to callers by ID.
 //!
-//! Not here: choosing the endpoint and trying again (see `attempts`), bounding what is in
-//! flight (see `pipeline`).
+//! `attempts` picks the endpoint and retries; `pipeline` limits the requests in flight.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ pub(crate) struct Lane {
     reader: JoinHandle<()>,
 }
 
-/// Who waits for which answer.
+/// The callers waiting for responses, by ID.
 #[derive(Debug, Default)]
 struct Callers(Mutex<State>);
 
@@ -39,11 +38,11 @@ struct Callers(Mutex<State>);
 struct State {
     next_id: u64,
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
-    /// The stream has ended: nobody else may wait.
+    /// The stream has ended and accepts no more callers.
     ended: bool,
 }
 
-/// A caller's place; given up when dropped, so that a late answer finds nobody.
+/// A caller's registration. It is removed on drop, so that a late response is discarded.
 struct Place<'a> {
     callers: &'a Callers,
     id: u64,
@@ -71,7 +70,7 @@ impl Callers {
     fn answer(&self, id: u64, answer: Answer) {
         let caller = self.0.lock().waiting.remove(&id);
         if let Some(caller) = caller {
-            // An error here is a caller that has just left.
+            // Sending fails only if the caller has just gone away.
             let _ = caller.send(answer);
         }
     }
@@ -101,12 +100,12 @@ impl Lane {
         }
     }
 
-    /// Whether the stream takes requests no more.
+    /// Whether the stream no longer accepts requests.
     pub(crate) fn has_ended(&self) -> bool {
         self.callers.0.lock().ended
     }
 
-    /// Sends the request, and waits for its answer for `timeout`.
+    /// Sends the request and waits up to `timeout` for its response.
     pub(crate) async fn call(&self, request: Request, timeout: Duration) -> Answer {
         let (place, answer) = self.callers.join()?;
         let message = v1::PipelineRequest {
@@ -138,7 +137,7 @@ impl Drop for Lane {
     }
 }
 
-/// Opens the stream, and hands out answers until it ends.
+/// Opens the stream and dispatches responses until it ends.
 async fn run(
     mut kv: KvClient<Carrier>,
     requests: mpsc::Receiver<v1::PipelineRequest>,
@@ -146,7 +145,7 @@ async fn run(
 ) {
     let mut answers = match kv.pipeline(ReceiverStream::new(requests)).await {
         Ok(response) => response.into_inner(),
-        // Who may not open it has sent nothing that was done.
+        // If the caller may not open the stream, none of its requests was executed.
         Err(status)
             if matches!(
                 status.code(),
@@ -177,8 +176,8 @@ fn read(response: Option<Response>) -> Answer {
     }
 }
 
-/// What ends a stream is said of the stream, not of the requests on it: each of them may
-/// have been done, unless no connection was ever made.
+/// A stream's error says nothing about its requests: each may have been executed, unless the
+/// connection was never established.
 fn stream_failure(status: &tonic::Status) -> Failure {
     match Failure::from_status(status) {
         Failure::Refused(error) => Failure::Lost {

@@ -1,5 +1,5 @@
-//! Which of several failed attempts a caller is told of: the one that says most. A node that
-//! answers why it cannot serve a request says more than one that cannot be reached.
+//! Selects the most informative failure among several attempts to report to the caller. An error
+//! returned by a node ranks above a failure to reach one.
 
 use quorate_types::{Effect, Reason};
 use tonic::Code;
@@ -7,12 +7,12 @@ use tonic::Code;
 use crate::error::ServerError;
 use crate::failure::Failure;
 
-/// The most telling failure so far; of several such, the newest.
+/// The most informative failure so far; among equals, the latest.
 #[derive(Debug, Default)]
 pub(crate) struct Telling(Option<Failure>);
 
 impl Telling {
-    /// Takes note of one more.
+    /// Records a failure.
     pub(crate) fn note(&mut self, failure: &Failure) {
         let before = self.0.as_ref().map(weight);
         if before.is_none_or(|before| weight(failure) >= before) {
@@ -20,19 +20,19 @@ impl Telling {
         }
     }
 
-    /// Whether what is told is one node's view ([`is_one_nodes_view`]).
+    /// Whether the selected failure reflects only one node's view ([`is_one_nodes_view`]).
     pub(crate) fn is_one_nodes_view(&self) -> bool {
         matches!(&self.0, Some(Failure::Refused(error)) if is_one_nodes_view(error))
     }
 
-    /// What is to be told.
+    /// Takes the failure to report.
     pub(crate) fn take(&mut self) -> Option<Failure> {
         self.0.take()
     }
 }
 
-/// Whether another node may know better, though this one will not: it has not heard of a keyspace,
-/// or is of an older version.
+/// Whether a retry may succeed on another node but not on this one: it does not know the keyspace,
+/// or runs an older version.
 pub(crate) fn is_one_nodes_view(error: &ServerError) -> bool {
     let is_view = matches!(
         error.reason,

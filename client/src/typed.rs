@@ -1,6 +1,6 @@
-//! Counters, sets and maps: what callers change in them, and what they read.
+//! Updates and values of the CRDT types: counters, sets and maps.
 //!
-//! Not here: sending changes (see `updates`), and what concurrent ones come to (the server).
+//! `updates` sends the updates; the server merges concurrent ones.
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, typed_value};
@@ -9,7 +9,7 @@ use quorate_proto::v1::{self, typed_value};
 /// [`Client::put`](crate::Client::put) and [`Client::delete`](crate::Client::delete).
 pub use quorate_types::causal::Update as Change;
 
-/// What the live writes of a key come to together.
+/// The merged value of a key's live writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TypedValue {
     /// The sum of all increments.
@@ -20,20 +20,20 @@ pub enum TypedValue {
     Map(Vec<(Bytes, FieldValue)>),
 }
 
-/// What a field of a map holds: of each kind that was written to it, all of that kind together.
+/// The value of a map field, with one merged value for each type that was written to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldValue {
-    /// Values; several: concurrent ones.
+    /// Plain values; more than one if writes were concurrent.
     pub values: Vec<Bytes>,
-    /// The sum of its increments; none: it was never incremented.
+    /// The sum of the field's increments. `None` if it was never incremented.
     pub counter: Option<i64>,
     /// Elements of a set, in byte order.
     pub elements: Vec<Bytes>,
-    /// Fields of a map within the map, in byte order of their names.
+    /// Fields of a nested map, in byte order of their names.
     pub fields: Vec<(Bytes, FieldValue)>,
 }
 
-/// None where the server's version knows a kind that this one does not.
+/// Returns `None` for a type that this client version does not know.
 pub(crate) fn typed_value(wire: v1::TypedValue) -> Option<TypedValue> {
     Some(match wire.value? {
         typed_value::Value::Counter(sum) => TypedValue::Counter(sum),

@@ -7,8 +7,8 @@ use crate::failure::Failure;
 use crate::limits::ATTEMPT_GRACE;
 use crate::request::{Request, Response};
 
-/// Sends the request, and waits for the answer for `timeout`. The server learns of the
-/// timeout, so that it can say what it could not do in time.
+/// Sends the request and waits up to `timeout` for the response. The server receives the timeout,
+/// so that it can report what did not finish in time.
 pub(crate) async fn call(
     endpoint: &Endpoint,
     request: Request,

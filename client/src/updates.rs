@@ -1,7 +1,7 @@
-//! The operations of the eventual store: changes of counters, sets and maps, and the merging
-//! of concurrent values.
+//! Operations of the eventual store: updates of counters, sets and maps (CRDTs), and merging of
+//! concurrent values.
 //!
-//! Plain puts and deletes are in `writes`; what is sent again, in `attempts`.
+//! Plain puts and deletes are in `writes`; retries are in `attempts`.
 
 use bytes::Bytes;
 use quorate_proto::{changes, v1};
@@ -16,15 +16,15 @@ use crate::request::{Request, Response};
 use crate::typed::Change;
 
 impl Client {
-    /// Changes a counter, set or map, in a keyspace of that conflict policy.
+    /// Updates a counter, set or map. The keyspace must have the matching conflict policy.
     ///
-    /// A change with an increment in it is never sent again after an attempt that may have
-    /// arrived: it then ends with an unknown effect. The others are repeated, as puts are.
+    /// An update that contains an increment is not retried once an attempt may have arrived; it
+    /// then fails with an unknown effect. Other updates are retried like puts.
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `POLICY_MISMATCH` where the keyspace holds other things,
-    /// `COUNTER_OVERFLOW` where a sum would leave 64 bits.
+    /// As [`put`](Self::put); reason `POLICY_MISMATCH` if the keyspace has another conflict policy,
+    /// `COUNTER_OVERFLOW` if a sum would overflow 64 bits.
     pub async fn update(
         &self,
         key: impl Into<Bytes>,
@@ -45,7 +45,7 @@ impl Client {
         }
     }
 
-    /// Adds to a counter; below zero: subtracts. Never applied twice: see
+    /// Adds `amount`, which may be negative, to a counter. Never applied twice: see
     /// [`update`](Self::update).
     ///
     /// # Errors
@@ -75,9 +75,9 @@ impl Client {
         self.update(key, Change::Add(elements), options).await
     }
 
-    /// Removes elements from a set, as far as they were seen: by the reader of
-    /// [`context`](WriteOptions::context), or else by the coordinator. An addition that was
-    /// not seen stays.
+    /// Removes elements from a set. Only observed additions are removed: those covered by
+    /// [`context`](WriteOptions::context) or, without it, those that the coordinator has seen.
+    /// Concurrent additions survive.
     ///
     /// # Errors
     ///
@@ -92,7 +92,7 @@ impl Client {
         self.update(key, Change::Remove(elements), options).await
     }
 
-    /// Puts a value into a field of a map, in place of those that were seen there.
+    /// Sets a field of a map, replacing the field's observed values.
     ///
     /// # Errors
     ///
@@ -108,7 +108,7 @@ impl Client {
         self.update(key, Change::Fields(vec![field]), options).await
     }
 
-    /// Removes fields of a map, with all of them that was seen.
+    /// Removes fields from a map, with all their observed contents.
     ///
     /// # Errors
     ///
@@ -124,13 +124,13 @@ impl Client {
             .await
     }
 
-    /// Reads all values of a key, and puts in their place what `merge` makes of them: none if
-    /// there is no such key, several where writes were concurrent. The put carries the
-    /// context of that read (not that of `options`), so a value that was written meanwhile is
-    /// not lost, but stays beside the new one, for the next merge.
+    /// Reads all values of a key and replaces them with the result of `merge`. `merge` receives no
+    /// entries if the key does not exist, and several if writes were concurrent. The put carries
+    /// the causal context of that read (not that of `options`), so a value written meanwhile is
+    /// kept as a sibling for the next merge.
     ///
-    /// Of the eventual levels; where a keyspace is strong,
-    /// [`compare_and_set`](Self::compare_and_set) does it.
+    /// For eventual levels only. In a `strong` keyspace, use
+    /// [`compare_and_set`](Self::compare_and_set).
     ///
     /// ```no_run
     /// use quorate_client::{Client, WriteOptions};
@@ -189,7 +189,7 @@ impl Client {
     }
 }
 
-/// The same levels for reading: how a write is counted and kept is nothing to a read.
+/// The same levels for a read, without the write-only settings `strict` and `ack`.
 fn read_ladder(write: &Ladder) -> Ladder {
     let rungs = write.rungs().iter().map(|rung| Rung {
         level: match rung.level {

@@ -1,9 +1,9 @@
-//! Watches: what happens to keys, as a stream that comes back by itself. When the connection, the
-//! gateway or a leader is lost, it goes on at another endpoint behind what it has got, so no event
-//! is lost and none comes twice.
+//! Watches: streams of key changes that resume automatically. If the connection, the gateway or a
+//! leader fails, the watch continues at another endpoint after its last event, so no event is lost
+//! or duplicated.
 //!
-//! Not here: what a server does with a watch, and what is remembered over the end of this process
-//! (its positions, which the caller may keep).
+//! A watch does not outlive the process. To resume after a restart, the caller must save its
+//! positions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,41 +27,41 @@ use crate::retry::is_passing;
 use crate::telling::{Telling, is_one_nodes_view};
 use crate::typed::{TypedValue, typed_value};
 
-/// How often a server says how far a watch has come, unless it is told otherwise.
+/// Default interval between a server's progress notifications.
 pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-/// How much longer than three times that a stream may be silent before another endpoint is tried.
+/// Another endpoint is tried after a stream is silent for three progress intervals plus this time.
 const SILENCE_GRACE: Duration = Duration::from_secs(5);
 
-/// What is watched.
+/// Options for a watch.
 #[derive(Clone, Debug, Default)]
 pub struct WatchOptions {
-    /// One key; empty: a prefix or interval.
+    /// A single key to watch. Leave it empty to watch a prefix or interval.
     pub key: Bytes,
-    /// Keys that start with it.
+    /// Watches the keys with this prefix.
     pub prefix: Bytes,
     /// First key, inclusive.
     pub start: Bytes,
-    /// Last key, exclusive; empty: to the end.
+    /// End key, exclusive. If empty, there is no upper bound.
     pub end: Bytes,
-    /// The first revision of interest; none: what is committed from now on.
+    /// The first revision to report. `None` starts with the writes committed from now on.
     pub from: Option<Revision>,
-    /// Where an earlier watch of the same keys had come to: see [`Watch::positions`].
+    /// Positions at which to resume an earlier watch of the same keys: see [`Watch::positions`].
     pub positions: Vec<WatchPosition>,
-    /// Leave out puts.
+    /// Omits put events.
     pub no_puts: bool,
-    /// Leave out deletes.
+    /// Omits delete events.
     pub no_deletes: bool,
-    /// With each event what it replaced.
+    /// Includes the previous entry in each event.
     pub previous: bool,
-    /// Also writes as they become visible in the eventual store, before the log has committed them.
-    /// They come at best: each at most once from one server, none behind what the log made of it,
-    /// and none that became visible before the watch began or while it was away. Keyspaces of mode
-    /// `eventual`, which have no log, tell of nothing else.
+    /// Also reports writes when they become visible in the eventual store, before the log commits
+    /// them. Delivery is best effort: at most once per server, never after the corresponding
+    /// committed event, and not for writes that became visible before the watch started or while it
+    /// was disconnected. Keyspaces of mode `eventual` have no log and report only these events.
     pub tentative: bool,
-    /// How often to be told how far the watch has come; none: [`PROGRESS_INTERVAL_DEFAULT`].
+    /// Interval between progress notifications. Defaults to [`PROGRESS_INTERVAL_DEFAULT`].
     pub progress_interval: Option<Duration>,
-    /// How long no server may answer before the watch fails, once it has begun; none: it tries for
-    /// ever. To begin it has the client's timeout.
+    /// Maximum time without a response from any server before a running watch fails. `None` retries
+    /// forever. Starting the watch uses the client's timeout instead.
     pub patience: Option<Duration>,
 }
 
@@ -82,7 +82,7 @@ impl WatchOptions {
         }
     }
 
-    /// From this revision on.
+    /// Starts the watch at this revision.
     #[must_use]
     pub fn from(self, revision: Revision) -> Self {
         Self {
@@ -97,27 +97,28 @@ impl WatchOptions {
     }
 }
 
-/// How far a watch has come in one range.
+/// A watch's position in one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchPosition {
     /// The range.
     pub range: RangeId,
-    /// All events up to it have come; with `key`, those of it up to that key.
+    /// All events up to this revision were delivered. If `key` is set, the events of this revision
+    /// were delivered only up to that key.
     pub revision: Revision,
-    /// As the range stores it.
+    /// The last key covered within `revision`, in the range's storage encoding.
     pub key: Option<Bytes>,
 }
 
-/// What happened.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchKind {
     /// The key has a new value.
     Put,
-    /// The key is gone.
+    /// The key was deleted.
     Delete,
 }
 
-/// Whether it stays.
+/// Whether an event is committed or tentative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchState {
     /// The log has committed it.
@@ -129,43 +130,45 @@ pub enum WatchState {
 /// One put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// What happened.
+    /// Whether the event is a put or a delete.
     pub kind: WatchKind,
-    /// Whether it stays.
+    /// Whether the event is committed or tentative.
     pub state: WatchState,
-    /// The key as the event left it; of a delete the key and the revision alone.
+    /// The entry after the event. For a delete, only the key and revision are set.
     pub entry: Entry,
-    /// More live values than one.
+    /// Further concurrent values.
     pub siblings: Vec<Entry>,
-    /// In keyspaces of counters, sets and maps.
+    /// The merged value, in keyspaces of counters, sets and maps.
     pub typed: Option<TypedValue>,
-    /// What was there before, if it was asked for.
+    /// The entry before the event, if requested.
     pub previous: Option<Entry>,
-    /// What was there before is collected, or too large to be sent.
+    /// Whether the previous entry was omitted because it was garbage-collected or too large to
+    /// send.
     pub previous_omitted: bool,
-    /// Where it happened.
+    /// The range that holds the key.
     pub range: RangeId,
-    /// Where tentative events were asked for: the names of the writes that it is; of a committed
-    /// one, of those whose values the log shows with it for the first time.
+    /// Set if tentative events were requested: the dots of the event's writes. For a committed
+    /// event, the dots of the writes whose values first appear in the log with it.
     pub dots: Vec<String>,
 }
 
-/// Some events of one range, in order; or none, and how far the watch has come.
+/// Events of one range, in order. A batch without events is a progress notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// In order: by revision, and those of one revision by key; tentative ones before them.
+    /// Tentative events first, then committed ones ordered by revision and key.
     pub events: Vec<WatchEvent>,
-    /// All events up to it, of all ranges, have come.
+    /// All events up to this revision were delivered, for all ranges.
     pub complete: Revision,
-    /// Writes of tentative events that the log has taken in, and that no committed event names:
-    /// deletes, and what was replaced before the log had it. What it made of their keys has come.
+    /// Dots of tentative events that the log has absorbed but that no committed event lists:
+    /// deletes, and values replaced before absorption. The resulting committed state of their keys
+    /// has been delivered.
     pub settled: Vec<String>,
-    /// Tentative events that were left out since the last batch, those of other keys of the ranges
-    /// included: more became visible than was taken.
+    /// Number of tentative events dropped since the last batch because the watch fell behind.
+    /// Includes events for unwatched keys in the same ranges.
     pub skipped: u64,
 }
 
-/// A watch under way. Dropping it ends it.
+/// A running watch. Dropping it cancels the watch.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
@@ -179,14 +182,14 @@ pub struct Watch {
     trying: Trying,
 }
 
-/// How it goes with finding a server.
+/// The retry state while looking for a server.
 #[derive(Debug)]
 struct Trying {
-    /// Since when none has given anything.
+    /// When the wait for the next message began.
     since: Instant,
     visited: Visited,
     attempts: u32,
-    /// What is said if none does.
+    /// The failure to report if no server responds.
     telling: Telling,
 }
 
@@ -207,13 +210,13 @@ impl Trying {
 }
 
 impl Client {
-    /// Watches keys, and waits until a server has taken it on: all that is acknowledged from then
-    /// on is told of.
+    /// Starts a watch and waits until a server has accepted it. The watch reports every write
+    /// acknowledged from then on.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]; reason `REVISION_COLLECTED` (its `first_revision` is the first that can
-    /// be watched from), `REVISION_FUTURE`, `FIELD_INVALID`, `NOT_IMPLEMENTED`.
+    /// See [`ClientError`]; reason `REVISION_COLLECTED` (its `first_revision` is the oldest
+    /// revision that can be watched), `REVISION_FUTURE`, `FIELD_INVALID`, `NOT_IMPLEMENTED`.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
         let positions = options.positions.iter().map(|position| {
             let wire = v1::WatchPosition {
@@ -249,13 +252,13 @@ impl Client {
 }
 
 impl Watch {
-    /// The next events, or the next word on how far the watch has come. Waits for ever, and goes
-    /// on at another endpoint where need be.
+    /// Returns the next events or progress notification, reconnecting to another endpoint if
+    /// necessary. Waits indefinitely, unless [`WatchOptions::patience`] runs out.
     ///
     /// # Errors
     ///
-    /// What cannot pass by itself: after it the watch is over. `REVISION_COLLECTED`: it was away
-    /// for longer than history is kept.
+    /// An error ends the watch; transient errors are retried. `REVISION_COLLECTED` means that the
+    /// watch was disconnected for longer than history is retained.
     pub async fn next_batch(&mut self) -> Result<WatchBatch, ClientError> {
         if !self.waiting.is_empty() {
             return Ok(WatchBatch {
@@ -269,8 +272,8 @@ impl Watch {
         self.message(patience).await
     }
 
-    /// The next event. Which tentative ones are settled or were skipped only
-    /// [`Watch::next_batch`] says.
+    /// Returns the next event. Only [`Watch::next_batch`] reports settled and skipped tentative
+    /// events.
     ///
     /// # Errors
     ///
@@ -285,7 +288,7 @@ impl Watch {
         }
     }
 
-    /// All events, one by one, until the first error.
+    /// Converts the watch into a stream of events that ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<WatchEvent, ClientError>> + Send {
         stream::try_unfold(self, |mut watch| async move {
             let event = watch.next().await?;
@@ -293,8 +296,9 @@ impl Watch {
         })
     }
 
-    /// Where the watch has come to, behind the last batch: with it another watch of the same keys
-    /// goes on there. Events of a batch that [`Watch::next`] has not given out yet lie before it.
+    /// Returns the positions after the last batch received, at which another watch of the same keys
+    /// can resume. That watch skips any events of the batch that [`Watch::next`] has not returned
+    /// yet.
     pub fn positions(&self) -> Vec<WatchPosition> {
         let position = |wire: &v1::WatchPosition| WatchPosition {
             range: RangeId(wire.range),
@@ -304,7 +308,7 @@ impl Watch {
         self.positions.values().map(position).collect()
     }
 
-    /// The next message, from whichever endpoint.
+    /// Receives the next message, from any endpoint.
     async fn message(&mut self, patience: Option<Duration>) -> Result<WatchBatch, ClientError> {
         self.trying = Trying::begin();
         loop {
@@ -340,7 +344,7 @@ impl Watch {
             if patience.is_some_and(|patience| waited + pause >= patience) {
                 return Err(self.given_up(failure, waited));
             }
-            // Another endpoint may be well.
+            // After the first failure, try another endpoint without a pause.
             if !untried || self.trying.attempts > 1 {
                 tokio::time::sleep(pause).await;
             }

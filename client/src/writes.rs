@@ -28,7 +28,7 @@ impl Client {
         self.put_with(key, value, WriteOptions::default()).await
     }
 
-    /// Writes a key.
+    /// Writes a key with the given options.
     ///
     /// # Errors
     ///
@@ -55,7 +55,7 @@ impl Client {
         }
     }
 
-    /// Removes a key at the keyspace's default level. Removing what is not there succeeds.
+    /// Deletes a key at the keyspace's default level. Deleting a missing key succeeds.
     ///
     /// # Errors
     ///
@@ -64,12 +64,12 @@ impl Client {
         self.delete_with(key, WriteOptions::default()).await
     }
 
-    /// Removes a key, if [`if_revision`](WriteOptions::if_revision) is given only at that
+    /// Deletes a key. If [`if_revision`](WriteOptions::if_revision) is set, the key must have that
     /// revision.
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `COMPARE_FAILED` if the revision is another one.
+    /// As [`put`](Self::put); reason `COMPARE_FAILED` if the revision differs.
     pub async fn delete_with(
         &self,
         key: impl Into<Bytes>,
@@ -125,7 +125,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put). A state other than expected is no error, but
+    /// As [`put`](Self::put). A failed condition is not an error; it returns
     /// [`CasOutcome::Refused`].
     pub async fn compare_and_set(
         &self,
@@ -150,12 +150,13 @@ impl Client {
         }
     }
 
-    /// Runs a transaction. Its keys may lie in several ranges.
-    /// Without conditions it is an atomic batch.
+    /// Runs a transaction. Its keys may be in several ranges. Without conditions it is an atomic
+    /// batch.
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put); reason `RANGES_SPANNED` if they do, and not all nodes know of that yet.
+    /// As [`put`](Self::put); reason `RANGES_SPANNED` if the keys are in several ranges and not all
+    /// nodes support cross-range transactions yet.
     pub async fn txn(&self, txn: Txn, options: WriteOptions) -> Result<TxnOutcome, ClientError> {
         let compare = txn.compare.into_iter().map(|compare| v1::Compare {
             key: compare.key,
@@ -175,8 +176,8 @@ impl Client {
         }
     }
 
-    /// Runs many independent operations at the keyspace's default level. Each succeeds or
-    /// fails by itself.
+    /// Runs a batch of operations at the keyspace's default level. Each succeeds or fails
+    /// independently.
     ///
     /// # Errors
     ///
@@ -185,7 +186,7 @@ impl Client {
         self.batch_with(operations, WriteOptions::default()).await
     }
 
-    /// Runs many independent operations.
+    /// Runs a batch of independent operations with the given options.
     ///
     /// # Errors
     ///
@@ -218,7 +219,7 @@ fn operation_done(mut wire: v1::OperationResult) -> Result<OperationDone, Client
     }
 }
 
-/// A prefix delete under way. Dropping it between two steps leaves the rest in place.
+/// A prefix delete in progress. Dropping it between steps leaves the remaining keys in place.
 #[derive(Debug)]
 pub struct PrefixDelete {
     client: Client,
@@ -235,8 +236,8 @@ impl PrefixDelete {
         self.deleted
     }
 
-    /// Deletes the next bounded lot. None: all are gone. After an error the same step can be
-    /// tried again.
+    /// Deletes the next bounded batch of keys. Returns `None` when all are deleted. A failed step
+    /// can be retried.
     ///
     /// # Errors
     ///
@@ -257,8 +258,8 @@ impl PrefixDelete {
         Ok(Some(step))
     }
 
-    /// Deletes all that is left; tells `progress` the number of keys deleted after each step.
-    /// Returns that number in the end.
+    /// Deletes all remaining keys and returns the total number deleted. Calls `progress` with the
+    /// running total after each step.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
-//! One prefix as it was at one revision, and the bytes of its file. Plain code over values.
+//! A snapshot of one prefix at one revision, and its file format. No I/O.
 //!
-//! A file is: `QRCOPY01`, the CRC-32 of what follows, then the time when the copy was known to be
-//! true, the revision, keyspace and prefix, the number of keys, and each key, value and revision.
-//! Numbers are little-endian, texts and bytes go behind their length. Whatever of it is not as it
-//! should be makes the whole file nothing: a copy is true, or there is none.
+//! A file contains `QRCOPY01`, the CRC-32 of the rest, the time when the copy was last known to be
+//! current, the revision, keyspace and prefix, the number of keys, and each key, value and
+//! revision. Numbers are little-endian; strings and bytes are length-prefixed. Any corruption
+//! invalidates the whole file.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +19,18 @@ pub(super) struct Copy {
     pub keyspace: String,
     pub prefix: Bytes,
     pub revision: Revision,
-    /// When it was last known to be what servers had.
+    /// When the copy was last known to match the servers.
     pub true_at: Timestamp,
     pub entries: BTreeMap<Bytes, (Bytes, Revision)>,
 }
 
-/// Why a file is no copy.
+/// Why a file could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum CopyDamage {
-    /// It is something else, or of another version.
+    /// The file has another format or version.
     #[error("it is no copy of this version")]
     Strange,
-    /// It is not what was written.
+    /// The file is corrupt.
     #[error("its checksum is wrong")]
     Checksum,
 }

@@ -1,4 +1,4 @@
-//! The copy's file: taken up at the start, replaced as a whole.
+//! The copy's file: loaded at startup and replaced atomically.
 
 use std::fs::Permissions;
 use std::io;
@@ -21,7 +21,8 @@ fn failed(doing: &'static str, path: &Path, source: io::Error) -> CachedError {
     }
 }
 
-/// The file's place, and the copy in it. What is damaged, or of another prefix, is none.
+/// Returns the file's path and the copy in it. A corrupt file, or one for another prefix, is
+/// ignored.
 pub(super) async fn open(
     folder: PathBuf,
     keyspace: String,
@@ -41,8 +42,7 @@ pub(super) async fn open(
     Ok((Some(path), copy))
 }
 
-/// Replaces the file; it is on the disk when this returns. Readable by its owner alone: it may hold
-/// secrets.
+/// Replaces the file durably. Only its owner can read it, because it may contain secrets.
 pub(super) async fn write(path: PathBuf, copy: Arc<Copy>) -> Result<(), CachedError> {
     let done = tokio::task::spawn_blocking({
         let path = path.clone();

@@ -1,9 +1,9 @@
-//! Keeping a copy young: a watch tells that something has changed, and the prefix is read again, as
-//! one snapshot; where nothing has, revisions alone are compared now and then.
+//! Keeps a copy current. When a watch reports a change, the prefix is read again as one snapshot.
+//! Without changes, only revisions are compared, periodically.
 //!
-//! The events themselves are not taken: those of one transaction may come in several pieces, and a
-//! copy is never half a step. Nor does the silence of a watch prove anything: whoever serves it may
-//! be cut off.
+//! Events are not applied to the copy: those of one transaction may arrive in several batches, and
+//! a copy must never hold half a transaction. A silent watch does not prove that nothing changed,
+//! because the serving node may be partitioned.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,24 +14,24 @@ use super::Inner;
 use crate::environment;
 use crate::watch::{Watch, WatchOptions};
 
-/// What has changed is read after this, together with what changes meanwhile.
+/// Delay between an event and the next read, so that one read covers a burst of changes.
 const GATHER: Duration = Duration::from_millis(50);
-/// After a failure, the next attempt comes after up to this.
+/// Maximum delay before a retry after a failure.
 const AGAIN: Duration = Duration::from_secs(1);
-/// A copy of which no change was told is compared with what servers have this often.
+/// Interval at which the copy is compared with the servers while no event arrives.
 const COMPARE: Duration = Duration::from_secs(4);
 
-/// Follows for ever. Failures are not told: the copy gets old, and says so.
+/// Follows the prefix forever. Failures are not reported; they show in the copy's age.
 pub(super) async fn run(inner: Arc<Inner>) {
     loop {
-        // The watch first, so that nothing falls between it and the read.
+        // Start the watch before the read, so that no change is missed.
         match inner
             .client
             .watch(WatchOptions::prefix(inner.prefix.clone()))
             .await
         {
             Ok(mut watch) => while step(&inner, &mut watch).await.is_some() {},
-            // As in keyspaces of mode eventual, or while nobody answers.
+            // For example in a keyspace of mode `eventual`, or while no server responds.
             Err(_) => {
                 let _ = inner.ask(None, None).await;
             }
@@ -40,7 +40,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     }
 }
 
-/// One read, and what follows until the next. None: the watch is over, or a read failed.
+/// Reads the prefix, then waits until another read is needed. `None` if the watch or a read failed.
 async fn step(inner: &Inner, watch: &mut Watch) -> Option<()> {
     inner.ask(None, None).await.ok()?;
     let mut compared = Instant::now();
@@ -61,7 +61,7 @@ async fn step(inner: &Inner, watch: &mut Watch) -> Option<()> {
     }
 }
 
-/// Takes what comes together with an event.
+/// Discards the events that arrive shortly after the first one.
 async fn gather(watch: &mut Watch) -> Option<()> {
     let until = Instant::now() + GATHER;
     while let Ok(batch) = tokio::time::timeout_at(until, watch.next_batch()).await {

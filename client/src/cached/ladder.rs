@@ -1,4 +1,4 @@
-//! Ladders whose last rung is a copy that the client keeps. Servers never see that rung.
+//! Ladders whose last rung is the client's local copy. That rung is never sent to servers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use quorate_types::{Ladder, Level, ParseError, format_duration, parse_duration};
 
-/// Levels that servers are asked for, and how old a copy may be that is taken instead. As text:
-/// `linearizable@200ms > bounded:5s@100ms > cached:10m`; `cached:10m` alone asks nobody.
+/// The levels to request from servers, and the maximum age of the local copy used as a fallback.
+/// Text form: `linearizable@200ms > bounded:5s@100ms > cached:10m`. `cached:10m` alone contacts no
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CachedLadder {
-    /// What servers are asked for; none: they are not asked.
+    /// The levels to request from servers. If `None`, no server is contacted.
     pub served: Option<Ladder>,
-    /// The last rung: how old the copy may be; none: no copy is taken.
+    /// The last rung: maximum age of the copy. If `None`, the copy is not used.
     pub max_age: Option<Duration>,
 }
 
 impl CachedLadder {
-    /// Servers at the level `linearizable`, and no copy.
+    /// Reads from servers at level `linearizable`, without falling back to the copy.
     pub fn default_level() -> Self {
         Self {
             served: Some(Ladder::from(Level::Linearizable)),
@@ -25,13 +26,13 @@ impl CachedLadder {
         }
     }
 
-    /// How long servers have; none: as long as a request may take.
+    /// Total time budget of the server rungs. `None` means the request timeout.
     pub fn budget(&self) -> Option<Duration> {
         let rungs = self.served.as_ref()?.rungs();
         rungs.iter().map(|rung| rung.budget).sum()
     }
 
-    /// The place of the last rung.
+    /// Index of the `cached` rung.
     pub(super) fn cached_rung(&self) -> u32 {
         let above = self
             .served

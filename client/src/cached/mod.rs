@@ -1,12 +1,12 @@
-//! Reading when nothing answers: a last-known-good copy of a prefix, in memory and, if asked, on
-//! disk, as the last rung of a ladder.
+//! Reads that work while no server responds: a last-known-good copy of a prefix, kept in memory and
+//! optionally on disk, serves as the last rung of a ladder.
 //!
-//! A copy is a snapshot at one revision, never a mixture: it is replaced as a whole by each read
-//! that a server has answered, and by the follower, which reads again whenever a watch says that
-//! something has changed. Its age counts from when it was last known to be what the servers had.
-//! What is served from it says so in its receipt, with that age.
+//! A copy is always a snapshot at one revision. Each successful server read replaces it as a whole,
+//! and so does the background task that rereads the prefix whenever a watch reports a change. Its
+//! age is the time since it was last known to match the servers. The receipt of a read from the
+//! copy reports that age.
 //!
-//! Not here: which levels servers serve, and retries (`attempts`).
+//! Levels are implemented by the servers, and retries in `attempts`.
 
 mod copy;
 mod file;
@@ -35,66 +35,66 @@ use crate::options::{ReadOptions, ScanOptions};
 use copy::Copy;
 pub use ladder::CachedLadder;
 
-/// Most bytes of keys and values of one copy.
+/// Maximum total size of the keys and values in one copy, in bytes.
 pub const CACHED_MAX_BYTES: usize = 64 << 20;
 
-/// What is copied, and where to.
+/// Which keys to copy, and where to store the copy.
 #[derive(Clone, Debug, Default)]
 pub struct CachedOptions {
-    /// Keys that start with it; empty: all of the keyspace.
+    /// The key prefix to copy. If empty, the whole keyspace.
     pub prefix: Bytes,
-    /// A folder for the copy's file, made if it is not there; none: in memory only.
+    /// Directory for the copy's file, created if missing. If `None`, the copy is kept in memory
+    /// only.
     pub folder: Option<PathBuf>,
 }
 
-/// Why a read was not answered, by nobody and from no copy.
+/// Why neither a server nor the copy could serve a read.
 #[derive(Debug, Error)]
 pub enum CachedError {
-    /// A server refused, and would refuse again; or the copy was not looked at.
+    /// The request failed with an error that the copy must not hide, such as a permanent rejection.
     #[error(transparent)]
     Refused(#[from] ClientError),
-    /// No server answered in time; and the copy, if one may be taken at all, is not there or too
-    /// old.
+    /// No server responded in time, and the copy is missing, too old, or not allowed by the ladder.
     #[error("no server answered, and {copy}")]
     Unanswered {
-        /// What the servers said.
+        /// The error of the request to the servers.
         #[source]
         source: ClientError,
-        /// Why the copy was not taken.
+        /// Why the copy was not used.
         copy: String,
     },
-    /// The ladder asks nobody but the copy, and that is not there or too old.
+    /// The ladder allows only the copy, which is missing or too old.
     #[error("{copy}")]
     NoCopy {
-        /// Why it was not taken.
+        /// Why the copy was not used.
         copy: String,
     },
-    /// The prefix has more than a copy may hold.
+    /// The data under the prefix exceeds [`CACHED_MAX_BYTES`].
     #[error("more than {CACHED_MAX_BYTES} bytes under the prefix")]
     TooLarge,
-    /// The copy's file.
+    /// An I/O error on the copy's file or directory.
     #[error("cannot {doing} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation that failed.
         doing: &'static str,
-        /// With which file.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// A prefix as a server or the copy had it: one snapshot.
+/// One snapshot of a prefix, from a server or from the copy.
 #[derive(Clone, Debug)]
 pub struct CachedState {
-    /// By whole key.
+    /// The entries, by full key.
     pub entries: BTreeMap<Bytes, Entry>,
-    /// What was delivered; [`Receipt::cached_age`] tells whether it came from the copy.
+    /// How the read was served. [`Receipt::cached_age`] is set if it came from the copy.
     pub receipt: Receipt,
 }
 
-/// A prefix with a copy of it. Dropped, it stops following.
+/// A prefix and its local copy. Dropping it stops background updates.
 #[derive(Debug)]
 pub struct Cached {
     inner: Arc<Inner>,
@@ -108,17 +108,17 @@ struct Inner {
     /// The copy's file.
     path: Option<PathBuf>,
     copy: Mutex<Option<Arc<Copy>>>,
-    /// The revision of the copy, for those who wait for another.
+    /// Publishes the copy's revision when its contents change.
     changed: watch::Sender<Revision>,
 }
 
 impl Client {
-    /// A prefix with a copy of it; one that is on disk is taken up. Nobody is asked yet. A file that
-    /// is damaged counts as none.
+    /// Opens a local copy of a prefix, loading its file if one exists. Contacts no server. A
+    /// corrupt file is ignored.
     ///
     /// # Errors
     ///
-    /// [`CachedError::File`]: the folder cannot be made, or the file not be read.
+    /// [`CachedError::File`] if the directory cannot be created or the file cannot be read.
     pub async fn cached(&self, options: CachedOptions) -> Result<Cached, CachedError> {
         let keyspace = self.keyspace_name().to_owned();
         let (path, copy) = match options.folder {
@@ -141,13 +141,13 @@ impl Client {
 }
 
 impl Cached {
-    /// Reads the prefix: from servers at the ladder's levels, or else from the copy, if it is
-    /// young enough. What servers answer is the copy from then on.
+    /// Reads the prefix from servers at the ladder's levels, or else from the copy if it is recent
+    /// enough. A server's response replaces the copy.
     ///
     /// # Errors
     ///
-    /// [`CachedError`]. A refusal that would come again, as for a keyspace that is not there, is
-    /// told: no copy hides it.
+    /// See [`CachedError`]. A permanent error, such as a missing keyspace, is returned even if a
+    /// copy exists.
     pub async fn read(&self, ladder: &CachedLadder) -> Result<CachedState, CachedError> {
         let Some(served) = &ladder.served else {
             return self
@@ -166,7 +166,8 @@ impl Cached {
         }
     }
 
-    /// Reads one key of the prefix, as [`read`](Self::read) does; none: it is not there.
+    /// Reads one key of the prefix, like [`read`](Self::read). The entry is `None` if the key does
+    /// not exist.
     ///
     /// # Errors
     ///
@@ -180,24 +181,24 @@ impl Cached {
         Ok((state.entries.remove(key), state.receipt))
     }
 
-    /// Keeps the copy as young as the cluster lets it, from now on, in the background.
+    /// Starts a background task that keeps the copy up to date.
     pub fn follow(&mut self) {
         if self.follower.is_none() {
             self.follower = Some(tokio::spawn(follow::run(Arc::clone(&self.inner))));
         }
     }
 
-    /// Tells the revision of the copy whenever there is another one.
+    /// Returns a channel that receives the copy's revision whenever its contents change.
     pub fn changes(&self) -> watch::Receiver<Revision> {
         self.inner.changed.subscribe()
     }
 
-    /// The revision of the copy; none: there is none.
+    /// Returns the copy's revision, or `None` if there is no copy.
     pub fn revision(&self) -> Option<Revision> {
         self.inner.copy.lock().as_ref().map(|copy| copy.revision)
     }
 
-    /// What the copy holds, whatever its age.
+    /// Returns the copy's keys and values, regardless of its age.
     pub fn values(&self) -> Vec<(Bytes, Bytes)> {
         let Some(copy) = self.inner.copy.lock().clone() else {
             return Vec::new();
@@ -208,8 +209,7 @@ impl Cached {
             .collect()
     }
 
-    /// How old the copy is; none: there is none, or its age cannot be told, since the clock went
-    /// back.
+    /// Returns the copy's age, or `None` if there is no copy or the clock has gone backwards.
     pub fn age(&self) -> Option<Duration> {
         self.inner.copy.lock().as_ref().and_then(|copy| age(copy))
     }
@@ -223,20 +223,20 @@ impl Drop for Cached {
     }
 }
 
-/// When what a read has shown was what servers had, at the latest known.
+/// The latest time at which a read's result is known to have been current.
 fn true_at(asked_at: Timestamp, staleness: Duration) -> Timestamp {
     let micros = u64::try_from(staleness.as_micros()).unwrap_or(u64::MAX);
     Timestamp(asked_at.0.saturating_sub(micros))
 }
 
-/// A copy from the future is as old as nobody knows.
+/// Returns `None` if the copy's timestamp is in the future.
 fn age(copy: &Copy) -> Option<Duration> {
     let micros = environment::wall_clock().0.checked_sub(copy.true_at.0)?;
     Some(Duration::from_micros(micros))
 }
 
 impl Inner {
-    /// All keys of the prefix at these levels; none: at the keyspace's default.
+    /// Options to scan the whole prefix with `ladder`, or at the keyspace's default level.
     fn scan(&self, ladder: Option<&Ladder>, budget: Option<Duration>) -> ScanOptions {
         ScanOptions {
             read: ReadOptions {
@@ -248,7 +248,8 @@ impl Inner {
         }
     }
 
-    /// Whether servers have what the copy has; by revisions, which differ where values do.
+    /// Whether the copy still matches the servers. Compares revisions, which differ whenever values
+    /// do.
     async fn is_still_true(&self) -> Result<bool, CachedError> {
         let Some(copy) = self.copy.lock().clone() else {
             return Ok(false);
@@ -280,7 +281,7 @@ impl Inner {
         {
             let mut held = self.copy.lock();
             if held.as_ref().is_none_or(|held| !Arc::ptr_eq(held, &copy)) {
-                // Another read was faster, and it knew more.
+                // A concurrent read has already replaced the copy.
                 return Ok(true);
             }
             *held = Some(Arc::clone(&young));
@@ -289,7 +290,7 @@ impl Inner {
         Ok(true)
     }
 
-    /// Asks servers, and keeps what they say.
+    /// Reads the prefix from servers and updates the copy.
     async fn ask(
         &self,
         ladder: Option<&Ladder>,
@@ -319,7 +320,7 @@ impl Inner {
         Ok(CachedState { entries, receipt })
     }
 
-    /// Makes the entries the copy, if they are not older than it.
+    /// Replaces the copy with `entries`, unless they are older.
     async fn keep(
         &self,
         revision: Revision,
@@ -351,7 +352,7 @@ impl Inner {
         self.store(copy).await
     }
 
-    /// Writes the copy's file, if there is to be one.
+    /// Writes the copy's file, if one is configured.
     async fn store(&self, copy: Arc<Copy>) -> Result<(), CachedError> {
         match &self.path {
             Some(path) => file::write(path.clone(), copy).await,
@@ -359,7 +360,7 @@ impl Inner {
         }
     }
 
-    /// Serves the copy, or says why not.
+    /// Serves a read from the copy, or returns the reason why it cannot.
     fn serve(&self, ladder: &CachedLadder, failed: Vec<String>) -> Result<CachedState, String> {
         let Some(max_age) = ladder.max_age else {
             return Err("no copy may be taken: the ladder has no rung `cached:AGE`".to_owned());

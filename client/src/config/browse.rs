@@ -1,4 +1,4 @@
-//! Looking around: which prefixes have steps, and what one step has changed.
+//! Browsing: lists the prefixes that have steps, and the changes of one step.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,19 @@ use super::store::{Config, linearizable};
 use crate::client::Client;
 use crate::options::ScanOptions;
 
-/// The first key behind all that are in a folder.
+/// The first key after all keys in a directory.
 fn behind(folder: &str) -> Bytes {
-    // The digit follows the slash.
+    // `0` follows `/` in ASCII.
     format!("{}0", folder.trim_end_matches('/')).into()
 }
 
 impl Client {
-    /// Up to `limit` prefixes that configuration was applied to. It takes one request for each.
+    /// Lists up to `limit` prefixes to which configuration was applied. Takes one request per
+    /// prefix.
     ///
     /// # Errors
     ///
-    /// See [`ConfigError`]. It needs the right to read the whole keyspace.
+    /// See [`ConfigError`]. Requires permission to read the whole keyspace.
     pub async fn config_prefixes(&self, limit: usize) -> Result<Vec<ConfigPrefix>, ConfigError> {
         let mut found = Vec::new();
         let mut start = Bytes::from_static(CONFIG_FOLDERS.as_bytes());
@@ -44,7 +45,7 @@ impl Client {
             let key = String::from_utf8_lossy(&entry.key[CONFIG_FOLDERS.len()..]);
             let name = key.split('/').next().unwrap_or_default();
             start = behind(&format!("{CONFIG_FOLDERS}{name}"));
-            // The empty prefix has a name that is no escape of anything.
+            // The empty prefix is stored under a name that is not a valid escape sequence.
             let prefix = unescape(name).unwrap_or_default();
             found.extend(ConfigPrefix::new(&String::from_utf8_lossy(&prefix)));
         }
@@ -54,7 +55,7 @@ impl Client {
 }
 
 impl Config {
-    /// What a step has changed, by key below the prefix: the first `limit` keys.
+    /// Returns the first `limit` changes of a step, by key relative to the prefix.
     ///
     /// # Errors
     ///

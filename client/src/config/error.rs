@@ -1,67 +1,68 @@
-//! Why a step was not made, or the configuration not read.
+//! Errors from reading or changing configuration.
 
 use quorate_types::FieldError;
 use thiserror::Error;
 
 use crate::error::ClientError;
 
-/// Why configuration could not be read or changed. But for [`ConfigError::Client`], nothing was.
+/// Why configuration could not be read or changed. Except with [`ConfigError::Client`], the
+/// configuration is unchanged.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum ConfigError {
-    /// The cluster, or the way to it.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A prefix that names no folder of keys, or a key that cannot be in one.
+    /// The prefix or a key is invalid.
     #[error(transparent)]
     Invalid(#[from] FieldError),
-    /// The cluster refused what one key was to be.
+    /// The cluster rejected the new value of one key.
     #[error("{key}")]
     Key {
         key: String,
         #[source]
         source: ClientError,
     },
-    /// The keyspace's keys lie in several ranges, so no step can be atomic.
+    /// The keyspace is hash-partitioned into several ranges, which configuration does not support.
     #[error("keyspace `{keyspace}` is {partitioning}: its keys do not change in one step")]
     Spread {
-        /// Its name.
+        /// The keyspace's name.
         keyspace: String,
-        /// How its keys are laid out.
+        /// The keyspace's partitioning.
         partitioning: String,
     },
-    /// More than one step can hold.
+    /// A size limit of one step was exceeded.
     #[error("{what}: {found} are above the limit of {limit} for one step")]
     TooLarge {
-        /// Keys, or bytes.
+        /// The quantity that is too large: keys or bytes.
         what: &'static str,
-        /// So many.
+        /// The actual amount.
         found: usize,
-        /// What would have been taken.
+        /// The maximum allowed.
         limit: usize,
     },
-    /// Something was written since the plan was made.
+    /// A concurrent write has invalidated the plan.
     #[error("changed since the plan was made: {}", moved.join(", "))]
     Moved {
-        /// Keys that are not as they were, as far as they are known.
+        /// The keys or steps that changed, as far as is known.
         moved: Vec<String>,
     },
-    /// No such step.
+    /// The step does not exist.
     #[error("no step {number} of {prefix:?}; {there}")]
     NoStep {
-        /// What was asked for.
+        /// The requested step number.
         number: u64,
-        /// Of which prefix.
+        /// The configuration prefix.
         prefix: String,
-        /// What is there.
+        /// Describes which steps exist.
         there: String,
     },
-    /// What a step names is not there, or not what it was.
+    /// A step's record, or a content that it references, is missing or corrupt.
     #[error("the record of {what} is damaged: {problem}")]
     Damaged {
-        /// Of which step or content.
+        /// The affected step or content.
         what: String,
-        /// In which way.
+        /// Describes the corruption.
         problem: String,
     },
 }

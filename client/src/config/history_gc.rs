@@ -1,7 +1,7 @@
-//! The end of history: which steps a new one drops, and which contents go with them.
+//! Garbage collection of history: which old steps and contents a new step deletes.
 //!
-//! A step names contents that it has stored itself, or that the step before it names for its state:
-//! so what a step names and the next one does not, no later one names either.
+//! A step references only contents that it stored itself or that are in the previous step's
+//! manifest. So if the next step does not reference one of its contents, no later step does.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +14,17 @@ use super::store::{Config, linearizable, parse_step};
 use crate::operation::Operation;
 use crate::options::{ScanOptions, WriteOptions};
 
-/// Steps that one step drops, where many more are there than are to be kept.
+/// Maximum number of old steps that one step deletes.
 const STEPS_DROPPED_MAX: usize = 16;
-/// Deletes of one batch.
+/// Maximum number of deletes per batch.
 const DELETES_BATCH_MAX: usize = 1000;
 
-/// What a step names; `None`: what it keeps is damaged.
+/// The contents that a step references. `None` if its records are corrupt.
 type Names = Option<BTreeSet<String>>;
 
 impl Config {
-    /// Keys that go once a step of this number is made: steps first, then what they alone name.
+    /// The keys to delete with step `number`: old steps first, then the contents that only they
+    /// reference.
     pub(super) async fn forgotten(&self, number: u64) -> Result<Vec<Bytes>, ConfigError> {
         let last = number.saturating_sub(self.keep_steps);
         if last == 0 {
@@ -43,7 +44,7 @@ impl Config {
             };
             let kept = self.names_of(following).await?;
             records.push(self.prefix.step_key(step.number));
-            // Of what is damaged nobody knows what it shares: better too much stays.
+            // The references of a corrupt step are unknown, so keep the contents.
             if let (Some(names), Some(kept)) = (&names, &kept) {
                 let gone = names.difference(kept);
                 contents.extend(gone.map(|name| self.prefix.content_key(name)));
@@ -86,8 +87,8 @@ impl Config {
         Ok(Some(named(step, manifest, turns)))
     }
 
-    /// Deletes what no step names any more and had no room in a step's transaction. What is left
-    /// because this fails is left for good, and read by nobody: the step was made.
+    /// Deletes unreferenced contents that did not fit into the step's transaction. On failure they
+    /// are leaked permanently, which is harmless: nothing reads them, and the step has committed.
     pub(super) async fn delete_contents(&self, keys: Vec<Bytes>) {
         for batch in keys.chunks(DELETES_BATCH_MAX) {
             let deletes = batch.iter().cloned().map(Operation::delete).collect();

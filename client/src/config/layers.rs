@@ -1,5 +1,5 @@
-//! Layers: several prefixes read as one, the later ones over the earlier, and where each value
-//! comes from. Pure.
+//! Layers: several prefixes read as one, with later layers overriding earlier ones, and the origin
+//! of each value. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use bytes::Bytes;
 /// One layer's value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayeredValue {
-    /// The layer, as it was given.
+    /// The layer's name, as given.
     pub layer: String,
-    /// The value there.
+    /// The key's value in that layer.
     pub value: Bytes,
 }
 
-/// A key as all layers together have it.
+/// A key's values across all layers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explained {
-    /// The value that counts: that of the last layer which has the key.
+    /// The effective value, from the last layer that has the key.
     pub wins: LayeredValue,
-    /// What it hides, the nearest first.
+    /// The overridden values, highest precedence first.
     pub hidden: Vec<LayeredValue>,
 }
 
-/// Merges layers, the weakest first, each with its values by key below the layer's prefix.
+/// Merges layers, given lowest precedence first. Keys are relative to each layer's prefix.
 pub fn explain_layers(
     layers: impl IntoIterator<Item = (String, BTreeMap<Bytes, Bytes>)>,
 ) -> BTreeMap<Bytes, Explained> {
@@ -49,8 +49,8 @@ pub fn explain_layers(
     merged
 }
 
-/// The layers of a prefix, by their names below it: `env/prod` holds the keys under `env/prod/`.
-/// Keys in none of them are left out.
+/// Splits a prefix's values into layers by name: layer `env/prod` holds the keys under `env/prod/`.
+/// Keys outside all layers are omitted.
 pub fn split_layers(
     values: &BTreeMap<Bytes, Bytes>,
     layers: &[String],

@@ -1,4 +1,4 @@
-//! Where configuration lies: its prefix, its steps, its contents. Names of keys, nothing else.
+//! The key layout of configuration: its prefix, steps and contents.
 
 use std::fmt;
 
@@ -7,25 +7,25 @@ use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
 use quorate_types::{FieldError, RESERVED_PREFIX};
 use sha2::{Digest, Sha256};
 
-/// Keys that start with it are Quorate's own, in any keyspace that keeps configuration.
+/// Prefix of the keys that Quorate reserves in any keyspace that stores configuration.
 pub const RESERVED: &str = RESERVED_PREFIX;
 
-/// Longest prefix. Its name in the keys of its steps takes up to three times as much.
+/// Maximum prefix length. Escaping can triple it in the keys of its steps.
 const PREFIX_MAX_BYTES: usize = 1024;
 
-/// Digits of a step's number in its key, so that steps sort.
+/// Step numbers are zero-padded to this width so that their keys sort numerically.
 const STEP_DIGITS: usize = 10;
 
-/// A folder of keys: empty, or with a slash at its end.
+/// A key prefix that is either empty or ends with a slash.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfigPrefix(String);
 
 impl ConfigPrefix {
-    /// A prefix from what a caller typed: `app` and `app/` are the same, and neither holds `apple`.
+    /// Parses a prefix. `app` and `app/` are equivalent, and neither contains the key `apple`.
     ///
     /// # Errors
     ///
-    /// It is too long, begins with a slash, or is Quorate's own.
+    /// The prefix is too long, starts with a slash, contains a control character, or is reserved.
     pub fn new(text: &str) -> Result<Self, FieldError> {
         let trimmed = text.trim_end_matches('/');
         let problem = if text.len() > PREFIX_MAX_BYTES {
@@ -44,17 +44,17 @@ impl ConfigPrefix {
         Err(FieldError::new("prefix", problem))
     }
 
-    /// With its slash.
+    /// The prefix, including its trailing slash.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The whole key of one below this prefix.
+    /// Returns the full key for a key relative to this prefix.
     pub fn key(&self, relative: &[u8]) -> Bytes {
         Bytes::from([self.0.as_bytes(), relative].concat())
     }
 
-    /// What is left of a key after the prefix; none for keys that are Quorate's own.
+    /// Strips the prefix from a key. Returns `None` if the key is reserved or not below the prefix.
     pub fn relative(&self, key: &Bytes) -> Option<Bytes> {
         if key.starts_with(RESERVED.as_bytes()) || !key.starts_with(self.0.as_bytes()) {
             return None;
@@ -73,7 +73,7 @@ impl ConfigPrefix {
         Bytes::from(format!("{}{number:0STEP_DIGITS$}", self.steps_prefix()))
     }
 
-    /// What the keys of all steps start with.
+    /// The common prefix of all step keys.
     pub(super) fn steps_prefix(&self) -> String {
         format!("{}step/", self.folder())
     }
@@ -84,7 +84,7 @@ impl ConfigPrefix {
     }
 
     fn folder(&self) -> String {
-        // `%` alone is no encoding of anything, so it is free to stand for the empty prefix.
+        // A lone `%` is not a valid escape sequence, so it can represent the empty prefix.
         let name = match self.0.as_str() {
             "" => "%".to_owned(),
             text => escape(text.trim_end_matches('/').as_bytes()),
@@ -115,7 +115,7 @@ pub(super) fn content_hash(content: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The bytes of an escaped text; none if it is none.
+/// Decodes percent-escaped text. Returns `None` if it is malformed.
 pub(super) fn unescape(text: &str) -> Option<Bytes> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,18 +1,18 @@
-//! Three-way merge of structured values: two changes of one base, joined where they do not touch
-//! each other, and a list of what truly conflicts. Pure.
+//! Three-way merge of structured values: combines two independent changes of one base and lists
+//! their conflicts. No I/O.
 
 use std::collections::BTreeSet;
 
 use quorate_documents::Node;
 use serde_json::Value;
 
-/// A tree whose maps can be merged name by name: [`Value`], or [`Node`], which rounds no number.
+/// A tree whose maps can be merged key by key: [`Value`], or [`Node`], which never rounds numbers.
 pub trait Tree: Clone + PartialEq {
-    /// The names of a map; none: it is no map.
+    /// Returns the keys of a map, or `None` if this is not a map.
     fn names(&self) -> Option<Vec<&str>>;
-    /// The part of a map with a name.
+    /// Returns the value of a map's key.
     fn part(&self, name: &str) -> Option<&Self>;
-    /// A map of parts.
+    /// Builds a map from keys and values.
     fn map(parts: Vec<(String, Self)>) -> Self;
 }
 
@@ -45,31 +45,31 @@ impl Tree for Node {
     }
 }
 
-/// One place that both sides changed, and not alike.
+/// A location that the two sides changed differently.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Conflict<T = Value> {
-    /// As a JSON Pointer (RFC 6901); empty: the whole value.
+    /// The location, as a JSON Pointer (RFC 6901). Empty for the whole value.
     pub path: String,
-    /// What was there; none: nothing.
+    /// The base value. `None` if absent.
     pub base: Option<T>,
-    /// What one side made of it; none: it was removed.
+    /// Our value. `None` if removed.
     pub ours: Option<T>,
-    /// What the other made of it.
+    /// Their value. `None` if removed.
     pub theirs: Option<T>,
 }
 
-/// What became of a merge.
+/// The result of a merge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged<T = Value> {
-    /// Both changes, where they go together; `ours` where they do not. None: removed.
+    /// The merged value, with `ours` at each conflict. `None` if the value was removed.
     pub value: Option<T>,
-    /// Places where they do not.
+    /// The locations where the changes conflict.
     pub conflicts: Vec<Conflict<T>>,
 }
 
-/// Merges two changes of a base. Maps are merged name by name; all else is one value, lists too: no
-/// rule says which elements of two lists are the same. Where there is no base, names that only one
-/// side has are its additions.
+/// Merges two changes of a base. Maps are merged key by key. Everything else is treated as one
+/// value, including lists, whose elements have no identity. Without a base, a key that only one
+/// side has counts as added by that side.
 pub fn merge_values<T: Tree>(base: Option<&T>, ours: Option<&T>, theirs: Option<&T>) -> Merged<T> {
     let mut conflicts = Vec::new();
     let value = merge(base, ours, theirs, "", &mut conflicts);
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(found.value, value(merged), "{ours} and {theirs}");
         let paths: Vec<_> = found.conflicts.iter().map(|it| it.path.as_str()).collect();
         assert_eq!(paths, conflicts, "{ours} and {theirs}");
-        // Who is called "ours" decides only what stands where they conflict.
+        // Swapping the sides affects only the values at conflicts.
         let other = merge_values(base.as_ref(), two.as_ref(), one.as_ref());
         assert_eq!(other.conflicts.len(), conflicts.len());
         if conflicts.is_empty() {
@@ -151,7 +151,7 @@ mod tests {
             r#"{"b":{"d":3}}"#,
             &[],
         );
-        // The same change on both sides is one.
+        // Identical changes do not conflict.
         check(base, r#"{"a":7}"#, r#"{"a":7}"#, r#"{"a":7}"#, &[]);
         check("", r#"{"a":1}"#, r#"{"b":2}"#, r#"{"a":1,"b":2}"#, &[]);
     }

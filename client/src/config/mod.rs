@@ -1,15 +1,14 @@
-//! Configuration as bundles: many keys under a prefix that change in one atomic step, with a
-//! history of steps that can be gone back to.
+//! Configuration bundles: sets of keys under a prefix that change in one atomic step, with a
+//! history of steps for rollback.
 //!
-//! The keys are plain keys: whoever reads them needs to know nothing of steps. What is kept beside
-//! them lies under [`RESERVED`], in the same keyspace and so in the same range: the steps of each
-//! prefix, and the contents that they name by their hash. Contents are stored before a step, for
-//! they change nothing that anybody reads; the step itself is one transaction, which compares all
-//! that the plan was made from and writes all that differs, the record of the step included. So a
-//! step is there as a whole or not at all, whenever its client or a leader is killed. What lies
-//! further back than is kept goes in the same transaction.
+//! The keys are ordinary keys, so readers need not know about steps. Metadata is stored under
+//! [`RESERVED`] in the same keyspace: each prefix's steps, and the contents (blobs) that steps
+//! reference by hash. Contents are stored before the step, since they are invisible to readers. The
+//! step itself is one transaction: it checks that the plan's inputs are unchanged, and writes all
+//! changes and the step's record. A step is therefore atomic even if its client or a leader
+//! crashes. The same transaction deletes steps beyond the history limit.
 //!
-//! Not here: reading folders and files, and what a plan looks like (the command line).
+//! Reading directories and files, and displaying plans, belong to the command line.
 
 mod browse;
 mod error;
@@ -31,18 +30,18 @@ pub use store::{Config, ConfigState, Stepped};
 
 use quorate_types::limits::{MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX};
 
-/// Most keys of one bundle, kept and removed ones included: one transaction compares them all, the
-/// head of the steps, and has room for the step.
+/// Maximum number of keys in one bundle, including unchanged and removed ones. One transaction must
+/// compare them all and the head key, and also write the step.
 pub const CONFIG_KEYS_MAX: usize = TXN_OPERATIONS_MAX - 16;
 
-/// Steps that are kept, unless somebody says how many.
+/// Default number of steps kept in the history.
 pub const CONFIG_HISTORY_USUAL: u64 = 1000;
 
-/// Fewest steps that are kept: the last one, and the one before.
+/// Minimum number of steps kept: the last one and its predecessor.
 pub const CONFIG_HISTORY_MIN: u64 = 2;
 
-/// Most bytes of keys and values that one step may write.
+/// Maximum bytes of keys and values that one step may write.
 pub const CONFIG_STEP_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (4 << 20);
 
-/// Most bytes of keys and values under a prefix that are read for a plan.
+/// Maximum bytes of keys and values under a prefix that a plan may read.
 pub const CONFIG_READ_MAX_BYTES: usize = 256 << 20;

@@ -1,4 +1,4 @@
-//! What a step would change: two states side by side. Plain code over values.
+//! Plans: the difference between the current state and a bundle. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,24 +9,24 @@ use super::error::ConfigError;
 use super::store::{ConfigState, Held};
 use super::{CONFIG_KEYS_MAX, CONFIG_STEP_MAX_BYTES};
 
-/// What becomes of one key.
+/// The change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It was not there.
+    /// The key is created.
     Add {
-        /// Its value.
+        /// The new value.
         after: Bytes,
     },
-    /// It had another value.
+    /// The key's value is replaced.
     Replace {
-        /// Which one.
+        /// The old value.
         before: Bytes,
-        /// Its value from then on.
+        /// The new value.
         after: Bytes,
     },
-    /// It goes.
+    /// The key is deleted.
     Remove {
-        /// What it was.
+        /// The old value.
         before: Bytes,
     },
 }
@@ -49,26 +49,26 @@ impl Change {
     }
 }
 
-/// A step that could be made: what differs, and what it was made from.
+/// A proposed step: its changes, and the state that they were computed from.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// By key below the prefix.
+    /// The changes, by key relative to the prefix.
     pub changes: BTreeMap<Bytes, Change>,
-    /// Keys that are as they should be.
+    /// Keys that already have the bundle's value.
     pub unchanged: BTreeSet<Bytes>,
-    /// Keys that are not in the bundle, and stay.
+    /// Existing keys that are not in the bundle and are kept.
     pub kept: BTreeSet<Bytes>,
-    /// The state that it was made from.
+    /// The state that the plan was computed from.
     pub(super) base: ConfigState,
-    /// Kept with the step.
+    /// The source document, stored with the step.
     pub(super) document: Bytes,
 }
 
-/// What happens to keys that are there, and not in the bundle.
+/// How to treat existing keys that are not in the bundle.
 pub(super) enum Others<'a> {
     Keep,
     Prune,
-    /// These go, the others stay.
+    /// Delete these keys and keep the rest.
     Remove(&'a BTreeSet<Bytes>),
 }
 
@@ -83,7 +83,7 @@ impl Others<'_> {
 }
 
 impl Plan {
-    /// The way from a state to a bundle.
+    /// Computes the changes from a state to a bundle.
     pub(super) fn new(
         base: ConfigState,
         wanted: BTreeMap<Bytes, Bytes>,
@@ -125,25 +125,25 @@ impl Plan {
         Ok(plan)
     }
 
-    /// With the document that the bundle was read from, to be kept with the step for
-    /// [`Config::document`](super::Config::document). What it says is its reader's business.
+    /// Attaches the bundle's source document, which is stored with the step for
+    /// [`Config::document`](super::Config::document). The client does not interpret it.
     #[must_use]
     pub fn with_document(self, document: Bytes) -> Self {
         Self { document, ..self }
     }
 
-    /// Whether there is nothing to do.
+    /// Whether the plan changes nothing.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Whether a step is to be made of it: something differs, or nothing was ever applied here, so
-    /// that there is a state to go back to.
+    /// Whether the plan should be applied: it has changes, or it would be the prefix's first step,
+    /// which records a state to roll back to.
     pub fn is_worth_a_step(&self) -> bool {
         !self.is_empty() || self.base.head.is_none()
     }
 
-    /// Keys that are added, changed, removed.
+    /// The numbers of added, changed and removed keys.
     pub fn counts(&self) -> (usize, usize, usize) {
         let mut counts = (0, 0, 0);
         for change in self.changes.values() {
@@ -156,7 +156,7 @@ impl Plan {
         counts
     }
 
-    /// What each key of the bundle was when the plan was made; none: absent.
+    /// The revision of each bundle key when the plan was computed. `None` if the key was absent.
     pub(super) fn seen(&self) -> impl Iterator<Item = (&Bytes, Option<Revision>)> {
         let keys = self.changes.keys().chain(&self.unchanged);
         keys.map(|key| (key, self.base.entries.get(key).map(|held| held.revision)))

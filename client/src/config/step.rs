@@ -1,5 +1,5 @@
-//! What is kept of a step: who, when, why; the whole state after it, by hashes; what it changed.
-//! Values and their text forms, nothing else.
+//! The stored record of a step: author, time and message, the full resulting state as hashes, and
+//! the changes. Only types and their text encodings.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::layout::unescape;
 
-/// Why a step was made.
+/// The kind of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepKind {
@@ -19,33 +19,33 @@ pub enum StepKind {
     Rollback,
 }
 
-/// One step, without its contents.
+/// A step's metadata, without its contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepInfo {
-    /// From 1, without gaps.
+    /// The step's number. Steps are numbered consecutively from 1.
     pub number: u64,
-    /// Why.
+    /// Whether the step applied a bundle or rolled back.
     pub kind: StepKind,
-    /// Of a roll-back: the step whose state it restored; none: that before the last step.
+    /// For a rollback, the step whose state was restored. `None` if it undid the last step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<u64>,
-    /// Who, by their own word.
+    /// The author, as stated by the caller and not verified.
     pub author: String,
-    /// What for.
+    /// The author's description of the step.
     pub message: String,
-    /// When, in milliseconds since 1970, by the clock of who made it.
+    /// Milliseconds since the Unix epoch, by the author's clock.
     pub time_ms: u64,
-    /// Keys that were not there.
+    /// Number of keys created.
     pub added: usize,
-    /// Keys that had another value.
+    /// Number of keys whose value changed.
     pub changed: usize,
-    /// Keys that went.
+    /// Number of keys deleted.
     pub removed: usize,
     /// Contents that make up the [`Manifest`].
     pub(super) manifest: Vec<String>,
     /// Contents that make up the list of changes.
     pub(super) changes: Vec<String>,
-    /// Contents that make up the document which the bundle was read from; none: it was no document.
+    /// Contents that make up the bundle's source document. Empty if it had none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) document: Vec<String>,
 }
@@ -53,9 +53,9 @@ pub struct StepInfo {
 /// One key of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Line {
-    /// The name of the content that is the value.
+    /// The name of the content that holds the value.
     pub name: String,
-    /// It came with a bundle; if not, it was there already, and was kept.
+    /// True if a bundle wrote the key; false if it already existed and was kept.
     pub managed: bool,
 }
 
@@ -89,14 +89,14 @@ impl Manifest {
     }
 }
 
-/// Contents that are a key's value before and after a step; none: it was not there.
+/// Content names of a key's value before and after a step. `None` if the key was absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Turn {
     pub before: Option<String>,
     pub after: Option<String>,
 }
 
-/// What a step changed, by key.
+/// A step's changes, by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Turns(pub BTreeMap<Bytes, Turn>);
 

@@ -1,4 +1,4 @@
-//! Reading configuration, making steps of plans, and the history of steps.
+//! Reads configuration, applies plans as steps, and reads the history of steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +19,17 @@ use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 
-/// Bytes of a manifest that are kept as one content, below what a value may have.
+/// Chunk size for storing a manifest as contents; below the value size limit.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Operations of one batch of contents, and their bytes.
+/// Limits of one batch of contents: operations and bytes.
 const CONTENTS_BATCH_MAX: usize = 1000;
 const CONTENTS_BATCH_BYTES: usize = 4 << 20;
-/// Contents that are asked for at the same time.
+/// Maximum number of contents fetched concurrently.
 const CONTENTS_ASKED_MAX: usize = 32;
-/// Keys of old steps and their contents that go in a step's transaction; its bytes are reckoned without.
+/// Maximum number of old step and content keys deleted in a step's transaction. They do not count
+/// toward the step's byte limit.
 const FORGOTTEN_IN_STEP_MAX: usize = 4000;
-/// Keys that a refusal names.
+/// Maximum number of keys listed in a [`ConfigError::Moved`].
 const MOVED_NAMED_MAX: usize = 16;
 
 /// The configuration under one prefix.
@@ -39,14 +40,14 @@ pub struct Config {
     pub(super) keep_steps: u64,
 }
 
-/// A value, and the write that made it so.
+/// A value and the revision that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Held {
     pub value: Bytes,
     pub revision: Revision,
 }
 
-/// The last step, as a plan has seen it.
+/// The last step at the time a plan was computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub revision: Revision,
@@ -54,7 +55,7 @@ pub(super) struct Head {
     pub manifest: Manifest,
 }
 
-/// All that lies under a prefix, as of one moment.
+/// A snapshot of everything under a prefix.
 #[derive(Clone, Debug)]
 pub struct ConfigState {
     pub(super) prefix: ConfigPrefix,
@@ -63,7 +64,7 @@ pub struct ConfigState {
 }
 
 impl ConfigState {
-    /// Values by key below the prefix.
+    /// Iterates over keys, relative to the prefix, and their values.
     pub fn values(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.entries.iter().map(|(key, held)| (key, &held.value))
     }
@@ -73,30 +74,31 @@ impl ConfigState {
         self.entries.get(key).map(|held| held.revision)
     }
 
-    /// The last step; none: nothing was ever applied here.
+    /// The last step, or `None` if nothing was ever applied to this prefix.
     pub fn last_step(&self) -> Option<&StepInfo> {
         self.head.as_ref().map(|head| &head.step)
     }
 }
 
-/// A step that was made.
+/// The result of a committed step.
 #[derive(Clone, Debug)]
 pub struct Stepped {
-    /// As it is kept.
+    /// The step's stored record.
     pub step: StepInfo,
-    /// Of its transaction.
+    /// Revision of the step's transaction.
     pub revision: Revision,
-    /// What was delivered.
+    /// How the request was served.
     pub receipt: Receipt,
 }
 
 impl Client {
-    /// The configuration under a prefix. All its keys must lie in one range, as they do in an
-    /// `ordered` keyspace.
+    /// Returns the configuration under a prefix. The keyspace must not be hash-partitioned into
+    /// several ranges ([`ConfigError::Spread`]). An `ordered` keyspace works even after it has
+    /// split.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Invalid`]: not a folder's name.
+    /// [`ConfigError::Invalid`]: the prefix is not valid.
     pub fn config(&self, prefix: &str) -> Result<Config, ConfigError> {
         Ok(Config {
             client: self.clone(),
@@ -107,8 +109,8 @@ impl Client {
 }
 
 impl Config {
-    /// How many steps are kept, the next one included: at least [`CONFIG_HISTORY_MIN`]; if not said,
-    /// [`CONFIG_HISTORY_USUAL`]. A step that is made drops what is older.
+    /// Sets how many steps to keep, including the next one: at least [`CONFIG_HISTORY_MIN`], by
+    /// default [`CONFIG_HISTORY_USUAL`]. Each new step deletes older ones.
     #[must_use]
     pub fn keep_history(self, steps: u64) -> Self {
         Self {
@@ -117,18 +119,18 @@ impl Config {
         }
     }
 
-    /// Where it lies.
+    /// The configuration's prefix.
     pub fn prefix(&self) -> &ConfigPrefix {
         &self.prefix
     }
 
-    /// Reads all of it, linearizably.
+    /// Reads the whole configuration linearizably.
     ///
     /// # Errors
     ///
     /// See [`ConfigError`].
     pub async fn read(&self) -> Result<ConfigState, ConfigError> {
-        // The head first: whatever changes after it is noticed by the step's compares.
+        // Read the head first, so that the step's compares detect any later change.
         let head = self.head().await?;
         let mut scan = ScanOptions::prefix(self.prefix.as_str().to_owned());
         scan.read = linearizable();
@@ -159,8 +161,8 @@ impl Config {
         })
     }
 
-    /// What applying a bundle would change: values by key below the prefix. Keys that are not in
-    /// it stay, or go with `prune`.
+    /// Computes the changes that applying `bundle` would make. Its keys are relative to the prefix.
+    /// Existing keys that are not in the bundle are kept, or deleted with `prune`.
     ///
     /// # Errors
     ///
@@ -170,7 +172,7 @@ impl Config {
         bundle: BTreeMap<Bytes, Bytes>,
         prune: bool,
     ) -> Result<Plan, ConfigError> {
-        // Before anything is read: what is too large is too large for any state.
+        // Check before reading: this limit does not depend on the current state.
         if bundle.len() > CONFIG_KEYS_MAX {
             return Err(ConfigError::TooLarge {
                 what: "keys",
@@ -182,8 +184,8 @@ impl Config {
         Plan::new(self.read().await?, bundle, &others)
     }
 
-    /// The way back to the state after a step; none: to that before the last one. Keys that never
-    /// came with a bundle stay, or go with `prune`.
+    /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
+    /// step. Keys that no bundle wrote are kept, or deleted if both `prune` and `to` are set.
     ///
     /// # Errors
     ///
@@ -201,19 +203,19 @@ impl Config {
         let document = document.await?;
         let bundle = self.contents(names, &state).await?;
         let others = match (prune, to) {
-            // Undoing the last step says nothing about keys that it did not touch.
+            // Undoing the last step leaves the keys that it did not touch.
             (true, Some(_)) => Others::Prune,
             (_, _) => Others::Remove(&gone),
         };
         Ok(Plan::new(state, bundle, &others)?.with_document(document))
     }
 
-    /// Makes a step of a plan, if nothing that the plan was made from has changed since.
+    /// Applies a plan as one atomic step, provided that its inputs have not changed.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Moved`] if something has; see [`ConfigError`]. With an unknown effect the
-    /// step was made as a whole, or not at all.
+    /// [`ConfigError::Moved`] if they have; see [`ConfigError`]. If the effect is unknown, the step
+    /// was applied either completely or not at all.
     pub async fn apply(
         &self,
         plan: &Plan,
@@ -224,7 +226,7 @@ impl Config {
             .await
     }
 
-    /// As [`apply`](Self::apply), of a plan that [`plan_back`](Self::plan_back) has made.
+    /// Like [`apply`](Self::apply), for a plan from [`plan_back`](Self::plan_back).
     ///
     /// # Errors
     ///
@@ -240,7 +242,7 @@ impl Config {
             .await
     }
 
-    /// The steps, the newest first; at most `limit`, 0: all.
+    /// Lists up to `limit` steps, newest first. A limit of 0 lists all.
     ///
     /// # Errors
     ///
@@ -277,8 +279,8 @@ impl Config {
         self.contents(names.collect(), &state).await
     }
 
-    /// The document that was kept with a step ([`Plan::with_document`]), of a roll-back that of the
-    /// state that it restored; none: it came from no document, or an older client made the step.
+    /// Returns the document stored with a step ([`Plan::with_document`]); for a rollback, that of
+    /// the restored state. `None` if the step had no document or an older client made it.
     ///
     /// # Errors
     ///
@@ -286,7 +288,7 @@ impl Config {
     pub async fn document(&self, step: &StepInfo) -> Result<Option<Bytes>, ConfigError> {
         match self.chunks(&step.document).await {
             Ok(text) => Ok((!text.is_empty()).then(|| text.into())),
-            // It only says how the values stood: they are there without it.
+            // The document only records the values' layout; they are usable without it.
             Err(ConfigError::Damaged { .. }) => Ok(None),
             Err(error) => Err(error),
         }
@@ -303,7 +305,7 @@ impl Config {
         }
     }
 
-    /// Contents of what a step's end had, and the keys that came with later bundles.
+    /// The content names of the state after a step, and the keys that later bundles added.
     async fn as_after(
         &self,
         number: u64,
@@ -323,7 +325,7 @@ impl Config {
         Ok((names.collect(), gone))
     }
 
-    /// Contents of what a step replaced, and the keys that it added.
+    /// The content names of the values that a step replaced, and the keys that it added.
     async fn as_before(
         &self,
         step: &StepInfo,
@@ -403,7 +405,7 @@ impl Config {
         })
     }
 
-    /// A refusal that names the key, if it is one key's.
+    /// Wraps an error, naming the rejected key if there is one.
     fn refused(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
         match key {
             Some(key) => ConfigError::Key {
@@ -414,12 +416,13 @@ impl Config {
         }
     }
 
-    /// Said before anything is stored; later steps are where the first one was.
+    /// Rejects unsupported partitioning before anything is stored. Only the first step needs this
+    /// check.
     async fn check_layout(&self) -> Result<(), ConfigError> {
         let name = self.client.keyspace_name();
         let keyspace = self.client.admin().keyspace(name).await?;
         let options = keyspace.and_then(|it| it.options).unwrap_or_default();
-        // One that is not there is the transaction's to tell.
+        // If the keyspace does not exist, the writes that follow report that.
         let layout: Partitioning = options.partitioning.parse().unwrap_or_default();
         if layout.buckets() > 1 {
             return Err(ConfigError::Spread {
@@ -430,7 +433,7 @@ impl Config {
         Ok(())
     }
 
-    /// One transaction: all that was seen is compared, all that differs is written.
+    /// Builds the step's transaction: compares every key that the plan saw, and writes the changes.
     fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
         let expect = |revision: Option<Revision>| revision.map_or(Expect::Absent, Expect::Revision);
         let head = plan.base.head.as_ref().map(|head| head.revision);
@@ -457,7 +460,7 @@ impl Config {
             )))
     }
 
-    /// Which keys are not as the plan saw them, as far as a second look tells.
+    /// Reads again to find out, as far as possible, which keys changed since the plan.
     async fn moved(&self, plan: &Plan) -> ConfigError {
         let Ok(now) = self.read().await else {
             return ConfigError::Moved {
@@ -529,7 +532,7 @@ impl Config {
         })
     }
 
-    /// Values by their names; those that are there now are not asked for.
+    /// Fetches values by content name, except those that equal the key's current value.
     async fn contents(
         &self,
         names: BTreeMap<Bytes, String>,
@@ -562,9 +565,8 @@ impl Config {
         Ok(entry.value)
     }
 
-    /// Stores contents under their names. Whoever is killed on the way leaves what nobody reads,
-    /// and what the next attempt stores again.
-    /// An error comes with the name of the content that was refused, if it was one.
+    /// Stores contents under their names. A crash leaves only unreferenced contents, which the next
+    /// attempt stores again. An error includes the name of the rejected content, if known.
     async fn store_contents(
         &self,
         contents: &BTreeMap<String, Bytes>,
@@ -631,7 +633,7 @@ impl Config {
     }
 }
 
-/// The place in a list that a refusal is about, as in `then[3].put.value`.
+/// The list index in a rejected field's path, such as 3 in `then[3].put.value`.
 fn refused_at(error: &ClientError, list: &str) -> Option<usize> {
     let ClientError::Server(error) = error else {
         return None;
@@ -641,12 +643,12 @@ fn refused_at(error: &ClientError, list: &str) -> Option<usize> {
     place.split_once(']')?.0.parse().ok()
 }
 
-/// What a step needs stored before it can name it.
+/// The contents that must be stored before a step can reference them.
 struct Draft {
     manifest: Vec<String>,
     changes: Vec<String>,
     document: Vec<String>,
-    /// By their name; those that the last step names are stored already.
+    /// New contents by name, excluding those already in the last step's manifest.
     contents: BTreeMap<String, Bytes>,
 }
 
@@ -669,7 +671,8 @@ impl Draft {
             if let Some(name) = stored.get(hash.as_str()) {
                 return String::clone(name);
             }
-            // Of older steps nothing is named again: what none of two steps in a row names may go.
+            // Never reuse contents of older steps: garbage collection deletes a content as soon as
+            // the following step does not reference it.
             let name = content_name(number, &hash);
             contents.insert(name.clone(), content.clone());
             name

@@ -1,6 +1,6 @@
-//! What a flag is: variants of one type, a default, and rules that pick among them; as JSON.
+//! Flag definitions in JSON: variants of one type, a default, and rules that select a variant.
 //!
-//! Values and their checks, nothing else. How one is picked is in `evaluate`.
+//! Only types and validation; variants are selected in `evaluate`.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use thiserror::Error;
 
-/// Most rules of one flag.
+/// Maximum number of rules per flag.
 pub const FLAG_RULES_MAX: usize = 256;
 
-/// What a flag's values are.
+/// The type of a flag's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FlagType {
     /// `true` and `false`.
     Boolean,
-    /// Texts.
+    /// JSON strings.
     String,
-    /// Numbers.
+    /// JSON numbers.
     Number,
     /// Any JSON; OpenFeature's "object".
     Json,
@@ -37,7 +37,7 @@ impl FlagType {
         }
     }
 
-    /// The narrowest type that takes a value.
+    /// The narrowest type that accepts a value.
     pub fn of(value: &Value) -> FlagType {
         match value {
             Value::Bool(_) => Self::Boolean,
@@ -52,22 +52,22 @@ impl FlagType {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Test {
-    /// It is one of the values.
+    /// The attribute equals one of the values.
     #[default]
     In,
-    /// It is none of them. An attribute that is not there is none of them.
+    /// The attribute equals none of the values, or is missing.
     NotIn,
-    /// A text that starts with one of them.
+    /// The attribute is a string that starts with one of the values.
     StartsWith,
-    /// A text that ends with one of them.
+    /// The attribute is a string that ends with one of the values.
     EndsWith,
-    /// A text that contains one of them.
+    /// The attribute is a string that contains one of the values.
     Contains,
-    /// A number above the first value.
+    /// The attribute is a number greater than the first value.
     Above,
-    /// A number below the first value.
+    /// The attribute is a number less than the first value.
     Below,
-    /// It is there.
+    /// The attribute is present.
     Exists,
 }
 
@@ -75,58 +75,58 @@ pub enum Test {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// Which attribute; `targeting_key` is one.
+    /// The attribute's name. `targeting_key` refers to the targeting key.
     pub attribute: String,
-    /// How it is compared.
+    /// The comparison to apply.
     #[serde(default)]
     pub test: Test,
-    /// With what.
+    /// The values to compare with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<Value>,
 }
 
-/// The first rule whose conditions all hold picks the variant.
+/// A targeting rule. The first rule whose conditions all hold selects the variant.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
-    /// For people.
+    /// Human-readable name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// All must hold; none: it holds for everybody.
+    /// Conditions that must all hold. If empty, the rule always matches.
     #[serde(default, rename = "if", skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
-    /// This variant.
+    /// The variant to serve. Set either this or `split`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serve: Option<String>,
-    /// Or one of these, each to its share of all who are told apart by `by`.
+    /// Relative weights of variants for a percentage rollout, assigned by the `by` attribute.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub split: BTreeMap<String, f64>,
-    /// The attribute by which a split tells apart; none: the targeting key.
+    /// The attribute that assigns a context to a share of `split`. Defaults to the targeting key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
 }
 
-/// A flag.
+/// The definition of a feature flag.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Flag {
-    /// What its values are.
+    /// The type of the flag's values.
     #[serde(rename = "type")]
     pub kind: FlagType,
-    /// A flag that is off gives the caller's own default.
+    /// A disabled flag evaluates to the caller's default.
     #[serde(default = "yes")]
     pub enabled: bool,
-    /// Values by name.
+    /// The possible values, by variant name.
     pub variants: BTreeMap<String, Value>,
-    /// The variant where no rule holds.
+    /// The variant served if no rule matches.
     pub default: String,
-    /// In order.
+    /// The rules, in evaluation order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Rule>,
-    /// Two flags with one salt split alike; none: the flag's name.
+    /// Hash salt for splits; flags with the same salt split alike. Defaults to the flag's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salt: Option<String>,
-    /// For people.
+    /// Human-readable description.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
 }
@@ -135,13 +135,13 @@ const fn yes() -> bool {
     true
 }
 
-/// Why a text is no flag.
+/// Why a flag definition is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{place}: {problem}")]
 pub struct FlagError {
-    /// As in `rules[2].serve`.
+    /// The location of the error, such as `rules[2].serve`.
     pub place: String,
-    /// What is wrong there.
+    /// Describes the error.
     pub problem: String,
 }
 
@@ -152,7 +152,8 @@ fn wrong(place: impl Into<String>, problem: impl Into<String>) -> FlagError {
     }
 }
 
-/// The text of a whole number that a value has rounded; none: it is exact.
+/// If `written` is an integer that was rounded when parsed into `value`, returns it as a string.
+/// Otherwise returns `None`.
 pub fn rounded(value: &Value, written: &str) -> Option<Value> {
     let digits = written.strip_prefix('-').unwrap_or(written);
     let is_whole = !digits.is_empty() && digits.bytes().all(|one| one.is_ascii_digit());
@@ -161,8 +162,8 @@ pub fn rounded(value: &Value, written: &str) -> Option<Value> {
 }
 
 impl Flag {
-    /// A flag that gives everybody one value. One of type boolean has both variants, `on` and
-    /// `off`, for rules to come.
+    /// A flag that always evaluates to `value`. A boolean flag gets both variants, `on` and `off`,
+    /// for rules added later.
     pub fn constant(value: Value) -> Flag {
         let kind = FlagType::of(&value);
         let (variants, default) = match value {
@@ -190,7 +191,7 @@ impl Flag {
     ///
     /// # Errors
     ///
-    /// [`FlagError`], naming the place.
+    /// [`FlagError`], with the location of the error.
     pub fn parse(text: &[u8]) -> Result<Flag, FlagError> {
         let no_flag = |error: ReadError| wrong("definition", error.to_string());
         let mut flag: Flag = read_json(text).map_err(no_flag)?;
@@ -199,8 +200,8 @@ impl Flag {
         Ok(flag)
     }
 
-    /// Two long numbers may be rounded to one: such a value is compared as the text that it is written
-    /// with, as an attribute that is a text can be.
+    /// Distinct large integers may round to the same float. Such values are kept as strings, so
+    /// that they match string attributes exactly.
     fn keep_digits(&mut self, text: &[u8]) {
         let text = text_of(text).unwrap_or_default();
         let Ok(document) = parse(&text, Form::Json) else {
@@ -233,11 +234,11 @@ impl Flag {
         }
     }
 
-    /// Whether its parts fit each other.
+    /// Checks that the variants, default and rules are consistent.
     ///
     /// # Errors
     ///
-    /// [`FlagError`], naming the first place that does not.
+    /// [`FlagError`], with the location of the first error.
     pub fn validate(&self) -> Result<(), FlagError> {
         for (name, value) in &self.variants {
             if !self.kind.takes(value) {

@@ -1,7 +1,7 @@
-//! Which value a flag has for somebody: a function of the flag and the context alone, the same on
-//! every machine and in every version.
+//! Flag evaluation: a pure function of the flag and the context, with the same result on every
+//! machine and in every version.
 //!
-//! The words are OpenFeature's: variants, reasons, error codes.
+//! The terms are OpenFeature's: variants, reasons, error codes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,17 +14,17 @@ use super::definition::{Condition, Flag, FlagType, Rule, Test};
 /// The name under which conditions see the targeting key.
 const TARGETING_KEY: &str = "targeting_key";
 
-/// Who asks.
+/// The subject that a flag is evaluated for, such as a user.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EvaluationContext {
-    /// Tells apart those among whom a split shares; none: nobody in particular.
+    /// Identifies the subject in splits. `None` if the subject is anonymous.
     pub targeting_key: Option<String>,
-    /// What rules look at.
+    /// The attributes that rules test.
     pub attributes: BTreeMap<String, Value>,
 }
 
 impl EvaluationContext {
-    /// Somebody.
+    /// Creates a context with a targeting key and no attributes.
     pub fn of(targeting_key: impl Into<String>) -> Self {
         Self {
             targeting_key: Some(targeting_key.into()),
@@ -32,7 +32,7 @@ impl EvaluationContext {
         }
     }
 
-    /// With one more attribute.
+    /// Adds an attribute.
     #[must_use]
     pub fn with(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.attributes.insert(name.into(), value.into());
@@ -55,7 +55,7 @@ macro_rules! wire_words {
         pub enum $name { $($(#[$doc])* $variant,)+ }
 
         impl $name {
-            /// OpenFeature's word.
+            /// The name defined by OpenFeature.
             pub const fn as_str(self) -> &'static str {
                 match self { $($name::$variant => $text,)+ }
             }
@@ -72,17 +72,17 @@ macro_rules! wire_words {
 wire_words! {
     /// Why a flag has its value.
     FlagReason {
-        /// It has no rules.
+        /// The flag has no rules.
         Static = "STATIC",
-        /// No rule held.
+        /// No rule matched.
         Default = "DEFAULT",
-        /// A rule held.
+        /// A rule matched.
         TargetingMatch = "TARGETING_MATCH",
-        /// A rule held, and shares among several variants.
+        /// A rule with a split matched.
         Split = "SPLIT",
-        /// The flag is off: the caller's own default.
+        /// The flag is disabled; the caller's default applies.
         Disabled = "DISABLED",
-        /// It could not be told: the caller's own default.
+        /// Evaluation failed; the caller's default applies.
         Error = "ERROR",
     }
 }
@@ -90,38 +90,38 @@ wire_words! {
 wire_words! {
     /// Why a flag could not be evaluated.
     FlagErrorCode {
-        /// No copy of the flags is there yet.
+        /// The flags have not been loaded yet.
         ProviderNotReady = "PROVIDER_NOT_READY",
         /// There is no such flag.
         FlagNotFound = "FLAG_NOT_FOUND",
-        /// Its definition is none.
+        /// The flag's definition is invalid.
         ParseError = "PARSE_ERROR",
-        /// It is of another type than was asked for.
+        /// The flag does not have the requested type.
         TypeMismatch = "TYPE_MISMATCH",
-        /// It splits by the targeting key, and the context has none.
+        /// A rule splits by the targeting key, and the context has none.
         TargetingKeyMissing = "TARGETING_KEY_MISSING",
-        /// It splits by an attribute that is no text or number, or not there.
+        /// A rule splits by an attribute that is missing, or is neither a string nor a number.
         InvalidContext = "INVALID_CONTEXT",
     }
 }
 
-/// What an evaluation came to.
+/// The result of evaluating a flag.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Evaluation {
-    /// The value; none: take your own default.
+    /// The value. If `None`, use your own default.
     pub value: Option<Value>,
-    /// Its name.
+    /// The name of the selected variant.
     pub variant: Option<String>,
-    /// Why.
+    /// Why this value was selected.
     pub reason: FlagReason,
-    /// Why not, and in words.
+    /// The error code and message, if evaluation failed.
     pub error: Option<(FlagErrorCode, String)>,
-    /// What was looked at, in order, in words.
+    /// Human-readable trace of the rules that were checked, in order.
     pub trace: Vec<String>,
 }
 
 impl Evaluation {
-    /// One that has no value.
+    /// A failed evaluation, without a value.
     pub(super) fn failed(code: FlagErrorCode, problem: impl Into<String>) -> Self {
         Self {
             value: None,
@@ -134,7 +134,7 @@ impl Evaluation {
 }
 
 impl Flag {
-    /// Which value the flag has for a context; `wanted`: of this type, or it is an error.
+    /// Evaluates the flag for a context. If `wanted` is set, a flag of another type is an error.
     pub fn evaluate(
         &self,
         name: &str,
@@ -195,7 +195,7 @@ impl Flag {
 
     fn picked(&self, variant: &str, reason: FlagReason, trace: Vec<String>) -> Evaluation {
         Evaluation {
-            // `validate` has seen to it that it is there.
+            // `validate` has checked that the variant exists.
             value: self.variants.get(variant).cloned(),
             variant: Some(variant.to_owned()),
             reason,
@@ -204,8 +204,8 @@ impl Flag {
         }
     }
 
-    /// Whose share somebody is in, and where in the split from 0 to 1. Growing one of two shares
-    /// moves nobody out of it.
+    /// Returns the subject's variant and its position in the split, from 0 to 1. Increasing one of
+    /// two shares never moves a subject out of that share.
     fn share(
         &self,
         name: &str,
@@ -236,13 +236,13 @@ impl Flag {
                 return Ok((variant.clone(), place));
             }
         }
-        // The shares' sum is rounded: who is at the very end is in the last one.
+        // Rounding can leave a gap at the end; assign it to the last share.
         let last = shares().next_back().map(|(variant, _)| variant.clone());
         Ok((last.unwrap_or_else(|| self.default.clone()), place))
     }
 }
 
-/// Where somebody lies from 0 to 1. Never changes: people would see flags flip.
+/// Hashes a subject to a position from 0 to 1. Must never change, or users would see flags flip.
 fn bucket(salt: &str, who: &str) -> f64 {
     let hash = stable_hash(format!("{salt}\0{who}").as_bytes());
     // 53 bits fit a float exactly.
@@ -401,7 +401,7 @@ mod tests {
         assert!(none.values().all(|variant| variant == "b"));
     }
 
-    /// If this fails, everybody's flags flip with the next release.
+    /// If this fails, the next release would flip users' flags.
     #[test]
     fn buckets_never_change() {
         for (salt, who, expected) in [

@@ -1,9 +1,10 @@
-//! Feature flags: keys whose values are definitions, evaluated here, without a round trip.
+//! Feature flags: definitions stored as keys and evaluated locally, without a round trip.
 //!
-//! A [`Flags`] follows the prefix of the flags with a copy (see [`cached`](crate::cached)), so an
-//! evaluation looks at memory alone, and goes on while no server answers. The model is
-//! OpenFeature's: typed flags with variants; a context with a targeting key and attributes; an
-//! answer with value, variant, reason, and an error code where the caller's default was taken.
+//! [`Flags`] keeps a local copy of the flag prefix up to date (see [`cached`](crate::cached)), so
+//! evaluation reads only memory and works while no server responds. The model is OpenFeature's:
+//! typed flags with variants; a context with a targeting key and attributes; and a result with a
+//! value, variant and reason, plus an error code if evaluation failed and the caller's default
+//! applies.
 
 mod definition;
 mod evaluate;
@@ -24,15 +25,15 @@ pub use evaluate::{Evaluation, EvaluationContext, FlagErrorCode, FlagReason};
 use crate::cached::{Cached, CachedError, CachedLadder, CachedOptions};
 use crate::client::Client;
 
-/// Where flags lie, unless it is said otherwise.
+/// The default key prefix of flags.
 pub const FLAGS_PREFIX: &str = "flags/";
 
-/// Where flags lie, and where they are kept for bad times.
+/// Where flags are stored, and where to keep a local copy for outages.
 #[derive(Clone, Debug)]
 pub struct FlagsOptions {
-    /// What their keys start with; the rest is the flag's name.
+    /// The key prefix of the flags. The rest of each key is the flag's name.
     pub prefix: Bytes,
-    /// A folder for the last-known-good copy; none: in memory only.
+    /// Directory for the last-known-good copy. If `None`, the copy is kept in memory only.
     pub folder: Option<PathBuf>,
 }
 
@@ -45,7 +46,7 @@ impl Default for FlagsOptions {
     }
 }
 
-/// The flags of a prefix, as they are now.
+/// The flags under a prefix, updated in the background.
 #[derive(Debug)]
 pub struct Flags {
     copy: Cached,
@@ -55,18 +56,19 @@ pub struct Flags {
 
 #[derive(Debug, Default)]
 struct Parsed {
-    /// Of the copy that it was made of; none: of no copy.
+    /// Revision of the copy that was parsed. `None` if there was no copy.
     revision: Option<Revision>,
     flags: HashMap<Bytes, Result<Flag, FlagError>>,
 }
 
 impl Client {
-    /// Flags that are followed from now on. Where servers do not answer at once, those of the copy
-    /// on disk count; where there is none, each evaluation is `PROVIDER_NOT_READY` until one does.
+    /// Loads the flags and keeps them up to date. If no server responds, the copy on disk is used.
+    /// Without a copy, evaluations fail with `PROVIDER_NOT_READY` until a server responds.
     ///
     /// # Errors
     ///
-    /// [`CachedError::File`]: the folder cannot be used. A refusal that would come again is told.
+    /// [`CachedError::File`] if the directory cannot be used. Permanent server errors are also
+    /// returned.
     pub async fn flags(&self, options: FlagsOptions) -> Result<Flags, CachedError> {
         let prefix = options.prefix.clone();
         let mut copy = self
@@ -90,32 +92,32 @@ impl Client {
 }
 
 impl Flags {
-    /// A flag of type boolean, or `default`.
+    /// Evaluates a boolean flag, falling back to `default`.
     pub fn boolean(&self, name: &str, default: bool, context: &EvaluationContext) -> bool {
         let found = self.evaluate(name, context, Some(FlagType::Boolean));
         found.value.and_then(|it| it.as_bool()).unwrap_or(default)
     }
 
-    /// A flag of type string, or `default`.
+    /// Evaluates a string flag, falling back to `default`.
     pub fn string(&self, name: &str, default: &str, context: &EvaluationContext) -> String {
         let found = self.evaluate(name, context, Some(FlagType::String));
         let text = found.value.as_ref().and_then(Value::as_str);
         text.unwrap_or(default).to_owned()
     }
 
-    /// A flag of type number, or `default`.
+    /// Evaluates a number flag, falling back to `default`.
     pub fn number(&self, name: &str, default: f64, context: &EvaluationContext) -> f64 {
         let found = self.evaluate(name, context, Some(FlagType::Number));
         found.value.and_then(|it| it.as_f64()).unwrap_or(default)
     }
 
-    /// A flag of type json, or `default`.
+    /// Evaluates a JSON flag, falling back to `default`.
     pub fn json(&self, name: &str, default: Value, context: &EvaluationContext) -> Value {
         let found = self.evaluate(name, context, Some(FlagType::Json));
         found.value.unwrap_or(default)
     }
 
-    /// All that is to be known of a flag's value; `wanted`: of this type, or it is an error.
+    /// Evaluates a flag with full details. If `wanted` is set, a flag of another type is an error.
     pub fn evaluate(
         &self,
         name: &str,
@@ -130,7 +132,7 @@ impl Flags {
         evaluate_one(parsed.flags.get(name.as_bytes()), name, context, wanted)
     }
 
-    /// How old the copy is that flags are taken from; none: there is none.
+    /// Returns the age of the local copy, or `None` if there is none.
     pub fn age(&self) -> Option<Duration> {
         self.copy.age()
     }
@@ -154,7 +156,7 @@ impl Flags {
     }
 }
 
-/// Evaluates a flag as it was found: not at all, as no flag, or as one.
+/// Evaluates the result of a flag lookup: missing (`None`), invalid (`Err`) or valid (`Ok`).
 pub fn evaluate_one(
     found: Option<&Result<Flag, FlagError>>,
     name: &str,
