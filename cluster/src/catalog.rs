@@ -1,7 +1,7 @@
-//! The catalog: which keyspaces, ranges and nodes there are, and what lives where.
+//! The catalog: the cluster's keyspaces, ranges and nodes, and the placement of replicas.
 //!
-//! One value of the meta range, replaced as a whole by compare-and-set on its epoch; every node
-//! works from a cached copy. Plain code over values.
+//! It is one value in the meta range, replaced as a whole by compare-and-set on its epoch. Every
+//! node works from a cached copy. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -26,10 +26,10 @@ use crate::{links, moves};
 pub const CATALOG_KEY: &[u8] = b"\0\0\0\0catalog";
 /// The keyspace that always exists.
 pub const KEYSPACE_DEFAULT: &str = "default";
-/// Ranges of one cluster; past it keyspaces are refused.
+/// Maximum number of ranges per cluster. New keyspaces and splits beyond it are rejected.
 pub const RANGES_MAX: usize = 20_000;
 
-/// Of a range whose replicas have never moved.
+/// The move state of a range whose replicas have never moved.
 static NO_MOVES: wire::RangeMoves = wire::RangeMoves {
     count: 0,
     current: None,
@@ -37,13 +37,13 @@ static NO_MOVES: wire::RangeMoves = wire::RangeMoves {
     brought: BTreeMap::new(),
 };
 
-/// Why a catalog cannot be used or changed so.
+/// Why a catalog cannot be used or changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogError {
     /// The bytes are not a catalog.
     #[error("the catalog does not decode: {0}")]
     Corrupt(String),
-    /// Options that no node would accept.
+    /// The keyspace options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// The name is taken.
@@ -57,27 +57,27 @@ pub enum CatalogError {
     TooFewNodes {
         /// The replication factor.
         wanted: u8,
-        /// Nodes that take ranges.
+        /// The number of nodes that accept ranges.
         nodes: usize,
     },
-    /// Too many ranges.
+    /// The change would exceed [`RANGES_MAX`].
     #[error("a cluster has at most {RANGES_MAX} ranges")]
     TooManyRanges,
-    /// Something that must not be changed or removed.
+    /// The change is not allowed; the text explains why.
     #[error("{0}")]
     Refused(String),
-    /// The same, of one field of a request.
+    /// The change is not allowed because of one request field.
     #[error("{why}")]
     Field {
-        /// Its name on the wire.
+        /// The field's name on the wire.
         field: &'static str,
-        /// What is wrong with it.
+        /// Why the field was rejected.
         why: String,
     },
 }
 
 impl CatalogError {
-    /// Lays a refusal to a field of the request. Other errors stay as they are.
+    /// Attributes a `Refused` error to a request field. Other errors are unchanged.
     pub fn of_field(field: &'static str) -> impl Fn(CatalogError) -> CatalogError {
         move |error| match error {
             CatalogError::Refused(why) => CatalogError::Field { field, why },
@@ -95,65 +95,65 @@ pub struct KeyspaceView {
     pub name: String,
     /// Its options.
     pub options: KeyspaceOptions,
-    /// Another keyspace of the same name has another one, also in another cluster.
+    /// Distinguishes this keyspace from others of the same name, including those in other clusters.
     pub incarnation: u64,
-    /// Who cuts its ranges in two.
+    /// Whether its ranges are split automatically, manually or never.
     pub splitting: Splitting,
-    /// Keys that are the same up to this separator stay in one range; empty: none.
+    /// Keys that are equal up to this separator stay in one range. Empty if unset.
     pub together: String,
     /// Its secondary indexes.
     pub indexes: Vec<IndexView>,
-    /// Its oldest keys are deleted while keys and values take more; 0: none are.
+    /// The oldest keys are evicted while keys and values exceed this size. 0 disables eviction.
     pub evict_above_bytes: u64,
-    /// Where it lives among regions and zones.
+    /// Its placement policy for regions and zones.
     pub geography: Geography,
     /// Its link to another cluster.
     pub link: Option<v1::Link>,
-    /// The restore that has made it.
+    /// The restore that created it, if any.
     pub restore: Option<Restore>,
     /// Its ranges in the order of their intervals (and buckets).
     pub ranges: Vec<RangeView>,
-    /// Ranges that serve nobody: they wait for another one's end, or have ended.
+    /// Ranges that do not serve requests: they wait for a parent to end, or have ended.
     pub aside: Vec<RangeView>,
 }
 
-/// A range and where it lives.
+/// A range and its replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeView {
-    /// Range and Raft group.
+    /// The ID of the range and of its Raft group.
     pub id: RangeId,
-    /// Encoded keys.
+    /// The range's interval of encoded keys.
     pub interval: KeyInterval,
     /// Voters; the first is the preferred leader.
     pub replicas: Vec<NodeId>,
     /// The bucket, in hash-partitioned keyspaces.
     pub bucket: u32,
-    /// Those who formed the group, as its members are numbered: see [`CatalogView::replica_id`].
+    /// The replica IDs of the group's initial members: see [`CatalogView::replica_id`].
     pub founders: Vec<u64>,
-    /// How replicas move between nodes.
+    /// The state of replica moves between nodes.
     pub moves: wire::RangeMoves,
-    /// How its keys go from range to range.
+    /// The range's ancestors, and any split or merge in progress.
     pub lineage: Lineage,
 }
 
-/// A node as the catalog has it.
+/// A node's entry in the catalog.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeView {
-    /// The node.
+    /// The node's ID.
     pub id: NodeId,
-    /// Where it takes gRPC, `HOST:PORT`.
+    /// Its gRPC address, as `HOST:PORT`.
     pub endpoint: String,
-    /// Where it serves HTTP.
+    /// Its HTTP address.
     pub http: String,
-    /// Its region; empty: it names none.
+    /// Its region. Empty if it has none.
     pub region: String,
-    /// Its failure domain, within that.
+    /// Its failure domain within the region.
     pub zone: String,
     /// Its share of ranges, relative to the others'.
     pub weight: u32,
-    /// Replaced: it never serves again under this id.
+    /// The node was removed or replaced and never serves again under this ID.
     pub removed: bool,
-    /// Its ranges move to other nodes.
+    /// The node is being drained: its replicas move to other nodes.
     pub draining: bool,
 }
 
@@ -163,7 +163,7 @@ pub struct CatalogView {
     wire: wire::Catalog,
     keyspaces: Vec<KeyspaceView>,
     by_name: HashMap<String, usize>,
-    /// Of each range its keyspace's place, and its own there.
+    /// For each range, the index of its keyspace and its index within that keyspace.
     by_range: HashMap<RangeId, (usize, usize)>,
     moving: Vec<RangeId>,
     splitting: Vec<RangeId>,
@@ -178,8 +178,8 @@ impl CatalogView {
         CatalogView::with_ended(wire, &BTreeSet::new())
     }
 
-    /// The same where some ranges are known to have ended, which the catalog learns later: the ranges
-    /// that have taken over their keys serve in their place.
+    /// Like [`CatalogView::new`], where some ranges are known to have ended before the catalog
+    /// records it. Their successors serve in their place.
     pub fn with_ended(
         wire: wire::Catalog,
         ended: &BTreeSet<RangeId>,
@@ -281,17 +281,17 @@ impl CatalogView {
         CatalogView::new(wire)
     }
 
-    /// Counts changes; 0: there is no catalog yet.
+    /// Increases with each change. 0 means that there is no catalog yet.
     pub fn epoch(&self) -> u64 {
         self.wire.epoch
     }
 
-    /// The catalog as it travels and is stored.
+    /// The catalog in its wire and storage format.
     pub fn wire(&self) -> &wire::Catalog {
         &self.wire
     }
 
-    /// Who may do what.
+    /// Users, roles and permissions.
     pub fn access(&self) -> &AccessView {
         &self.access
     }
@@ -324,18 +324,19 @@ impl CatalogView {
         Some((keyspace, keyspace.ranges.get(range).unwrap_or_else(aside)))
     }
 
-    /// Whether a range is there, and has its keys.
+    /// Whether a range exists and currently serves its keys.
     pub fn serves(&self, range: RangeId) -> bool {
         let found = self.by_range.get(&range);
         found.is_some_and(|(keyspace, at)| *at < self.keyspaces[*keyspace].ranges.len())
     }
 
-    /// Ranges with a replica on its way, or one that still hands over what it knows.
+    /// Ranges with a replica move in progress, or with a former replica that is still handing off
+    /// data.
     pub fn moving(&self) -> &[RangeId] {
         &self.moving
     }
 
-    /// Ranges that are to end, and those that are to take over their keys.
+    /// Ranges that take part in a split or merge, as parents or as successors.
     pub fn splitting(&self) -> &[RangeId] {
         &self.splitting
     }
@@ -345,7 +346,7 @@ impl CatalogView {
         self.wire.meta_voters.iter().copied().map(NodeId).collect()
     }
 
-    /// Who holds a range, the meta range too; nobody does if there is no such range.
+    /// The nodes that hold a range, which may be the meta range. Empty if the range does not exist.
     pub fn replicas(&self, range: RangeId) -> &[NodeId] {
         if range == RangeId::META {
             return &self.meta_replicas;
@@ -353,7 +354,7 @@ impl CatalogView {
         self.range(range).map_or(&[], |(_, range)| &range.replicas)
     }
 
-    /// How a range's replicas move between nodes, the meta range's too.
+    /// The replica move state of a range, which may be the meta range.
     pub fn moves(&self, range: RangeId) -> &wire::RangeMoves {
         let moves = if range == RangeId::META {
             self.wire.meta_moves.as_ref()
@@ -368,7 +369,7 @@ impl CatalogView {
         self.ring_of(|_| true)
     }
 
-    /// The ring of those that take new ranges.
+    /// The ring of the nodes that are not removed and satisfy `takes`.
     fn ring_of(&self, takes: impl Fn(&NodeView) -> bool) -> Ring {
         let present = self.nodes.iter().filter(|n| !n.removed && takes(n));
         Ring::new(present.map(|n| RingNode {
@@ -380,12 +381,12 @@ impl CatalogView {
 }
 
 impl KeyspaceView {
-    /// Those that serve, and those that do not yet, or not any more.
+    /// All ranges, including those that do not serve yet or no longer serve.
     pub fn all_ranges(&self) -> impl Iterator<Item = &RangeView> {
         self.ranges.iter().chain(&self.aside)
     }
 
-    /// The range of a user key, and the key as it is stored there.
+    /// The range of a user key, and the encoded key.
     pub fn route(&self, key: &[u8]) -> (&RangeView, Bytes) {
         let encoded = encode_key(self.id, &self.options.partitioning, key);
         (self.route_encoded(&encoded), encoded)
@@ -446,7 +447,7 @@ pub fn with_keyspace(
     with_ranges(base, name, options, |id| options.partitioning.intervals(id))
 }
 
-/// The same, where the keyspace begins with these ranges.
+/// Like [`with_keyspace`], with the given initial ranges.
 pub(crate) fn with_ranges(
     base: &wire::Catalog,
     name: &str,
@@ -503,8 +504,8 @@ pub(crate) fn with_ranges(
     Ok(next)
 }
 
-/// The next catalog, with other options for a keyspace. What cannot change is checked by the
-/// caller.
+/// The next catalog, with new options for a keyspace. The caller must check that immutable options
+/// are unchanged.
 pub fn with_options(
     base: &wire::Catalog,
     name: &str,
@@ -540,14 +541,14 @@ pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalo
     Ok(next)
 }
 
-/// Takes a keyspace out, with all that is said of it.
+/// Removes a keyspace, its ranges and its restore record.
 pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
     next.keyspaces.retain(|k| k.id != id);
     next.ranges.retain(|r| r.keyspace != id);
     restores::set(next, id, None);
 }
 
-/// The next catalog, where `node` is registered as given. `None` if it is so already.
+/// The next catalog, with `node` registered as given. `None` if it already is, or was removed.
 pub fn with_node(base: &wire::Catalog, node: &wire::CatalogNode) -> Option<wire::Catalog> {
     if is_registered(base, node) {
         return None;
@@ -568,7 +569,7 @@ pub fn is_registered(base: &wire::Catalog, node: &wire::CatalogNode) -> bool {
     nodes.any(|known| known.id == node.id && *known == registered_as(known, node))
 }
 
-/// What a node says of itself, with what operators have said of it.
+/// Combines the fields that a node reports with those that operators set.
 fn registered_as(known: &wire::CatalogNode, node: &wire::CatalogNode) -> wire::CatalogNode {
     wire::CatalogNode {
         draining: known.draining,
@@ -576,10 +577,10 @@ fn registered_as(known: &wire::CatalogNode, node: &wire::CatalogNode) -> wire::C
     }
 }
 
-/// The next catalog, where `with` stands in the place of `old` in one range.
+/// The next catalog, where node `with` replaces node `old` in one range.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] while a replica of the range moves.
+/// [`CatalogError::Refused`] while the range is moving a replica, splitting or merging.
 pub fn with_replica_replaced(
     base: &wire::Catalog,
     range: RangeId,
@@ -614,7 +615,7 @@ pub fn with_replica_replaced(
     Ok(next)
 }
 
-/// The next catalog, where a node is marked as gone for ever.
+/// The next catalog, where a node is marked as permanently removed.
 pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
     let mut next = advance(base);
     for known in next.nodes.iter_mut().filter(|n| n.id == node.0) {
@@ -624,7 +625,7 @@ pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
     next
 }
 
-/// The same catalog one epoch later: every change begins with it.
+/// A copy of the catalog with the next epoch. Every change starts with it.
 pub fn advance(base: &wire::Catalog) -> wire::Catalog {
     wire::Catalog {
         epoch: base.epoch + 1,
@@ -632,10 +633,10 @@ pub fn advance(base: &wire::Catalog) -> wire::Catalog {
     }
 }
 
-/// The next catalog after one change for each of several things, as a single one.
+/// The next catalog after applying `change` to each item, all in a single epoch.
 ///
 /// # Errors
-/// The first refusal.
+/// The first error that `change` returns.
 pub fn in_one_change<T>(
     base: &wire::Catalog,
     things: &[T],

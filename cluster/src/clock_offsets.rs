@@ -44,7 +44,7 @@ impl Offset {
     }
 }
 
-/// What one heartbeat shows of its sender's clock.
+/// One heartbeat's measurement of its sender's clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// The clock in the heartbeat minus this node's clock on arrival, microseconds.
@@ -66,7 +66,8 @@ impl Sample {
     }
 }
 
-/// What the clocks of all nodes show about this node's clock. All values are microseconds to add to it.
+/// The comparison of this node's clock with those of all nodes. All values are microseconds to add
+/// to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// Gives the time that most clocks agree on. Zero unless this clock was found to be out of bounds
@@ -251,7 +252,7 @@ fn beyond_bounds(offset: i64) -> i64 {
     if is_far(offset) { offset } else { 0 }
 }
 
-/// Whether clocks are farther apart than they may be.
+/// Whether an offset exceeds the maximum allowed between clocks.
 pub fn is_far(offset: i64) -> bool {
     u128::from(offset.unsigned_abs()) > CLOCK_OFFSET_MAX.as_micros()
 }

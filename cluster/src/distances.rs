@@ -1,7 +1,9 @@
-//! How far other nodes are, and the bandwidth that background work may take between regions.
+//! Round-trip times to other regions, and the bandwidth limit for background traffic between
+//! regions.
 //!
-//! Nodes of the own region count as equally near, whatever is measured: in a cluster without regions
-//! nobody is preferred, and nothing waits. Not here: measuring round trips (the beats do).
+//! All nodes in the local region count as equally near, regardless of measurements. So in a cluster
+//! without regions, no node is preferred and nothing is throttled. Heartbeats measure the round
+//! trips.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,24 +15,24 @@ use tokio::time::Instant;
 
 use crate::catalog::CatalogView;
 
-/// What one node sends to other regions for snapshots, repair and hand-over.
+/// Default rate at which a node sends snapshots, repairs and handoffs to other regions.
 pub const REGION_BYTES_PER_SECOND_DEFAULT: u64 = 16 << 20;
-/// Of a node in another region that was not heard yet.
+/// Assumed round trip to a node in another region until one is measured.
 const UNMEASURED: Duration = Duration::from_secs(1);
 
-/// What one node knows of the way to the others.
+/// One node's distances to the other nodes.
 #[derive(Debug)]
 pub struct Distances {
     has_regions: AtomicBool,
-    /// Nodes of other regions: which one, and the round trip.
+    /// The region and round trip of each node in another region.
     far: RwLock<BTreeMap<NodeId, (String, Duration)>>,
     bytes_per_second: u64,
-    /// Until when the bandwidth is taken.
+    /// The time until which the bandwidth is reserved.
     taken_until: Mutex<Instant>,
 }
 
 impl Distances {
-    /// Nobody is far yet. `bytes_per_second`: see [`Distances::pace`].
+    /// Starts with no remote nodes. For `bytes_per_second`, see [`Distances::pace`].
     pub fn new(bytes_per_second: u64) -> Distances {
         Distances {
             has_regions: AtomicBool::new(false),
@@ -40,7 +42,7 @@ impl Distances {
         }
     }
 
-    /// Takes over the regions of a catalog, and the round trips that are measured from `me`.
+    /// Updates the regions from a catalog, and the round trips as measured from `me`.
     pub fn follow(
         &self,
         view: &CatalogView,
@@ -64,12 +66,12 @@ impl Distances {
             .store(view.has_regions(), Ordering::Relaxed);
     }
 
-    /// Whether any node names a region.
+    /// Whether any node has a region.
     pub fn has_regions(&self) -> bool {
         self.has_regions.load(Ordering::Relaxed)
     }
 
-    /// The round trip to a node of another region; zero within the own one.
+    /// The round trip to a node in another region; zero within the local region.
     pub fn to(&self, node: NodeId) -> Duration {
         if !self.has_regions() {
             return Duration::ZERO;
@@ -80,7 +82,7 @@ impl Distances {
             .map_or(Duration::ZERO, |(_, distance)| *distance)
     }
 
-    /// Whether two nodes share a region that is not the own one.
+    /// Whether two nodes are in the same remote region.
     pub fn are_together_elsewhere(&self, one: NodeId, other: NodeId) -> bool {
         let far = self.far.read();
         far.get(&one)
@@ -88,8 +90,8 @@ impl Distances {
             .is_some_and(|(one, other)| one.0 == other.0)
     }
 
-    /// Waits for as long as so many bytes of background work to a node take of the bandwidth, which all
-    /// such work of this node shares. Within the own region it does not wait.
+    /// Throttles background traffic: waits for as long as `bytes` take at the bandwidth limit,
+    /// which all background work of this node shares. Does not wait for a node in the local region.
     pub async fn pace(&self, node: NodeId, bytes: usize) {
         if self.to(node).is_zero() {
             return;

@@ -1,4 +1,4 @@
-//! Two of the four seams to the outside: the clock and randomness. (The disk is in
+//! Two of the four interfaces that simulations replace: the clock and randomness. (The disk is in
 //! `quorate-storage`, the peer transport in [`crate::transport`].)
 
 use std::fmt::Debug;
@@ -29,14 +29,14 @@ impl Clock for SystemClock {
     }
 }
 
-/// The operating system's clock, made wrong by so many microseconds: for tests of whole processes.
+/// The operating system's clock plus an offset in microseconds, for tests of whole processes.
 #[derive(Clone, Debug, Default)]
 pub struct OffsetClock {
     offset_micros: Arc<AtomicI64>,
 }
 
 impl OffsetClock {
-    /// How wrong it is, to be set at any time.
+    /// A handle to the offset, which may be set at any time.
     pub fn offset_micros(&self) -> Arc<AtomicI64> {
         self.offset_micros.clone()
     }
@@ -68,7 +68,7 @@ impl SimulatedClock {
         }
     }
 
-    /// Makes the clock wrong by so many microseconds.
+    /// Sets the clock's offset in microseconds.
     pub fn set_offset(&self, micros: i64) {
         *self.offset_micros.lock() = micros;
     }
@@ -81,7 +81,7 @@ impl Clock for SimulatedClock {
     }
 }
 
-/// Where ids and jitter come from.
+/// The source of randomness for IDs and jitter.
 pub trait Randomness: Send + Sync + Debug {
     /// 64 random bits.
     fn next(&self) -> u64;
@@ -98,12 +98,12 @@ impl Randomness for SystemRandomness {
     }
 }
 
-/// Randomness that follows from a seed.
+/// A deterministic RNG.
 #[derive(Debug)]
 pub struct SeededRandomness(Mutex<SmallRng>);
 
 impl SeededRandomness {
-    /// The same numbers for the same seed.
+    /// Creates an RNG that yields the same numbers for the same seed.
     pub fn new(seed: u64) -> SeededRandomness {
         SeededRandomness(Mutex::new(SmallRng::seed_from_u64(seed)))
     }

@@ -1,4 +1,4 @@
-//! Keyspaces that are caches: the size above which their oldest keys are deleted.
+//! Keyspaces used as caches: the size above which their oldest keys are evicted.
 
 use quorate_proto::internal as wire;
 use quorate_types::Mode;
@@ -6,10 +6,11 @@ use quorate_types::Mode;
 use crate::catalog::{CatalogError, keyspace_in};
 use crate::version::{QUERIES_VERSION, all_know};
 
-/// Sets that size, in bytes of keys and values, in a catalog that is being changed; 0: none any more.
+/// Sets the eviction threshold, in bytes of keys and values, in a catalog that is being changed. 0
+/// disables eviction.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the keyspace has a log, and so promises to keep what it has taken.
+/// [`CatalogError::Refused`]: the keyspace has a log, and so guarantees to keep accepted writes.
 pub fn set_eviction(
     next: &mut wire::Catalog,
     name: &str,

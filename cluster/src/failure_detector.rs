@@ -1,70 +1,70 @@
-//! Who lives: how suspicious the silence of each peer is, judged by the rhythm of its beats, and
-//! which peers come and go.
+//! The failure detector: rates each peer's silence against its heartbeat intervals, and detects
+//! peers that flap.
 //!
-//! A phi-accrual failure detector (Hayashibara, Défago, Yared, Katayama: "The φ accrual failure
-//! detector", 2004): phi is minus the decimal logarithm of the chance that a peer with such a
-//! rhythm is silent for so long and still lives. Peers that flap are damped as routes are in BGP
-//! (RFC 2439): each further return doubles the time that they must stay well.
+//! It is a phi-accrual failure detector (Hayashibara, Défago, Yared, Katayama: "The φ accrual
+//! failure detector", 2004): phi is the negative decimal logarithm of the probability that a live
+//! peer with these intervals is silent for this long. Flapping peers are damped like BGP routes
+//! (RFC 2439): each further recovery doubles the time for which they must stay healthy.
 //!
-//! Plain code: time is an argument, counted from any moment. Not here: sending beats (`quorate-raft`),
-//! and what is done about a peer that is away.
+//! No I/O: time is an argument, measured from any fixed moment. Sending heartbeats (`quorate-raft`)
+//! and reacting to unreachable peers happen elsewhere.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_types::NodeId;
 
-/// How often a node says that it lives.
+/// Interval between a node's heartbeats.
 pub const BEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Beats whose distances are remembered.
+/// Number of heartbeat intervals kept per peer.
 const INTERVALS_MAX: usize = 64;
-/// A distance counts as at most so much: an outage says little about the rhythm after it.
+/// Cap on a recorded interval: an outage says little about later intervals.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Beats are never taken to be more regular than this: it is what a busy machine, and a sync of
-/// its disk, do to them. With [`PHI_MAX_DEFAULT`] a regular peer is away after 600 ms.
+/// Lower bound on the standard deviation, to allow for jitter from load and disk syncs. With
+/// [`PHI_MAX_DEFAULT`], a peer with regular heartbeats is unreachable after 600 ms.
 const DEVIATION_MIN: Duration = Duration::from_millis(96);
-/// However irregular its beats were, a peer that is silent for so long is away.
+/// A peer that is silent for this long is unreachable, however irregular its heartbeats were.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Phi above which a peer is away where nothing else is set: one wrong suspicion in 10^8 beats, if
-/// distances are spread normally.
+/// Default phi above which a peer is unreachable: one false suspicion in 10^8 heartbeats, if
+/// intervals are normally distributed.
 pub const PHI_MAX_DEFAULT: f64 = 8.0;
-/// What can be set for it.
+/// The allowed values of the phi threshold.
 pub const PHI_MAX_BOUNDS: std::ops::RangeInclusive<f64> = 1.0..=100.0;
-/// Phi is shown as at most this.
+/// Cap on the reported phi.
 const PHI_SHOWN_MAX: f64 = 999.0;
-/// Returns of a peer that are remembered.
+/// Maximum number of recoveries recorded per peer.
 const RETURNS_MAX: usize = 16;
-/// And for how long.
+/// How long a recovery counts as recent.
 const RETURNS_WINDOW: Duration = Duration::from_secs(60);
-/// With this many returns in the window a peer flaps.
+/// A peer with this many recoveries in the window is flapping.
 const FLAPPING_RETURNS: usize = 3;
-/// A peer that flaps must stay well for this long, and twice as long with each further return.
+/// A flapping peer must stay healthy for this long. The time doubles with each further recovery.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
-/// But for no longer than this.
+/// Upper limit on that time.
 const STEADY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// A node that has done nothing for so long was stopped itself: what it did not hear says nothing
-/// about its peers.
+/// A gap this long in this node's own activity means that it was paused, so missed heartbeats say
+/// nothing about its peers.
 const OWN_PAUSE_MIN: Duration = Duration::from_millis(300);
 
 /// A peer as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PeerLiveness {
-    /// How suspicious its silence is; the highest that is shown where nothing was ever heard.
+    /// The suspicion level. It is at its cap if no heartbeat ever arrived.
     pub phi: f64,
-    /// Whether it is taken to live.
+    /// Whether the peer is considered alive.
     pub reachable: bool,
-    /// Whether it is, and has not come and gone of late.
+    /// Whether the peer is reachable and has not flapped recently.
     pub steady: bool,
-    /// How often it came back within the last minute.
+    /// How often the peer recovered within the last minute.
     pub returns: usize,
 }
 
 /// All peers of one node.
 #[derive(Debug)]
 pub struct Liveness {
-    /// How many deviations beyond the mean a silence may last.
+    /// How many standard deviations above the mean a silence may last.
     deviations_max: f64,
-    /// When this node was last seen at work.
+    /// When this node was last active.
     at_work: Duration,
     peers: BTreeMap<NodeId, Peer>,
 }
@@ -72,10 +72,10 @@ pub struct Liveness {
 #[derive(Debug)]
 struct Peer {
     heard: Duration,
-    /// It is away from here on, if it is not heard before.
+    /// The peer becomes unreachable at this time unless a heartbeat arrives first.
     away_at: Duration,
     intervals: VecDeque<f64>,
-    /// When it came back, of late.
+    /// The times of its recent recoveries.
     returns: VecDeque<Duration>,
     steady_at: Duration,
 }
@@ -91,7 +91,7 @@ impl Liveness {
         }
     }
 
-    /// A peer was heard. Returns whether it was away before.
+    /// Records a heartbeat. Returns whether the peer was unreachable before.
     pub fn beat(&mut self, node: NodeId, now: Duration) -> bool {
         self.work(now);
         let deviations_max = self.deviations_max;
@@ -107,7 +107,8 @@ impl Liveness {
         was_away
     }
 
-    /// This node is at work. If it was not for long, its peers are given that time.
+    /// Records that this node is active. After a long pause, extends its peers' deadlines by that
+    /// pause.
     pub fn work(&mut self, now: Duration) {
         let idle = now.saturating_sub(self.at_work);
         self.at_work = now;
@@ -115,7 +116,7 @@ impl Liveness {
             return;
         }
         for peer in self.peers.values_mut() {
-            // Who was away before is still.
+            // A peer that was already unreachable stays unreachable.
             if peer.away_at > now.saturating_sub(idle) {
                 peer.heard = (peer.heard + idle).min(now);
                 peer.away_at += idle;
@@ -123,24 +124,25 @@ impl Liveness {
         }
     }
 
-    /// Whether a peer is taken to live.
+    /// Whether a peer is considered alive.
     pub fn is_reachable(&mut self, node: NodeId, now: Duration) -> bool {
         self.work(now);
         self.peers.get(&node).is_some_and(|peer| now < peer.away_at)
     }
 
-    /// Whether it is, and does not flap.
+    /// Whether a peer is reachable and not flapping.
     pub fn is_steady(&mut self, node: NodeId, now: Duration) -> bool {
         self.is_reachable(node, now) && self.peers.get(&node).is_some_and(|it| now >= it.steady_at)
     }
 
-    /// Whether it is, and has not just come back: after a cut, other nodes may reach it seconds later than this one.
+    /// Whether a peer is steady and has not just recovered. After a partition, other nodes may
+    /// reach it seconds later than this one.
     pub fn has_stayed(&mut self, node: NodeId, now: Duration) -> bool {
         let came_back = self.peers.get(&node).and_then(|peer| peer.returns.back());
         came_back.is_none_or(|at| now >= *at + STEADY_AFTER) && self.is_steady(node, now)
     }
 
-    /// What is known of a peer.
+    /// Returns a peer's current state.
     pub fn look(&mut self, node: NodeId, now: Duration) -> PeerLiveness {
         let (reachable, steady) = (self.is_reachable(node, now), self.is_steady(node, now));
         let peer = self.peers.get(&node);
@@ -176,14 +178,14 @@ impl Peer {
         self.expect(deviations_max);
     }
 
-    /// Works out until when it may be silent.
+    /// Computes the deadline for the next heartbeat.
     fn expect(&mut self, deviations_max: f64) {
         let (mean, deviation) = self.rhythm();
         let silence = Duration::from_secs_f64(mean + deviations_max * deviation);
         self.away_at = self.heard + silence.min(SILENCE_MAX);
     }
 
-    /// Mean and standard deviation of the distances between its beats, seconds.
+    /// Mean and standard deviation of the heartbeat intervals, in seconds.
     fn rhythm(&self) -> (f64, f64) {
         let count = self.intervals.len() as f64;
         let mean = self.intervals.iter().sum::<f64>() / count;
@@ -218,8 +220,8 @@ impl Peer {
     }
 }
 
-/// Phi of a silence that is so many deviations beyond the mean: the tail of the normal
-/// distribution by its logistic approximation (Bowling et al., 2009).
+/// Phi of a silence that is `deviations` standard deviations above the mean. Uses the logistic
+/// approximation of the normal distribution's tail (Bowling et al., 2009).
 fn phi_at(deviations: f64) -> f64 {
     let x = deviations * (1.5976 + 0.070_56 * deviations * deviations);
     // log10(1 + e^x), which for large x is x / ln 10.
@@ -230,10 +232,10 @@ fn phi_at(deviations: f64) -> f64 {
     }
 }
 
-/// The other way round: how many deviations a phi stands for.
+/// The inverse of [`phi_at`].
 fn deviations_at(phi: f64) -> f64 {
     let (mut low, mut high) = (-10.0, 40.0);
-    // Halved so often that what is left is far below a beat.
+    // Bisection; the remaining error is far below one heartbeat interval.
     for _ in 0..50 {
         let middle = (low + high) / 2.0;
         if phi_at(middle) < phi {
@@ -255,14 +257,14 @@ mod tests {
         Duration::from_millis(count)
     }
 
-    /// Beats every 100 ms, and the node at work as often, from `from` until before `until`.
+    /// Sends a heartbeat every 100 ms from `from` up to, but excluding, `until`.
     fn beats(liveness: &mut Liveness, from: u64, until: u64) {
         for at in (from..until).step_by(100) {
             liveness.beat(PEER, ms(at));
         }
     }
 
-    /// The node at work, and nothing heard.
+    /// Keeps the node active without any heartbeats.
     fn silence(liveness: &mut Liveness, from: u64, until: u64) {
         for at in (from..until).step_by(100) {
             liveness.work(ms(at));
@@ -356,14 +358,14 @@ mod tests {
     fn a_node_that_was_stopped_itself_suspects_nobody_for_it() {
         let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
         beats(&mut liveness, 0, 10_000);
-        // Stopped for ten seconds; then this is asked before anything is heard.
+        // The node pauses for ten seconds, and is then queried before any heartbeat arrives.
         assert!(liveness.is_reachable(PEER, ms(20_000)));
         assert!(!liveness.beat(PEER, ms(20_010)));
         assert_eq!(liveness.look(PEER, ms(20_010)).returns, 0);
-        // Who does not come back then is away after all.
+        // A peer that stays silent after the pause becomes unreachable.
         silence(&mut liveness, 20_100, 21_000);
         assert!(!liveness.is_reachable(PEER, ms(20_900)));
-        // And a pause revives nobody.
+        // A pause does not make an unreachable peer reachable.
         assert!(!liveness.is_reachable(PEER, ms(30_000)));
     }
 

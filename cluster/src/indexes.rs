@@ -1,8 +1,8 @@
-//! Secondary indexes in the catalog: which there are, and how far each is.
+//! Secondary indexes in the catalog: their definitions and build states.
 //!
-//! An index is `building` until the nodes in reach have read all keys. A unique one is then `checking`
-//! until it is known to have no duplicates, and `failed` if it has. Not here: who takes these steps
-//! (`gateway/src/background/indexes.rs`).
+//! An index is `building` until the reachable nodes have read all keys. A unique index is then
+//! `checking` until it is known to have no duplicates, or `failed` if it has some.
+//! `gateway/src/background/indexes.rs` drives these transitions.
 
 use bytes::Bytes;
 use quorate_proto::internal as wire;
@@ -16,27 +16,27 @@ use quorate_types::{Api, FieldError, KeyspaceId, KeyspaceOptions, Mode};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, advance, keyspace_in};
 use crate::version::{QUERIES_VERSION, all_know};
 
-/// An index's id is the epoch that has made it, and below that a count of so many bits.
+/// An index ID is the epoch that created it, followed by a counter of this many bits.
 const ID_COUNT_BITS: u32 = 8;
 
 /// An index of a keyspace.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndexView {
-    /// As clients are told of it.
+    /// The index as reported to clients.
     pub told: v1::Index,
-    /// As nodes keep it.
+    /// The index as nodes maintain it.
     pub kept: Index,
-    /// The epoch from which on writes are held against it; 0: they are not.
+    /// The epoch from which writes are checked for uniqueness. 0 if they are not checked.
     pub checked_from: u64,
 }
 
 impl IndexView {
-    /// What its maker has said of it.
+    /// The definition given at creation, without ID or state.
     pub fn definition(&self) -> v1::Index {
         definition(&self.told)
     }
 
-    /// Whether the cluster has more to do for it.
+    /// Whether the index is still being built or checked.
     pub fn is_unfinished(&self) -> bool {
         matches!(self.told.state(), State::Building | State::Checking)
     }
@@ -48,20 +48,20 @@ impl KeyspaceView {
         self.indexes.iter().find(|index| index.told.name == name)
     }
 
-    /// Those that have not failed.
+    /// The indexes that have not failed.
     pub fn usable_indexes(&self) -> impl Iterator<Item = &IndexView> {
         let indexes = self.indexes.iter();
         indexes.filter(|index| index.told.state() != State::Failed)
     }
 
-    /// Those that writes are held against.
+    /// The indexes that enforce uniqueness on writes.
     pub fn unique_indexes(&self) -> impl Iterator<Item = &IndexView> {
         self.usable_indexes().filter(|index| index.checked_from > 0)
     }
 }
 
 impl CatalogView {
-    /// All indexes that nodes are to keep, with their keyspaces.
+    /// All indexes that nodes must maintain, with their keyspaces.
     pub fn indexes(&self) -> impl Iterator<Item = (&KeyspaceView, &IndexView)> {
         let keyspaces = self.keyspaces().iter();
         keyspaces.flat_map(|it| it.usable_indexes().map(move |index| (it, index)))
@@ -100,10 +100,10 @@ pub(crate) fn of_keyspace(
     keyspace.indexes.iter().map(view).collect()
 }
 
-/// Whether a keyspace with these options can have such an index.
+/// Checks that a keyspace with these options can have this index.
 ///
 /// # Errors
-/// The field that stands against it.
+/// The error names the invalid field.
 pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), FieldError> {
     validate_index_name(&index.name)?;
     if let Err(error) = index.on.parse::<Expression>() {
@@ -128,11 +128,11 @@ pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), F
     Err(FieldError::new(field, problem))
 }
 
-/// Adds an index to a catalog that is being changed, in the place of a failed one of its name. Nothing is
-/// added where there is one of that name.
+/// Adds an index to a catalog that is being changed, replacing a failed index of the same name.
+/// Does nothing if any other index has that name.
 ///
 /// # Errors
-/// [`CatalogError`]: see [`check_index`]; the keyspace has as many as it can, or is gone.
+/// [`CatalogError`]: see [`check_index`]; or the keyspace is at its index limit or does not exist.
 pub fn add_index(
     next: &mut wire::Catalog,
     keyspace: &str,
@@ -178,10 +178,10 @@ pub fn without_index(base: &wire::Catalog, id: u64) -> wire::Catalog {
     next
 }
 
-/// The next catalog, where an index has gone on to a state.
+/// The next catalog, where an index has moved to `state`.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: it is not as it was seen any more.
+/// [`CatalogError::Refused`]: the index no longer equals `seen`.
 pub fn with_state(
     base: &wire::Catalog,
     seen: &v1::Index,

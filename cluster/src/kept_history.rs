@@ -1,6 +1,6 @@
-//! History that backups have asked keyspaces to keep, so that one may take longer than a keyspace's own
-//! history reaches, and go on after a break. It stands in the catalog's `settings`, which all programs
-//! preserve.
+//! History retention for backups, so that a backup can run longer than a keyspace's own history and
+//! can resume after an interruption. Requests are stored in the catalog's `settings`, which all
+//! versions preserve.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use quorate_types::{Revision, Timestamp};
 
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, advance};
 
-/// Setting: until when, from which revision on, and of which incarnations. The holder follows.
+/// Prefix of the setting's name, followed by the holder's ID. The value lists the expiry time, the
+/// oldest revision to keep, and the keyspace incarnations.
 const SETTING: &str = "keep-history/";
-/// A backup that has died costs history for so long.
+/// Lifetime of a request: a crashed backup retains history for this long.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 const HOLDERS_MAX: usize = 64;
 
-/// The numbers of a setting behind its end; none: that has come.
+/// The numbers of a setting after its expiry time. `None` if it has expired.
 fn while_valid(said: &str, now: Timestamp) -> Option<impl Iterator<Item = u64>> {
     let mut numbers = said.split(' ').filter_map(|number| number.parse().ok());
     (numbers.next()? > now.0).then_some(numbers)
@@ -40,10 +41,10 @@ impl CatalogView {
     }
 }
 
-/// The next catalog, with this request in the place of its holder's last one.
+/// The next catalog, where this request replaces its holder's previous one.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] where too many backups run.
+/// [`CatalogError::Refused`] if too many backups are running.
 pub fn with_history_kept(
     base: &wire::Catalog,
     request: &v1::KeepHistoryRequest,

@@ -1,12 +1,10 @@
-//! What nodes know of each other, and how they talk: everything that a feature between nodes needs,
-//! whether it is consensus or the eventual store.
+//! Cluster membership, metadata and communication, shared by consensus and the eventual store.
 //!
-//! [`catalog`] says which keyspaces, ranges and nodes there are, [`access`] who may do what, [`transport`] carries messages,
-//! [`failure_detector`] says who is reachable. [`environment`] is where time and chance come from:
-//! simulations put their own in its place.
+//! [`catalog`] lists keyspaces, ranges and nodes, [`access`] defines permissions, [`transport`]
+//! carries messages, and [`failure_detector`] tracks which peers are reachable. [`environment`]
+//! provides time and randomness, which simulations replace.
 //!
-//! Not here: who writes the catalog (`quorate-raft`, in the meta range), and disks
-//! (`quorate-storage`).
+//! `quorate-raft` writes the catalog, in the meta range. Disk access is in `quorate-storage`.
 
 pub mod access;
 pub mod catalog;

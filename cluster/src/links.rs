@@ -1,7 +1,7 @@
-//! Links to other clusters, as the catalog has them: at most one for each keyspace.
+//! The catalog's links to other clusters: at most one per keyspace.
 //!
-//! A link that this cluster works has a keyspace of its own for what it remembers. Plain code over
-//! values; the work is the gateway's.
+//! A link that this cluster drives stores its state in a keyspace of its own. No I/O; the gateway
+//! does the replication.
 
 use quorate_proto::internal as wire;
 use quorate_proto::v1::Link;
@@ -15,7 +15,7 @@ use crate::version::{REGIONS_VERSION, all_know};
 
 const NAME_MAX_BYTES: usize = 64;
 
-/// The keyspace in which a link remembers what it has carried.
+/// The name of the keyspace in which a link records what it has replicated.
 pub fn memory_of(link: &Link) -> String {
     format!("link.{}.{:08x}", link.name, link.id as u32)
 }
@@ -30,16 +30,17 @@ impl CatalogView {
 }
 
 impl KeyspaceView {
-    /// The link by which it is a copy to read.
+    /// The link that makes this keyspace a read-only copy, if any.
     pub fn copied_by(&self) -> Option<&Link> {
         self.link.as_ref().filter(|link| link.kind() == Kind::Copy)
     }
 }
 
-/// Whether a link may be made. A keyspace has one: two would take each other's values for new ones.
+/// Checks that a link may be created. A keyspace can have only one: two links would mistake each
+/// other's writes for new ones.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] says why not.
+/// [`CatalogError::Refused`] gives the reason.
 pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), CatalogError> {
     all_know(base, REGIONS_VERSION, "links")?;
     if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
@@ -55,13 +56,13 @@ pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), 
     }
 }
 
-/// The next catalog, with a link of a keyspace that is there.
+/// The next catalog, with a link for an existing keyspace.
 ///
 /// # Errors
 /// As [`may_link`].
 pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, CatalogError> {
     let mut next = advance(base);
-    // The same keyspace asks again, after it has dropped its end or could not make it.
+    // The same remote keyspace links again, after dropping its end or failing to create it.
     let is_again = |old: &mut Link| {
         link.kind() == Kind::Joined && (old.kind, old.incarnation) == (link.kind, link.incarnation)
     };
@@ -84,7 +85,7 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
     Ok(next)
 }
 
-/// The next catalog, without a link and what it remembers.
+/// The next catalog, without a link and its state keyspace.
 pub fn without_link(base: &wire::Catalog, link: &Link) -> wire::Catalog {
     let mut next = advance(base);
     forget(&mut next, link);
@@ -106,7 +107,7 @@ fn forget(next: &mut wire::Catalog, link: &Link) {
     }
 }
 
-/// A keyspace takes its link with it; what a link remembers does not go without it.
+/// Dropping a keyspace also drops its link. A link's state keyspace cannot be dropped on its own.
 pub(crate) fn before_drop(
     next: &mut wire::Catalog,
     keyspace: &wire::CatalogKeyspace,

@@ -1,18 +1,20 @@
-//! Neighbouring ranges that are joined, as the catalog has them.
+//! The catalog's side of merging two adjacent ranges.
 //!
-//! A merge ends two ranges and begins one, their heir, as a split ends one and begins two. What it needs
-//! beside that: a node begins the heir once *both* have ended there, so every replica must be able to
-//! come to both ends by the logs alone. Moves bring the two to the same nodes; then both logs hold: no
-//! replica cuts its log short any more. Once all replicas have come to that place, in both, the catalog
-//! names the heir, and from there on it goes as with a split. A replica that does not come there in
-//! time has the merge given up: merges are never urgent.
+//! A merge ends two ranges and starts one successor ("heir"), as a split ends one and starts two. A
+//! node starts the successor only after *both* ranges have ended there, so every replica must be
+//! able to reach both ends from the logs alone. First, replica moves put both ranges on the same
+//! nodes. Then both logs are held: no replica truncates its log any more. Once all replicas of both
+//! ranges have reached the hold, the catalog assigns the successor an ID, and the rest proceeds
+//! like a split. If a replica does not get there in time, the merge is aborted; merges are never
+//! urgent.
 //!
-//! Before `mixed` ranges hold, the catalog notes which names of eventual writes both may have given, and
-//! both logs close these (`quorate_eventual` says why).
+//! Before `mixed` ranges are held, the catalog records the dots of eventual writes that both ranges
+//! may have issued, and both logs close these dots (`quorate_eventual` explains why).
 //!
-//! Each merge has a number, and holds name it, so that none of an earlier merge counts for a later one.
+//! Each merge has a number, which its holds carry, so that an earlier merge's hold never counts for
+//! a later one.
 //!
-//! Plain code over values; who calls it, and when, is in `quorate_raft`.
+//! No I/O; `quorate_raft` drives the steps.
 
 use std::collections::BTreeSet;
 
@@ -25,15 +27,15 @@ use crate::catalog::{CatalogError, CatalogView, RangeView, advance};
 use crate::splits::{can_change, is_settled, refused, remembered, stays};
 use crate::version::{ClusterVersion, all_know};
 
-/// From this version of the cluster on all nodes know of ranges that are joined.
+/// From this cluster version on, all nodes support merges.
 pub const MERGES_VERSION: ClusterVersion = ClusterVersion(5);
-/// And from this one on, how the eventual stores of `mixed` ranges prepare for it.
+/// From this cluster version on, all nodes support merges of `mixed` ranges.
 pub const MIXED_MERGES_VERSION: ClusterVersion = ClusterVersion(7);
 
-/// The next catalog, where the two ranges that meet at an encoded key are to be one.
+/// The next catalog, which starts merging the two ranges that meet at an encoded key.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] says why they cannot.
+/// [`CatalogError::Refused`] explains why they cannot merge.
 pub fn with_merge(
     base: &wire::Catalog,
     keyspace: u32,
@@ -78,10 +80,10 @@ pub fn with_merge(
     Ok(next)
 }
 
-/// The next catalog, where both ranges of a merge have its old names: encoded dots.
+/// The next catalog, where both ranges of a merge record its old dots, given encoded in `names`.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: that merge is over, or has some.
+/// [`CatalogError::Refused`]: the merge has ended, or already has its dots.
 pub fn with_old_names(
     base: &wire::Catalog,
     number: u64,
@@ -100,10 +102,12 @@ pub fn with_old_names(
         .ok_or_else(|| refused("the merge is over, or has its names"))
 }
 
-/// The next catalog, where the log of a range holds for a merge. With the second one it names the heir.
+/// The next catalog, which records that a range's log is held for a merge. The second hold creates
+/// the successor.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: that merge is over, or this is known.
+/// [`CatalogError::Refused`]: the merge has ended, the hold is already recorded, or the ranges are
+/// not ready to merge.
 pub fn with_held(
     base: &wire::Catalog,
     range: RangeId,
@@ -145,10 +149,10 @@ pub fn with_held(
     Ok(next)
 }
 
-/// The next catalog, where a merge that has no heir yet is given up.
+/// The next catalog, which aborts a merge that has no successor yet.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: it is over, or can only go on.
+/// [`CatalogError::Refused`]: the merge has ended, or can no longer be aborted.
 pub fn with_merge_given_up(
     base: &wire::Catalog,
     range: RangeId,
@@ -172,11 +176,11 @@ pub fn with_merge_given_up(
     Err(refused("the merge is over"))
 }
 
-/// The range that has the keys of two neighbours, on the nodes and under the replicas' numbers of the
-/// left one.
+/// The successor of two adjacent ranges. It has the nodes and replica IDs of the left one.
 fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
     let elders = left.before.iter().chain(&right.before).copied();
-    // Ids rise. The two come last however old they are: they must be among those that are remembered.
+    // IDs increase over time. The two parents go last regardless of age, so that they are always
+    // kept.
     let elders = elders.collect::<BTreeSet<u64>>().into_iter();
     let parents = [left.id.min(right.id), left.id.max(right.id)];
     let before = remembered(elders.chain(parents).collect());
@@ -184,7 +188,7 @@ fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
     for former in &before {
         let keys = [left, right].map(|parent| keys_of(parent, *former));
         let keys = match keys {
-            // It had all that lies between them as well.
+            // The ancestor also held all keys between the two parts.
             [Some(one), Some(other)] => KeyInterval::new(one.start, other.end),
             [Some(one), None] | [None, Some(one)] => one,
             [None, None] => KeyInterval::new(left.start.clone(), left.start.clone()),
@@ -210,7 +214,7 @@ fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
     }
 }
 
-/// The keys of a range that an earlier one had; `None`: it had none of them.
+/// The keys of a range that the ancestor `former` held, or `None` if it held none.
 fn keys_of(range: &CatalogRange, former: u64) -> Option<KeyInterval> {
     let part = range.parts.iter().find(|part| part.range == former);
     let whole = || KeyInterval::new(range.start.clone(), range.end.clone());
@@ -225,12 +229,12 @@ pub(crate) fn interval(part: &FormerRange) -> KeyInterval {
     part.keys.clone().unwrap_or_default().into()
 }
 
-/// Of what earlier ranges had of a range's keys, what lies in a half of it.
+/// Restricts the ancestors' intervals to one half of a split range.
 pub(crate) fn parts_within(parts: &[FormerRange], start: &Bytes, end: &Bytes) -> Vec<FormerRange> {
     let half = KeyInterval::new(start.clone(), end.clone());
     let cut = |part: &FormerRange| {
         let keys = interval(part).intersect(&half);
-        // One without keys stays: else it would seem to have had all.
+        // Keep an empty interval: a missing entry would mean that the ancestor held all keys.
         (keys != half).then(|| FormerRange {
             range: part.range,
             keys: Some(keys.into()),
@@ -244,8 +248,8 @@ fn are_together(one: &[u64], other: &[u64]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
-/// The move that brings a range that is to be joined nearer to its neighbour: from where to where.
-/// `None`: they are on the same nodes.
+/// The next move, as (from, to), that brings a merging range onto its neighbour's nodes. `None` if
+/// they are already on the same nodes.
 pub fn nearer(
     view: &CatalogView,
     range: &RangeView,
@@ -263,11 +267,12 @@ pub fn nearer(
     let ways = givers
         .iter()
         .flat_map(|from| takers.iter().map(|to| (*from, *to)));
-    // On its way there it survives as much as it can.
+    // Keep the range as fault-tolerant as possible in between.
     ways.min_by_key(|way| view.crowding(range.id, Some(*way)))
 }
 
-/// Whether a move does so. No other is begun for a range that is to be joined.
+/// Whether a move brings a merging range onto its neighbour's nodes. No other move may start during
+/// a merge.
 pub(crate) fn brings_nearer(
     base: &wire::Catalog,
     range: RangeId,
@@ -283,17 +288,19 @@ pub(crate) fn brings_nearer(
 }
 
 impl RangeView {
-    /// Whether no replica of it is on its way, or still hands over what it knows.
+    /// Whether the range has no replica move or handoff in progress.
     pub fn rests(&self) -> bool {
         self.moves.current.is_none() && self.moves.leaving.is_empty()
     }
 
-    /// Whether it is this range, or an earlier one that had its keys or stood beside them.
+    /// Whether `former` is this range or a recorded ancestor, even one that held only neighbouring
+    /// keys.
     pub fn knows(&self, former: RangeId) -> bool {
         self.id == former || self.lineage.before.contains(&former)
     }
 
-    /// The keys of this range that an earlier one had, or it itself; `None`: none, or too long ago.
+    /// The keys of this range that `former`, an ancestor or the range itself, held. `None` if it
+    /// held none or is no longer recorded.
     pub fn keys_from(&self, former: RangeId) -> Option<KeyInterval> {
         let part = self.lineage.parts.iter().find(|(id, _)| *id == former);
         match part {
@@ -304,7 +311,7 @@ impl RangeView {
 }
 
 impl CatalogView {
-    /// Those that a range begins in place of, where they are several: it joins them.
+    /// The two parents of a range that a merge is creating. `None` for any other range.
     pub fn joins(&self, heir: RangeId) -> Option<[RangeId; 2]> {
         let (_, heir) = self.range(heir)?;
         heir.lineage.parents.as_slice().try_into().ok()
@@ -363,7 +370,7 @@ mod tests {
         with_merge(catalog, keyspace.0, &at(catalog, key))
     }
 
-    /// Both logs hold for the merge that has begun last.
+    /// Holds both logs for the most recently started merge.
     fn held(catalog: &wire::Catalog, pair: [RangeId; 2]) -> wire::Catalog {
         held_for(catalog, pair, catalog.epoch)
     }
@@ -401,7 +408,7 @@ mod tests {
         let first = RangeId(before.wire().next_range - 5);
         let [left, middle, right] = ["a", "h", "z"].map(|key| of(&before, key));
         let joined = begun(&held(&merge(&base, "m").unwrap(), [middle, right]));
-        // Cut elsewhere: one half has keys of both.
+        // Split at another key, so that one half has keys of both ranges.
         let again = split(&joined, "t");
         let now = view(&again, &[]);
         let keyspace = now.keyspace("k").unwrap();

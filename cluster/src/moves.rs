@@ -1,14 +1,14 @@
-//! Replicas that move from node to node, as the catalog has them.
+//! The catalog's side of moving replicas between nodes.
 //!
-//! The catalog begins a move, the range's log decides it, and the catalog follows: first it names who
-//! is to go and who comes; the range's leader fills the new replica and changes the voters; then the
-//! catalog has the new one among those who hold the range, and the former one as leaving, until that
-//! has handed over what it knows. A range takes part in one move at a time.
+//! The catalog starts a move, the range's log decides it, and the catalog then records the result.
+//! First the catalog names the source and target nodes. The range's leader then catches up the new
+//! replica and changes the voters. Finally the catalog lists the new replica as a holder, and the
+//! old one as leaving until it has handed off its data. A range has at most one move at a time.
 //!
-//! Each leader writes its term into a move before it touches the voters. So one that was replaced
-//! without noticing cannot give up, or finish, what its successor carries on.
+//! Each leader writes its term into the move before it changes the voters. A deposed leader
+//! therefore cannot abort or finish a move that its successor has taken over.
 //!
-//! Plain code over values; who calls it, and when, is in `quorate_raft`.
+//! No I/O; `quorate_raft` drives the steps.
 
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
@@ -18,10 +18,10 @@ use crate::catalog::{CatalogError, CatalogView, advance};
 use crate::version::{ClusterVersion, all_know, version_of};
 use crate::{merges, splits};
 
-/// From this version of the cluster on all nodes know of moves.
+/// From this cluster version on, all nodes support replica moves.
 pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
 
-/// Who holds a range, in a catalog that is being changed.
+/// A range's replicas and move state, in a catalog that is being changed.
 struct Holders<'a> {
     replicas: &'a mut Vec<u64>,
     moves: &'a mut RangeMoves,
@@ -42,19 +42,19 @@ fn refused(why: impl Into<String>) -> CatalogError {
     CatalogError::Refused(why.into())
 }
 
-/// What a node has to do with a range.
+/// A node's role in a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// It votes, and is a primary.
+    /// The node is a voter and a primary.
     Holds,
-    /// A move brings a replica here.
+    /// A replica is moving to the node.
     Comes,
-    /// Its replica has moved away, and hands over what it knows.
+    /// The node's replica has moved away and is handing off its data.
     Leaves,
 }
 
 impl CatalogView {
-    /// What a node has to do with a range; `None`: nothing.
+    /// A node's role in a range, or `None` if it has none.
     pub fn part_of(&self, range: RangeId, node: NodeId) -> Option<Part> {
         let moves = self.moves(range);
         if self.replicas(range).contains(&node) {
@@ -67,12 +67,12 @@ impl CatalogView {
     }
 }
 
-/// Moves are begun once every node knows of them.
+/// Moves may start only once every node supports them.
 fn all_know_moves(base: &wire::Catalog) -> Result<(), CatalogError> {
     all_know(base, MOVES_VERSION, "moves")
 }
 
-/// No move takes from what a keyspace is to survive.
+/// Rejects a move that would weaken the keyspace's survival goal.
 fn keeps_promise(
     base: &wire::Catalog,
     range: RangeId,
@@ -91,7 +91,7 @@ fn keeps_promise(
     }
 }
 
-/// A node of the cluster, to be changed.
+/// Returns a node's entry for editing, unless the node is unknown or removed.
 fn present(catalog: &mut wire::Catalog, node: NodeId) -> Result<&mut CatalogNode, CatalogError> {
     let known = catalog.nodes.iter_mut().find(|known| known.id == node.0);
     match known {
@@ -101,16 +101,16 @@ fn present(catalog: &mut wire::Catalog, node: NodeId) -> Result<&mut CatalogNode
     }
 }
 
-/// A node has nothing to hand over any more.
+/// Records that a node has nothing left to hand off.
 fn forget(moves: &mut RangeMoves, node: NodeId) {
     moves.leaving.retain(|left| *left != node.0);
     moves.brought.remove(&node.0);
 }
 
-/// The next catalog, where a replica of a range begins to move.
+/// The next catalog, which starts moving a range's replica.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] says why it cannot.
+/// [`CatalogError::Refused`] explains why it cannot move.
 pub fn with_move(
     base: &wire::Catalog,
     range: RangeId,
@@ -156,10 +156,10 @@ pub fn with_move(
     Ok(next)
 }
 
-/// The next catalog, where the leader of a term carries out a move.
+/// The next catalog, where the leader of `term` takes ownership of a move.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the move is over, or a later leader has it.
+/// [`CatalogError::Refused`]: the move has ended, or a leader of this or a later term owns it.
 pub fn with_move_taken(
     base: &wire::Catalog,
     range: RangeId,
@@ -176,7 +176,7 @@ pub fn with_move_taken(
     Ok(next)
 }
 
-/// The next catalog, after the leader that has a move has ended it: `is_done`, or given up.
+/// The next catalog after a move's owner has ended it: completed if `is_done`, otherwise aborted.
 ///
 /// # Errors
 /// As [`with_move_taken`].
@@ -209,10 +209,10 @@ pub fn with_move_ended(
     Ok(next)
 }
 
-/// The next catalog, where a node has handed over what it had of a range.
+/// The next catalog, where a leaving node has finished its handoff for a range.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: it had no such thing to do.
+/// [`CatalogError::Refused`]: the node is not leaving the range.
 pub fn with_left(
     base: &wire::Catalog,
     range: RangeId,
@@ -227,7 +227,7 @@ pub fn with_left(
     Ok(next)
 }
 
-/// Forgets that a node has something to hand over: it never will.
+/// Drops a node's pending handoffs, which it will never complete.
 pub(crate) fn forget_leaving(catalog: &mut wire::Catalog, node: NodeId) {
     let ranges = catalog.ranges.iter_mut().map(|range| &mut range.moves);
     let all = ranges.chain([&mut catalog.meta_moves]);
@@ -238,7 +238,7 @@ pub(crate) fn forget_leaving(catalog: &mut wire::Catalog, node: NodeId) {
     }
 }
 
-/// Gives a replica that takes a lost one's place a number that none had before in its range.
+/// Gives the replacement of a lost replica a number that its range has never used.
 pub(crate) fn number_replacement(catalog: &mut wire::Catalog, range: RangeId, with: NodeId) {
     if version_of(catalog) < MOVES_VERSION {
         return;
@@ -249,10 +249,10 @@ pub(crate) fn number_replacement(catalog: &mut wire::Catalog, range: RangeId, wi
     }
 }
 
-/// The next catalog, where a node is to be emptied, or no more.
+/// The next catalog, which starts or stops draining a node.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] for a node that is not there.
+/// [`CatalogError::Refused`] if the node is unknown or removed.
 pub fn with_draining(
     base: &wire::Catalog,
     node: NodeId,
@@ -282,7 +282,7 @@ mod tests {
         with_version_raised(&base, |_| Some(MOVES_VERSION)).unwrap()
     }
 
-    /// Who holds the range, and a node that does not.
+    /// The nodes that hold the range, and one that does not.
     fn nodes(catalog: &wire::Catalog) -> (Vec<NodeId>, NodeId) {
         let view = CatalogView::new(catalog.clone()).unwrap();
         let held = view.range(RANGE).unwrap().1.replicas.clone();
@@ -365,7 +365,7 @@ mod tests {
         let (held, free) = nodes(&base);
         assert!(with_move(&base, RANGE, held[0], free).is_err());
         assert!(with_draining(&base, free, true).is_err());
-        // A lost node is replaced as before, without fields that they would drop.
+        // Replacing a lost node adds no fields that older nodes would drop.
         let next = with_replica_replaced(&base, RANGE, held[0], free).unwrap();
         assert_eq!(next.ranges[0].moves, None);
     }

@@ -1,5 +1,5 @@
-//! The node's clock: the seam's, set right by those of the other nodes where it is far off, and made
-//! strictly increasing.
+//! The node's clock: the local [`Clock`], corrected by the other nodes' clocks if it is far off,
+//! and made strictly increasing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -19,10 +19,11 @@ pub struct NodeClock {
     clock: Arc<dyn Clock>,
     hybrid: Mutex<HybridClock>,
     origin: Instant,
-    /// What the seam's clock showed at `origin`, by its last look: a jump is seen at once.
+    /// The local clock's time at `origin`, derived from its last reading. Used to detect jumps
+    /// immediately.
     base: AtomicI64,
     peers: Mutex<Clocks>,
-    /// Of the last [`Verdict`].
+    /// Cached from the last [`Verdict`].
     correction: AtomicI64,
     cautious: AtomicI64,
     is_judged: AtomicBool,
@@ -31,7 +32,7 @@ pub struct NodeClock {
 }
 
 impl NodeClock {
-    /// A clock over `clock`. It goes by that one alone until others are heard.
+    /// Wraps `clock`, which is used uncorrected until peers' heartbeats arrive.
     pub fn new(clock: Arc<dyn Clock>) -> NodeClock {
         let base = clock.now().0.cast_signed();
         NodeClock {
@@ -47,7 +48,7 @@ impl NodeClock {
         }
     }
 
-    /// The time by this node's own clock, as the seam has it: for other nodes to judge.
+    /// This node's uncorrected time, which other nodes compare with theirs.
     pub fn own(&self) -> Timestamp {
         let (now, base) = self.look();
         if is_far(base - self.base.load(Ordering::Relaxed)) {
@@ -65,8 +66,8 @@ impl NodeClock {
         )
     }
 
-    /// A time that at least half of the nodes have reached: for what must not be done too early.
-    /// `None`: there are `peers`, and no clock but this one is known yet.
+    /// A time that at least half of the nodes have reached, for actions that must not happen early.
+    /// `None` if the node has peers but knows none of their clocks yet.
     pub fn surely(&self, has_peers: bool) -> Option<Timestamp> {
         let own = self.own();
         let is_judged = !has_peers || self.is_judged.load(Ordering::Relaxed);
@@ -74,8 +75,8 @@ impl NodeClock {
         is_judged.then(|| Timestamp(own.0.saturating_add_signed(cautious)))
     }
 
-    /// A timestamp above all earlier ones of this node, but for those from a time when its clock was
-    /// far ahead and nobody had said so yet.
+    /// A timestamp greater than all earlier ones of this node, except those issued while its clock
+    /// was far ahead and not yet corrected.
     pub fn tick(&self) -> Timestamp {
         let now = self.now();
         let mut hybrid = self.hybrid.lock();
@@ -100,8 +101,8 @@ impl NodeClock {
         self.judge(&peers);
     }
 
-    /// To be called often: follows a clock that is being set right slowly, forgets who is no peer
-    /// any more, and tells what the others say of this clock.
+    /// Call frequently. Tracks gradual adjustments of the local clock, forgets former peers, and
+    /// returns the current verdict on this clock.
     pub fn tend(&self, peers: &[NodeId]) -> Verdict {
         self.own();
         let mut known = self.peers.lock();
@@ -149,7 +150,7 @@ impl NodeClock {
         (now, now.0.wrapping_sub(passed).cast_signed())
     }
 
-    /// Until the peers are heard again, time goes on as it did: by how far they were away before.
+    /// Compensates a clock jump, using the peers' earlier offsets until new heartbeats arrive.
     fn take_jump(&self, base: i64) {
         let mut peers = self.peers.lock();
         let by = base - self.base.swap(base, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Which replicas are to move where: plain code over the catalog, and over what ranges cost.
+//! Plans replica moves from the catalog and the costs of ranges. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,24 @@ use quorate_types::{NodeId, RangeId};
 
 use crate::catalog::{CatalogView, NodeView};
 
-/// Moves that take a replica away from one node, or bring one there, at the same time.
+/// Maximum number of concurrent moves to or from one node.
 const MOVES_A_NODE_MAX: usize = 2;
-/// The same while clients are there to notice.
+/// The same limit while the cluster serves client traffic.
 const MOVES_IN_USE_MAX: usize = 1;
-/// A node that lacks fewer ranges of mean cost than this of its share gets none for balance: a few ranges are
-/// never even, and each move costs a copy.
+/// Rebalancing moves replicas to a node only if it is at least this many average ranges below its
+/// share. A few ranges never divide evenly, and each move costs a copy.
 pub const LACKING_MIN: f64 = 2.5;
-/// A node gives some away once it has so many times its share.
+/// A node gives up replicas once its load reaches this multiple of its share.
 const OVER_SHARE: f64 = 1.05;
-/// A range moves between two nodes that differ by so many times its cost.
+/// A range moves only if the two nodes' excess loads differ by at least this multiple of its cost.
 const GAP_MIN: f64 = 1.5;
 
-/// What a replica of each range takes of its node, by size and load. The mean is 1, and so is the cost of a
-/// range that nothing is known of.
+/// The cost of one replica of each range, by size and load, normalized to a mean of 1. An unknown
+/// range costs 1.
 #[derive(Clone, Debug, Default)]
 pub struct Costs {
     by_range: BTreeMap<RangeId, f64>,
-    /// Clients keep the cluster at work, so moves take their time.
+    /// Whether the cluster serves client traffic, so that fewer moves run at once.
     pub is_in_use: bool,
 }
 
@@ -33,7 +33,7 @@ static EQUAL: Costs = Costs {
 };
 
 impl Costs {
-    /// Of costs above 0, in any unit.
+    /// Normalizes positive costs given in any unit.
     pub fn new(mut costs: BTreeMap<RangeId, f64>) -> Costs {
         let mean = costs.values().sum::<f64>() / costs.len() as f64;
         costs.values_mut().for_each(|cost| *cost /= mean);
@@ -44,7 +44,7 @@ impl Costs {
     }
 
     fn of(&self, range: RangeId) -> f64 {
-        // The catalog's range is small, and has nodes of its own.
+        // The meta range is small and has its own set of nodes.
         if range == RangeId::META {
             return 0.0;
         }
@@ -52,19 +52,19 @@ impl Costs {
     }
 }
 
-/// A replica that is to move.
+/// A planned replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// Of which range.
+    /// The range whose replica moves.
     pub range: RangeId,
-    /// Who holds it now.
+    /// The source node.
     pub from: NodeId,
-    /// Who is to hold it.
+    /// The target node.
     pub to: NodeId,
 }
 
-/// Where replicas are, and where others may go: how much each node holds, and how many moves it takes
-/// part in. Made once for many questions.
+/// Each node's load and number of moves in progress. Computed once and reused for many placement
+/// decisions.
 pub struct Placement<'a> {
     view: &'a CatalogView,
     costs: &'a Costs,
@@ -73,7 +73,7 @@ pub struct Placement<'a> {
 }
 
 impl<'a> Placement<'a> {
-    /// As a catalog has it, where all ranges cost the same.
+    /// Computes the placement of a catalog, with equal cost for all ranges.
     pub fn of(view: &'a CatalogView) -> Placement<'a> {
         Placement::with_costs(view, &EQUAL)
     }
@@ -118,14 +118,15 @@ impl<'a> Placement<'a> {
         self.held.get(&node).copied().unwrap_or(0.0)
     }
 
-    /// What it holds by its weight: whoever has least takes the next.
+    /// A node's load divided by its weight. The least loaded node gets the next replica.
     fn share(&self, node: &NodeView) -> u64 {
         // In thousandths, since weights are small numbers.
         (self.held(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
-    /// Who takes a replica of a range that leaves `from`: of those who can, and with whom it survives as
-    /// much, first whoever spreads it best over regions and zones, then whoever has least.
+    /// Picks the target for a range's replica that leaves `from`, among the nodes that satisfy
+    /// `can` and keep the survival goal. Prefers the best spread over regions and zones, then the
+    /// lowest load.
     pub fn target(
         &self,
         range: RangeId,
@@ -147,22 +148,22 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// All ranges; the catalog's own last, since all else needs it.
+/// All ranges, with the meta range last because everything else depends on it.
 fn all_ranges(view: &CatalogView) -> Vec<RangeId> {
     let keyspaces = view.keyspaces().iter();
     let ranges = keyspaces.flat_map(|keyspace| keyspace.ranges.iter().map(|range| range.id));
     ranges.chain([RangeId::META]).collect()
 }
 
-/// Ranges of which a node holds a replica, or still has to hand over what it knew.
+/// The ranges that a node holds, is receiving, or is still handing off.
 pub fn held_by(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
     let mut ranges = all_ranges(view);
     ranges.retain(|range| view.part_of(*range, node).is_some());
     ranges
 }
 
-/// The moves to begin now: first nodes that are being drained get empty, then ranges come to the
-/// regions and zones that they want, then all nodes get their shares. `lives`: who can be reached.
+/// The moves to start now. In order of priority: drain nodes, spread ranges over regions and zones,
+/// and balance load. `lives` reports whether a node is reachable.
 pub fn moves_to_begin(
     view: &CatalogView,
     costs: &Costs,
@@ -180,8 +181,8 @@ pub fn moves_to_begin(
     }
 }
 
-/// Replicas that go where their range is better spread, in a cluster with regions or of a keyspace that is to
-/// survive something.
+/// Moves that improve a range's spread. Applies if the cluster has regions or the keyspace has a
+/// survival goal.
 fn moves_for_spread(
     view: &CatalogView,
     costs: &Costs,
@@ -225,7 +226,7 @@ fn moves_for_spread(
     planned
 }
 
-/// Whether a range moves or splits, and has to come to rest first.
+/// Whether a range is moving, splitting or merging, and must finish that first.
 fn is_busy(view: &CatalogView, range: RangeId) -> bool {
     let moves = view.moves(range);
     let splits = view
@@ -234,7 +235,7 @@ fn is_busy(view: &CatalogView, range: RangeId) -> bool {
     splits || moves.current.is_some() || !moves.leaving.is_empty()
 }
 
-/// Replicas that go from nodes with more than their share, by weight, to one that lacks several.
+/// Moves from nodes above their weighted share to nodes that are several ranges below theirs.
 fn moves_for_balance(
     view: &CatalogView,
     costs: &Costs,
@@ -252,7 +253,7 @@ fn moves_for_balance(
         return Vec::new();
     }
     let mut planned = Vec::new();
-    // The heaviest first: fewest moves.
+    // Heaviest ranges first, to minimize the number of moves.
     let mut ranges = all_ranges(view);
     ranges.sort_by(|one, other| costs.of(*other).total_cmp(&costs.of(*one)));
     for range in ranges {
@@ -269,7 +270,7 @@ fn moves_for_balance(
         let Some((from, _)) = givers.max_by(|one, other| one.1.total_cmp(&other.1)) else {
             continue;
         };
-        // The two must come nearer to each other by a good part, or a heavy range would go to and fro.
+        // The move must narrow the gap substantially, or a heavy range would move back and forth.
         let excess = |node| {
             view.node(node)
                 .map_or(0.0, |known| loads.held(node) - share(known))
@@ -290,7 +291,7 @@ fn moves_for_balance(
     planned
 }
 
-/// The moves to begin now, so that nodes that are being drained get empty.
+/// The moves to start now in order to empty draining nodes.
 fn moves_of_drained(
     view: &CatalogView,
     costs: &Costs,
@@ -307,7 +308,7 @@ fn moves_of_drained(
         let Some(from) = from.filter(|from| !is_busy && loads.is_free(*from)) else {
             continue;
         };
-        // All else needs the catalog's range, so it goes when nothing else does.
+        // Everything depends on the meta range, so it moves last and alone.
         if range == RangeId::META && (!planned.is_empty() || held_by(view, from).len() > 1) {
             continue;
         }
@@ -370,7 +371,7 @@ mod tests {
         assert!(held_by(&view, NodeId(4)).contains(&planned[0].range));
     }
 
-    /// Plays moves until none is left to begin, and counts them.
+    /// Runs planned moves until none is left, and counts them.
     fn settle(mut catalog: wire::Catalog, costs: &Costs) -> (wire::Catalog, usize) {
         for count in 0.. {
             let view = CatalogView::new(catalog.clone()).unwrap();
@@ -401,7 +402,7 @@ mod tests {
         let view = CatalogView::new(settled).unwrap();
         let held = |node| held_by(&view, NodeId(node)).len() - usize::from(node < 4);
         let share = all * 2 / 5;
-        // A range has one replica a node at the most, so a heavy one may not get all.
+        // A node holds at most one replica of a range, so a high weight may not get its full share.
         let possible = share.min(view.wire().ranges.len());
         assert!(held(4) + 3 > possible && held(4) <= possible, "{}", held(4));
         assert_eq!(moves, held(4), "none moves twice");

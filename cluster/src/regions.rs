@@ -1,7 +1,6 @@
-//! Regions and zones: what a keyspace wants of them, and how well a choice of nodes does by that.
+//! Regions and zones: a keyspace's placement policy, and how well a set of nodes satisfies it.
 //!
-//! Plain code over the catalog. Not here: moving replicas there (`placement`), and how far regions are
-//! apart (`distances`).
+//! No I/O. `placement` plans the moves, and `distances` tracks latencies between regions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,18 +13,20 @@ use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace
 use crate::replica_ids::replica_in;
 use crate::version::{REGIONS_VERSION, all_know, rises_by_itself_to, version_of};
 
-/// Where a keyspace lives among regions and zones.
+/// A keyspace's placement policy for regions and zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Geography {
-    /// What it may lose; none: its replicas are spread as well as they can be, without a promise.
+    /// The survival goal: the failure domain whose loss it must survive. If `None`, replicas are
+    /// spread on a best-effort basis.
     pub survive: Option<Survive>,
-    /// The region of its leaders; empty: they go where the writes come from.
+    /// The region for its leaders. If empty, leaders move to where the writes come from.
     pub leaders: String,
-    /// How far apart clocks may be, where leaders serve reads by a lease; none: they ask a majority.
+    /// The maximum clock offset assumed for lease reads. If `None`, leaders confirm reads with a
+    /// majority.
     pub lease_reads: Option<Duration>,
 }
 
-/// Of the catalog's own range.
+/// The policy of the meta range.
 static NO_WISHES: Geography = Geography {
     survive: None,
     leaders: String::new(),
@@ -43,7 +44,7 @@ impl Geography {
         }
     }
 
-    /// As it travels, all fields set.
+    /// Converts to the wire message, with all fields set.
     pub fn to_wire(&self) -> v1::Geography {
         let bound = self.lease_reads.unwrap_or_default().as_millis();
         v1::Geography {
@@ -53,12 +54,12 @@ impl Geography {
         }
     }
 
-    /// How some of a range's `replication` nodes do by it.
+    /// Scores `nodes`, some or all of a range's `replication` replicas, against this policy.
     fn crowding(&self, nodes: &[&NodeView], replication: usize) -> Crowding {
         let same_region = |one: &NodeView, other: &NodeView| one.region == other.region;
         let same_zone =
             |one: &NodeView, other: &NodeView| same_region(one, other) && one.zone == other.zone;
-        // For each node, how many before it are in the same place.
+        // For each node, the number of earlier nodes in the same region or zone.
         let before = |is_same: &dyn Fn(&NodeView, &NodeView) -> bool| -> Vec<usize> {
             let count = |at: usize| {
                 nodes[..at]
@@ -90,8 +91,8 @@ impl Geography {
         }
     }
 
-    /// The best `replication` of some nodes, of equal ones the first; the first is in the leaders' region
-    /// where one can be.
+    /// Greedily picks the best `replication` nodes; earlier ones win ties. The first is in the
+    /// leaders' region if possible.
     fn choose<'a>(&self, mut nodes: Vec<&'a NodeView>, replication: usize) -> Vec<&'a NodeView> {
         let mut chosen = Vec::with_capacity(replication);
         while chosen.len() < replication {
@@ -106,12 +107,13 @@ impl Geography {
     }
 }
 
-/// How badly the replicas of a range are spread; less is better, field by field.
+/// How badly a range's replicas are spread. Compared field by field; lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Crowding {
-    /// Replicas too many in a zone or region whose loss is to be survived.
+    /// Number of excess replicas in zones or regions whose loss must be survived.
     pub beyond_promise: usize,
-    /// Pairs in one region; where all are to be with their leader, those that are not.
+    /// Pairs of replicas in one region or, if all belong in the leaders' region, replicas outside
+    /// it.
     regions: usize,
     /// Pairs in one zone.
     zones: usize,
@@ -120,24 +122,24 @@ pub struct Crowding {
 }
 
 impl CatalogView {
-    /// Whether any node names a region.
+    /// Whether any node has a region.
     pub fn has_regions(&self) -> bool {
         let mut nodes = self.nodes().iter();
         nodes.any(|node| !node.removed && !node.region.is_empty())
     }
 
-    /// A node's region; empty: it has none.
+    /// A node's region. Empty if it has none.
     pub fn region_of(&self, node: NodeId) -> &str {
         self.node(node).map_or("", |node| &node.region)
     }
 
-    /// What a range's keyspace wants.
+    /// The placement policy of a range's keyspace.
     pub fn geography(&self, range: RangeId) -> &Geography {
         let found = self.range(range);
         found.map_or(&NO_WISHES, |(keyspace, _)| &keyspace.geography)
     }
 
-    /// How a range's replicas are spread, or would be once one has moved from a node to another.
+    /// The crowding of a range's replicas, now or after the move `moved` (from, to).
     pub fn crowding(&self, range: RangeId, moved: Option<(NodeId, NodeId)>) -> Crowding {
         let holders = self.replicas(range);
         let after = holders.iter().map(|node| match moved {
@@ -148,13 +150,13 @@ impl CatalogView {
         self.geography(range).crowding(&nodes, holders.len())
     }
 
-    /// Whether a range would survive as much as now once a replica has moved.
+    /// Whether a range would meet its survival goal at least as well after a replica move.
     pub fn keeps_promise(&self, range: RangeId, from: NodeId, to: NodeId) -> bool {
         let beyond = |moved| self.crowding(range, moved).beyond_promise;
         self.geography(range).survive.is_none() || beyond(Some((from, to))) <= beyond(None)
     }
 
-    /// How well the nodes that take ranges let a range, and all of its keyspace, be spread.
+    /// The best crowding that the available nodes allow for a range, and so for its whole keyspace.
     pub fn least_crowding(&self, range: RangeId) -> Crowding {
         let (geography, replication) = (self.geography(range), self.replicas(range).len());
         let takes = |node: &&NodeView| !node.removed && !node.draining;
@@ -163,7 +165,8 @@ impl CatalogView {
     }
 }
 
-/// A node as it may be registered: an older program would drop its region with each change.
+/// A node's entry for registration. Omits the region while older versions may run, because they
+/// would drop it with each catalog change.
 pub fn as_all_know(base: &wire::Catalog, node: &wire::CatalogNode) -> wire::CatalogNode {
     let mut node = node.clone();
     if version_of(base).max(rises_by_itself_to(base)) < REGIONS_VERSION {
@@ -177,7 +180,7 @@ fn keyspace_of<'a>(view: &'a CatalogView, name: &str) -> Result<&'a KeyspaceView
     found.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
 
-/// Chooses the nodes of a keyspace's ranges by what it wants, in the change that makes it.
+/// Places a new keyspace's ranges according to its policy, in the catalog change that creates it.
 ///
 /// # Errors
 /// [`CatalogError::KeyspaceMissing`].
@@ -209,11 +212,11 @@ pub fn place_new(next: &mut wire::Catalog, name: &str) -> Result<(), CatalogErro
     Ok(())
 }
 
-/// Sets what is named of a keyspace's geography, in a catalog that is being changed. Replicas and leaders
-/// follow by themselves.
+/// Applies the set fields of `change` to a keyspace's geography, in a catalog that is being
+/// changed. Replicas and leaders then move automatically.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] says what the cluster lacks for it.
+/// [`CatalogError::Refused`] explains what the cluster lacks for this policy.
 pub fn set_geography(
     next: &mut wire::Catalog,
     name: &str,
@@ -231,7 +234,8 @@ pub fn set_geography(
     set.lease_reads_ms = change.lease_reads_ms.or(set.lease_reads_ms);
     let view = CatalogView::new(next.clone())?;
     let keyspace = keyspace_of(&view, name)?;
-    // What was set before may have lost its region since.
+    // Check placement only for the fields being set: an earlier setting's region may be gone by
+    // now.
     let problem = (change
         .survive
         .as_ref()

@@ -1,8 +1,8 @@
-//! The ids of replicas, by the disks that the catalog names: a disk that is lost takes its replicas'
-//! ids along, and what they have voted.
+//! Replica IDs, derived from the disks recorded in the catalog. When a disk is lost, its replicas'
+//! IDs are retired together with their votes.
 //!
-//! Both the disk that counts for each node and the cluster's own id stand in the catalog's
-//! `settings`, which all programs preserve.
+//! Each node's current disk and the cluster ID are stored in the catalog's `settings`, which all
+//! versions preserve.
 
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
@@ -11,37 +11,39 @@ use quorate_types::{NodeId, RangeId, stable_hash};
 
 use crate::catalog::CatalogView;
 
-/// Setting: drawn when the cluster was founded, in hexadecimal digits.
+/// Setting: the random ID chosen at bootstrap, in hexadecimal.
 const SETTING_CLUSTER: &str = "cluster-id";
-/// Setting: a node's disk. Its id follows.
+/// Prefix of the setting that holds a node's disk. The node ID follows.
 const SETTING_DISK: &str = "disk/";
 
-/// Above it a replica's number says how often its node was added to the group.
+/// The low bits of a replica ID are the node ID. The bits above distinguish the node's successive
+/// replicas.
 const NODE_BITS: u32 = 32;
-/// Of that, so many bits count the disks that the node had before.
+/// Of those upper bits, the lowest this many count the node's earlier disks.
 const DISK_BITS: u32 = 8;
-/// A node that has lost more disks gets no further one under its id.
+/// Maximum number of disk replacements under one node ID.
 pub const DISKS_MAX: u32 = (1 << DISK_BITS) - 1;
 
-/// The number of a node's replica among the members of its group: another one with each disk, and
-/// with each move that brings one (`brought`: that move's number; 0: none did). What a replica that
-/// is gone has voted, its successor does not know: so no number is given twice.
+/// The ID of a node's replica in its Raft group. It changes with each disk, and with each move that
+/// brings a replica to the node (`brought` is that move's number, or 0). A new replica does not
+/// know its predecessor's votes, so an ID is never reused.
 pub const fn replica_id(node: NodeId, disks: u32, brought: u32) -> u64 {
     let added = (brought as u64) << DISK_BITS | disks as u64;
     node.0 | added << NODE_BITS
 }
 
-/// The node of a member of a group.
+/// The node that a replica ID belongs to.
 pub const fn node_of(replica: u64) -> NodeId {
     NodeId(replica & ((1 << NODE_BITS) - 1))
 }
 
-/// What tells this member from former ones of its node; it only rises.
+/// The part of a replica ID that distinguishes it from the node's earlier replicas. It only
+/// increases.
 pub const fn added_of(replica: u64) -> u32 {
     (replica >> NODE_BITS) as u32
 }
 
-/// The same member on its node's present disk, where that is a later one.
+/// The replica's ID on the node's current disk, if that disk is newer.
 pub const fn on_disk(replica: u64, disks: u32) -> u64 {
     let added = added_of(replica);
     let brought = added >> DISK_BITS;
@@ -53,17 +55,17 @@ pub const fn on_disk(replica: u64, disks: u32) -> u64 {
 }
 
 impl CatalogView {
-    /// The disk that counts for a node; none: it has not told.
+    /// A node's current disk. `None` if it has not reported one.
     pub fn disk_of(&self, node: NodeId) -> Option<Disk> {
         disk_in(self.wire(), node)
     }
 
-    /// The number that a node's replica of a range has now.
+    /// The current ID of a node's replica of a range.
     pub fn replica_id(&self, range: RangeId, node: NodeId) -> u64 {
         replica_in(self.wire(), node, self.brought(range, node))
     }
 
-    /// The number of the move that has brought a node's replica of a range; 0: none has.
+    /// The number of the move that brought a range's replica to a node, or 0 if none did.
     pub fn brought(&self, range: RangeId, node: NodeId) -> u32 {
         if is_planted(Bug::NumberAgain) {
             return 0;
@@ -72,31 +74,32 @@ impl CatalogView {
         brought.copied().unwrap_or(0)
     }
 
-    /// Drawn when the cluster was founded; 0: not known.
+    /// The random ID chosen at bootstrap. 0 if unknown.
     pub fn cluster_id(&self) -> u64 {
         cluster_id_in(self.wire())
     }
 }
 
-/// Drawn when the cluster was founded; 0: not known.
+/// The random ID chosen at bootstrap. 0 if unknown.
 fn cluster_id_in(catalog: &wire::Catalog) -> u64 {
     let id = catalog.settings.get(SETTING_CLUSTER);
     let id = id.and_then(|id| u64::from_str_radix(id, 16).ok());
     id.unwrap_or(0)
 }
 
-/// What tells a keyspace that the next catalog makes from all others: of this cluster, and of other
-/// clusters with the same name. Session tokens and contexts are bound to it, so that those from before a
-/// disaster are refused by the cluster that has the backup.
+/// The incarnation of a keyspace created in this epoch. It distinguishes the keyspace from all
+/// others, in this cluster and in clusters with the same name. Session tokens and contexts are
+/// bound to it, so that a cluster restored from a backup rejects those issued before the disaster.
 pub(crate) fn incarnation_in(catalog: &wire::Catalog) -> u64 {
     match cluster_id_in(catalog) {
-        // Programs that gave clusters no id told keyspaces apart by the epoch alone.
+        // Versions without cluster IDs distinguished keyspaces by the epoch alone.
         0 => catalog.epoch,
         id => stable_hash(&[id.to_be_bytes(), catalog.epoch.to_be_bytes()].concat()),
     }
 }
 
-/// Gives a cluster that is being founded its id, and its first keyspaces what tells them apart.
+/// Sets the ID of a cluster that is being bootstrapped, and the incarnations of its first
+/// keyspaces.
 pub fn name_first(catalog: &mut wire::Catalog, id: u64) {
     name_cluster(catalog, id);
     let incarnation = incarnation_in(catalog);
@@ -112,13 +115,13 @@ pub fn name_cluster(catalog: &mut wire::Catalog, id: u64) {
     catalog.settings.entry(name).or_insert(id);
 }
 
-/// The number of a replica that a move has brought, by its node's disk in a catalog.
+/// The ID of the replica that move number `brought` created, on the node's disk in this catalog.
 pub(crate) fn replica_in(catalog: &wire::Catalog, node: NodeId, brought: u32) -> u64 {
     let disks = disk_in(catalog, node).map_or(0, |disk| disk.added);
     replica_id(node, disks, brought)
 }
 
-/// The disk that counts for a node; `None`: its node has told of none.
+/// A node's current disk. `None` if it has not reported one.
 pub fn disk_in(catalog: &wire::Catalog, node: NodeId) -> Option<Disk> {
     let said = catalog.settings.get(&format!("{SETTING_DISK}{node}"))?;
     let (id, added) = said.split_once(' ')?;
@@ -129,7 +132,7 @@ pub fn disk_in(catalog: &wire::Catalog, node: NodeId) -> Option<Disk> {
     })
 }
 
-/// Writes into a catalog which disk counts for a node. Whether that is new.
+/// Records a node's current disk in a catalog. Returns whether that changed the entry.
 pub fn set_disk(catalog: &mut wire::Catalog, node: NodeId, disk: &Disk) -> bool {
     let said = format!("{:016x} {}", disk.id, disk.added);
     let name = format!("{SETTING_DISK}{node}");
@@ -156,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_replica_keeps_its_move_on_a_new_disk() {
-        // Numbers of disks alone are those that the first programs gave.
+        // IDs without a move number are the same as in the earliest versions.
         assert_eq!(replica_id(NodeId(3), 1, 0), 3 | 1 << 32);
         let brought = replica_id(NodeId(3), 1, 7);
         let renewed = on_disk(brought, 2);

@@ -1,5 +1,6 @@
-//! The catalog as a backup has it, and keyspaces that a restore makes: each is a new one, so that tokens
-//! and contexts from before are refused, and is closed to clients until it is whole.
+//! The catalog in backups, and the keyspaces that a restore creates. Each is a new keyspace, so
+//! that earlier tokens and contexts are rejected, and is closed to clients until the restore
+//! completes.
 
 use bytes::Bytes;
 use prost::Message;
@@ -19,15 +20,17 @@ use crate::splits::set_splitting;
 use crate::together::set_together;
 use crate::version::{RESTORES_VERSION, all_know};
 
-/// Setting: the revision at which a keyspace's restore has ended, and its origin. Its id follows.
+/// Prefix of the setting that holds a restore's end revision and origin. The keyspace ID follows.
 const SETTING: &str = "restore/";
 
 /// The restore of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restore {
-    /// What the keys come from, in words. Empty: the keyspace is closed only to see whether it has keys.
+    /// Describes the source of the keys. Empty if the keyspace is closed only to check whether it
+    /// has keys.
     pub origin: String,
-    /// What clients know of earlier revisions may never have been here. Zero: it has not ended.
+    /// The revision at which the restore ended, or zero while it runs. Earlier revisions that
+    /// clients know may never have existed here.
     pub ended: Revision,
 }
 
@@ -51,19 +54,19 @@ pub(crate) fn set(next: &mut wire::Catalog, id: u32, restore: Option<&Restore>) 
 }
 
 impl KeyspaceView {
-    /// Whether a restore keeps clients out.
+    /// Whether a restore has closed the keyspace to clients.
     pub fn is_closed(&self) -> bool {
         self.restore
             .as_ref()
             .is_some_and(|restore| restore.ended.is_none())
     }
 
-    /// Whether all that it has is a part of what a restore brings.
+    /// Whether the keyspace contains only data of an unfinished restore.
     pub fn is_being_filled(&self) -> bool {
         self.is_closed() && self.restore != Some(Restore::default())
     }
 
-    /// As a backup has it.
+    /// The keyspace's description in a backup.
     pub fn saved(&self) -> v1::SavedKeyspace {
         let later = self.ranges.iter().skip(1);
         v1::SavedKeyspace {
@@ -84,7 +87,7 @@ impl KeyspaceView {
 }
 
 impl CatalogView {
-    /// As a backup has it. The key that signs sessions stays here.
+    /// The catalog's description in a backup. It omits the session signing key.
     pub fn saved(&self) -> v1::SavedCatalog {
         let access = self.wire().access.clone().unwrap_or_default();
         let users = wire::CatalogAccess {
@@ -103,10 +106,10 @@ impl CatalogView {
     }
 }
 
-/// The next catalog, which says this of a keyspace's restore.
+/// The next catalog, with a keyspace's restore record set or removed.
 ///
 /// # Errors
-/// Not all nodes know of restores, or the keyspace is gone.
+/// Not all nodes support restores, or the keyspace no longer exists.
 pub fn with_restore(
     base: &wire::Catalog,
     keyspace: &KeyspaceView,
@@ -121,11 +124,11 @@ pub fn with_restore(
     Ok(next)
 }
 
-/// The next catalog, with a closed keyspace in the place of the closed one of id `replaced`. Its ranges
-/// stay as they are until it opens.
+/// The next catalog, with a new closed keyspace that replaces the closed keyspace with ID
+/// `replaced`, if any. Its split policy is `never` until it opens.
 ///
 /// # Errors
-/// As [`crate::catalog::with_keyspace`]; not all nodes know of restores.
+/// As [`crate::catalog::with_keyspace`]; or not all nodes support restores.
 pub fn with_restore_begun(
     base: &wire::Catalog,
     saved: &v1::SavedKeyspace,

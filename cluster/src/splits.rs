@@ -1,12 +1,12 @@
-//! Ranges that are cut in two, as the catalog has them.
+//! The catalog's side of splitting a range.
 //!
-//! A range never changes: a split ends one and begins two, its heirs, under new ids and on the same
-//! nodes. The catalog names them first; then the range's log decides where it ends; each node begins
-//! the heirs when it has come to that place; and once a majority has begun both, the catalog forgets
-//! the range that has ended. What has begun is finished by whoever leads. Until then the range takes
-//! part in nothing else.
+//! A range's bounds never change. A split ends one range and starts two successors ("heirs"), with
+//! new IDs and on the same nodes. First the catalog records the successors. Then the range's log
+//! decides where it ends, and each node starts the successors when it reaches that entry. Once a
+//! majority has started both, the catalog drops the parent. Whichever node leads finishes a split
+//! that has started. Until then, the range takes part in no other change.
 //!
-//! Plain code over values; who calls it, and when, is in `quorate_raft`.
+//! No I/O; `quorate_raft` drives the steps.
 
 use std::collections::BTreeSet;
 
@@ -23,12 +23,13 @@ use crate::merges::{interval, parts_within};
 use crate::together::check_cut;
 use crate::version::{ClusterVersion, all_know};
 
-/// From this version of the cluster on all nodes know of ranges that end.
+/// From this cluster version on, all nodes support splits.
 pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
-/// And from this one on, of what the eventual store of a `mixed` range leaves to its heirs.
+/// From this cluster version on, all nodes can pass a `mixed` range's eventual data to its
+/// successors.
 pub const MIXED_SPLITS_VERSION: ClusterVersion = ClusterVersion(5);
 
-/// The youngest of those that had a range's keys before it; the last one last.
+/// Keeps only the most recent ancestors. The list is ordered oldest first.
 pub(crate) fn remembered(mut before: Vec<u64>) -> Vec<u64> {
     before.drain(..before.len().saturating_sub(RANGE_ANCESTORS_MAX));
     before
@@ -38,20 +39,20 @@ pub(crate) fn refused(why: impl Into<String>) -> CatalogError {
     CatalogError::Refused(why.into())
 }
 
-/// How a range's keys go from range to range.
+/// A range's ancestors and successors through splits and merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
-    /// The range is to end, and these take over its keys.
+    /// The successors that take over its keys. Not empty if the range is about to end.
     pub heirs: Vec<RangeId>,
-    /// The range begins where these end.
+    /// The ranges that must end before this one starts.
     pub parents: Vec<RangeId>,
-    /// A majority has begun the range.
+    /// Whether a majority has started the range.
     pub has_begun: bool,
-    /// Ranges that had its keys before, the last one last.
+    /// The ancestors that held its keys, oldest first.
     pub before: Vec<RangeId>,
-    /// Of those that had a part of its keys alone, which.
+    /// For each ancestor that held only part of its keys, that part.
     pub parts: Vec<(RangeId, KeyInterval)>,
-    /// The range is to be joined with a neighbour, and their heir has no name yet.
+    /// A merge with a neighbour whose successor has no ID yet.
     pub merge: Option<RangeMerge>,
 }
 
@@ -69,19 +70,19 @@ impl Lineage {
         }
     }
 
-    /// Whether the range is to end, or to begin.
+    /// Whether the range takes part in a split or merge.
     pub fn is_changing(&self) -> bool {
         !self.heirs.is_empty() || !self.parents.is_empty() || self.merge.is_some()
     }
 
-    /// Whether the range has its keys, where some heirs are known to have begun.
+    /// Whether the range serves its keys, given the successors that are known to have started.
     pub(crate) fn serves(&self, id: RangeId, begun: &BTreeSet<RangeId>) -> bool {
         let is_over = self.heirs.iter().any(|heir| begun.contains(heir));
         !is_over && (self.parents.is_empty() || begun.contains(&id))
     }
 }
 
-/// The heirs all of whose parents are known to have ended.
+/// The successors whose parents are all known to have ended.
 pub(crate) fn begun_after(catalog: &wire::Catalog, ended: &BTreeSet<RangeId>) -> BTreeSet<RangeId> {
     let heirs = catalog.ranges.iter().filter(|one| !one.parents.is_empty());
     let has_ended = |parent: &u64| ended.contains(&RangeId(*parent));
@@ -90,12 +91,13 @@ pub(crate) fn begun_after(catalog: &wire::Catalog, ended: &BTreeSet<RangeId>) ->
 }
 
 impl KeyspaceView {
-    /// Whether its ranges can be split and joined, by all that an operator may change.
+    /// Whether the keyspace's mode and partitioning allow splits and merges.
     pub fn has_changing_ranges(&self) -> bool {
         self.options.mode != Mode::Eventual && self.options.partitioning == Partitioning::Ordered
     }
 
-    /// The ranges that have the keys of one that has ended; none if it has not, or too long ago.
+    /// The ranges that now hold the keys of an ended range. Empty if it has not ended, or is no
+    /// longer recorded as an ancestor.
     pub fn heirs_of(&self, range: RangeId) -> impl Iterator<Item = &RangeView> {
         let serves = self.ranges.iter().any(|known| known.id == range);
         let heirs = self
@@ -107,7 +109,7 @@ impl KeyspaceView {
 }
 
 impl CatalogView {
-    /// The range that has an encoded key; `None`: its keyspace is gone.
+    /// The range of an encoded key. `None` if its keyspace no longer exists.
     pub fn range_of(&self, key: &[u8]) -> Option<&RangeView> {
         let (keyspace, _) = key.split_first_chunk()?;
         let keyspace = KeyspaceId(u32::from_be_bytes(*keyspace));
@@ -116,7 +118,7 @@ impl CatalogView {
         Some(found.route_encoded(key))
     }
 
-    /// Whether a range has ended, and others have its keys.
+    /// Whether a range has ended and successors hold its keys.
     pub fn has_ended(&self, range: RangeId) -> bool {
         let mut ranges = self
             .keyspaces()
@@ -126,7 +128,7 @@ impl CatalogView {
     }
 }
 
-/// Refuses to change who holds a range while that is to end or to begin.
+/// Rejects a change of a range's replicas during a split or merge.
 pub(crate) fn stays(base: &wire::Catalog, range: RangeId) -> Result<(), CatalogError> {
     let found = base.ranges.iter().find(|known| known.id == range.0);
     match found {
@@ -140,7 +142,7 @@ pub(crate) fn stays(base: &wire::Catalog, range: RangeId) -> Result<(), CatalogE
     }
 }
 
-/// Refuses options that a keyspace of several ordered ranges cannot have.
+/// Rejects options that an ordered keyspace with several ranges cannot have.
 pub(crate) fn fit(
     base: &wire::Catalog,
     name: &str,
@@ -159,12 +161,12 @@ pub(crate) fn fit(
     Ok(())
 }
 
-/// Whether a quota is set, of which ranges of ordered keys cannot have even shares.
+/// Whether a quota is set. A quota cannot be divided evenly among ordered ranges.
 fn has_quota(options: &KeyspaceOptions) -> bool {
     options.quota_bytes.is_some() || !options.quotas.is_empty()
 }
 
-/// Refuses what cannot be split yet, by name.
+/// Rejects a keyspace whose ranges cannot be split, with the reason.
 fn can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError> {
     let name = &keyspace.name;
     if keyspace.split == Splitting::Never.as_str() {
@@ -176,8 +178,8 @@ fn can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError
     can_change(keyspace, "split")
 }
 
-/// Refuses by name a keyspace whose ranges can neither be split nor joined yet; `what`: which of these
-/// is asked for. Returns its options.
+/// Returns a keyspace's options, or rejects it if its ranges can be neither split nor merged.
+/// `what` names the requested operation in the error.
 pub(crate) fn can_change(
     keyspace: &CatalogKeyspace,
     what: &str,
@@ -205,10 +207,10 @@ fn cannot(keyspace: &CatalogKeyspace, what: &str, why: &str) -> CatalogError {
     ))
 }
 
-/// Says in a catalog that is being changed who cuts a keyspace's ranges in two.
+/// Sets a keyspace's split policy in a catalog that is being changed.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] where they cannot be.
+/// [`CatalogError::Refused`] if its ranges cannot be split.
 pub fn set_splitting(
     next: &mut wire::Catalog,
     name: &str,
@@ -225,12 +227,12 @@ pub fn set_splitting(
     }
 }
 
-/// Ranges end once every node knows what that means.
+/// Splits may start only once every node supports them.
 fn all_know_splits(base: &wire::Catalog) -> Result<(), CatalogError> {
     all_know(base, SPLITS_VERSION, "splits")
 }
 
-/// Refuses a range one of whose replicas moves, or has something to hand over.
+/// Rejects a range with a replica move or handoff in progress.
 pub(crate) fn is_settled(range: &CatalogRange) -> Result<(), CatalogError> {
     let id = range.id;
     let moves = range.moves.as_ref();
@@ -246,10 +248,11 @@ pub(crate) fn is_settled(range: &CatalogRange) -> Result<(), CatalogError> {
     Ok(())
 }
 
-/// The next catalog, where a range is to be cut at an encoded key: the first one of the right half.
+/// The next catalog, which starts splitting a range at an encoded key: the first key of the right
+/// half.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] says why it cannot.
+/// [`CatalogError::Refused`] explains why it cannot split.
 pub fn with_split(
     base: &wire::Catalog,
     range: RangeId,
@@ -292,7 +295,7 @@ pub fn with_split(
             parts: parts_within(&parent.parts, &start, &end),
             start,
             end,
-            // Its replicas keep their numbers, so whoever leads the range tells the heirs' members.
+            // Replicas keep their IDs, so the parent's leader determines the successors' members.
             founders: Vec::new(),
             parents: vec![range.0],
             before: before.clone(),
@@ -305,10 +308,12 @@ pub fn with_split(
     Ok(next)
 }
 
-/// The next catalog, where a majority has begun an heir. With the last one the parents are forgotten.
+/// The next catalog, where a majority has started a successor. After the last successor, the
+/// parents are dropped.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the range waits for no other, or that is known.
+/// [`CatalogError::Refused`]: the range is not a pending successor, or is already recorded as
+/// started.
 pub fn with_heir_begun(base: &wire::Catalog, heir: RangeId) -> Result<wire::Catalog, CatalogError> {
     let mut next = advance(base);
     let waits = |known: &&mut CatalogRange| !known.parents.is_empty() && !known.has_begun;
@@ -362,7 +367,7 @@ mod tests {
         CatalogView::with_ended(catalog.clone(), &ended).unwrap()
     }
 
-    /// Where a key is served.
+    /// The range that serves a key.
     fn of(view: &CatalogView, key: &str) -> RangeId {
         view.keyspace("k").unwrap().route(key.as_bytes()).0.id
     }
@@ -403,7 +408,7 @@ mod tests {
         assert_eq!((of(&after, "a"), of(&after, "z")), (left, right));
         let heirs = after.keyspace("k").unwrap().heirs_of(parent);
         assert_eq!(heirs.map(|heir| heir.id).collect::<Vec<_>>(), [left, right]);
-        // Again: who knows the first range finds its keys still.
+        // After another split, the first range's ID still leads to its keys.
         let third = split(&both, "t").unwrap();
         let ended = view(&third, &[right.0]);
         assert_eq!(ended.keyspace("k").unwrap().heirs_of(parent).count(), 3);

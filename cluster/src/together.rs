@@ -1,5 +1,6 @@
-//! Keys that stay in one range: those that are the same up to the first separator of their keyspace, so
-//! that transactions among them remain one entry of one log. Plain code over encoded keys.
+//! Key colocation: keys that are equal up to the first occurrence of their keyspace's separator
+//! stay in one range, so that a transaction among them remains one entry in one log. Works on
+//! encoded keys; no I/O.
 
 use bytes::Bytes;
 use quorate_proto::internal as wire;
@@ -9,11 +10,11 @@ use crate::catalog::CatalogError;
 use crate::splits::{can_change, refused};
 use crate::version::{ClusterVersion, all_know};
 
-/// From this version of the cluster on no node cuts between such keys.
+/// From this cluster version on, no node splits between colocated keys.
 const TOGETHER_VERSION: ClusterVersion = ClusterVersion(5);
 const SEPARATOR_MAX_BYTES: usize = 16;
 
-/// What the keys begin with that a cut at this key would part; none: it parts none.
+/// The common prefix of the colocated keys that a split at `at` would separate, if any.
 fn parted<'a>(separator: &str, at: &'a [u8]) -> Option<&'a [u8]> {
     if separator.is_empty() {
         return None;
@@ -27,7 +28,7 @@ fn shown(key: &[u8]) -> impl std::fmt::Display {
     key[Partitioning::Ordered.prefix_bytes()..].escape_ascii()
 }
 
-/// Refuses a cut between keys that stay together.
+/// Rejects a split between colocated keys.
 pub(crate) fn check_cut(separator: &str, at: &[u8]) -> Result<(), CatalogError> {
     let Some(prefix) = parted(separator, at).map(shown) else {
         return Ok(());
@@ -37,8 +38,8 @@ pub(crate) fn check_cut(separator: &str, at: &[u8]) -> Result<(), CatalogError> 
     )))
 }
 
-/// Where to cut a range in place of a key: there, or before or behind the keys that it stays with. None:
-/// all of the range stays together.
+/// The split key to use for `wanted`: that key, or the start or end of its colocated group. `None`
+/// if the whole range is one group.
 pub fn cut_near(separator: &str, range: &KeyInterval, wanted: &[u8]) -> Option<Bytes> {
     let Some(prefix) = parted(separator, wanted) else {
         return Some(Bytes::copy_from_slice(wanted));
@@ -47,10 +48,10 @@ pub fn cut_near(separator: &str, range: &KeyInterval, wanted: &[u8]) -> Option<B
     borders.find(|at| *at > range.start && (range.end.is_empty() || *at < range.end))
 }
 
-/// Sets a keyspace's separator in a catalog that is being changed; empty: none any more.
+/// Sets a keyspace's separator in a catalog that is being changed. An empty separator removes it.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: its ranges are never cut, or are cut between such keys already.
+/// [`CatalogError::Refused`]: its ranges cannot be split, or are already split between such keys.
 pub fn set_together(
     next: &mut wire::Catalog,
     name: &str,
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_cut_goes_to_a_border_of_the_keys_that_stay_together() {
-        // The keyspace's number is no part of a key, whatever it looks like.
+        // The keyspace ID is not part of the user key, even if it contains the separator.
         let key = |text: &str| Bytes::from(format!("\0\0\0/{text}"));
         for (separator, start, end, wanted, expected) in [
             ("", "", "z", "b/7", Some("b/7")),

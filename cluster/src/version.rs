@@ -1,14 +1,15 @@
-//! The version of the cluster: what all of its nodes understand.
+//! The cluster version, which gates features during rolling upgrades.
 //!
-//! A node takes a log command that it does not know for nothing, and differs from the others from
-//! then on; a field that it does not know it drops from a catalog that it changes. So what one
-//! version adds is used once the catalog says that version. Each node tells with its beats which
-//! version its program knows. Once all nodes that were not removed have told a higher one lately, an
-//! operator may have the cluster rise to it (`quorate upgrade finish`). Until then each node can go back
-//! to the program that it ran before; the version never falls again.
+//! A node ignores a log command that it does not know, and diverges from the others from then on.
+//! It also drops unknown fields from a catalog that it changes. A version's features are therefore
+//! used only once the catalog records that version. Each node reports its binary's version in its
+//! heartbeats. Once all nodes that were not removed have recently reported a higher version, an
+//! operator can raise the cluster to it (`quorate upgrade finish`). Until then, each node can be
+//! downgraded to its previous binary. The cluster version never decreases.
 //!
-//! A new cluster rises by itself to what the program that founded it knows: there is nothing to go back
-//! to. Both versions stand in the catalog's `settings`, which all programs preserve.
+//! A new cluster rises automatically to the version of the binary that bootstrapped it, since there
+//! is nothing to downgrade to. Both versions are stored in the catalog's `settings`, which all
+//! versions preserve.
 
 use std::fmt;
 
@@ -20,10 +21,10 @@ use crate::catalog::{self, CatalogError, CatalogView};
 /// Setting: the cluster's version, a decimal number.
 pub const SETTING_VERSION: &str = "cluster-version";
 
-/// Setting: the version that the program knew which founded the cluster.
+/// Setting: the version of the binary that bootstrapped the cluster.
 const SETTING_FOUNDED: &str = "founded-at-version";
 
-/// What all nodes of a cluster understand. 0: what the first release does.
+/// A feature level that all nodes of a cluster support. 0 is that of the first release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterVersion(pub u32);
 
@@ -33,25 +34,25 @@ impl fmt::Display for ClusterVersion {
     }
 }
 
-/// The newest version that this program knows. A release that adds a log command, or a field that
-/// must not be lost, has a higher one than the release before it.
+/// The newest version that this binary supports. A release must increase it if it adds a log
+/// command, or a field that must not be lost.
 pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(9);
-/// From this version on all nodes know of disks that take the place of lost ones.
+/// From this version on all nodes support replacing lost disks.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
-/// From this version on all nodes know of transactions over several ranges.
+/// From this version on all nodes support transactions across ranges.
 pub const TRANSACTIONS_VERSION: ClusterVersion = ClusterVersion(4);
-/// From this version on all nodes know of users and roles.
+/// From this version on all nodes support users and roles.
 pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
 
-/// From this version on all nodes know the steps of a restore.
+/// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
-/// From this version on all nodes keep room in a quota for what transactions have reserved.
+/// From this version on all nodes count the space that transactions have reserved toward a quota.
 pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
-/// From this version on all nodes know of indexes, aggregates and eviction.
+/// From this version on all nodes support indexes, aggregates and eviction.
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on heartbeats report unreachable peers and slow disks.
 pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
-/// From this version on all nodes know of regions, leases for reads, and links.
+/// From this version on all nodes support regions, read leases and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
@@ -65,7 +66,7 @@ pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
 pub const WHOLE_COUNTERS_VERSION: ClusterVersion = ClusterVersion(9);
 
 impl CatalogView {
-    /// The cluster's version: what a higher one adds must not be used yet.
+    /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
         version_of(self.wire())
     }
@@ -77,25 +78,25 @@ impl CatalogView {
     }
 }
 
-/// The version that a catalog names; 0 if it names none.
+/// The version recorded in a catalog, or 0 if there is none.
 pub fn version_of(catalog: &wire::Catalog) -> ClusterVersion {
     let version = catalog.settings.get(SETTING_VERSION);
     ClusterVersion(version.and_then(|v| v.parse().ok()).unwrap_or_default())
 }
 
-/// Notes in a first catalog which version the program knows that makes it.
+/// Records this binary's version in a cluster's first catalog.
 pub fn name_founding_version(first: &mut wire::Catalog) {
     let version = CLUSTER_VERSION.to_string();
     first.settings.insert(SETTING_FOUNDED.to_string(), version);
 }
 
-/// The version to which a cluster rises without being told; 0: none.
+/// The version to which the cluster rises automatically, or 0 if there is none.
 pub fn rises_by_itself_to(catalog: &wire::Catalog) -> ClusterVersion {
     let version = catalog.settings.get(SETTING_FOUNDED);
     ClusterVersion(version.and_then(|v| v.parse().ok()).unwrap_or_default())
 }
 
-/// Refuses what older programs do not know, `what` in words, until the cluster is at this version.
+/// Rejects a feature, described by `what`, until the cluster has reached version `needed`.
 pub(crate) fn all_know(
     base: &wire::Catalog,
     needed: ClusterVersion,
@@ -110,8 +111,8 @@ pub(crate) fn all_know(
     )))
 }
 
-/// The next catalog, with the highest version that all nodes know, as `known` has it. `None`: it
-/// has that already, or not all are known.
+/// The next catalog, with the highest version that all nodes support according to `known`. `None`
+/// if the cluster is already there, or a node's version is unknown.
 pub fn with_version_raised(
     base: &wire::Catalog,
     known: impl Fn(NodeId) -> Option<ClusterVersion>,
@@ -128,8 +129,8 @@ pub fn with_version_raised(
     Some(next)
 }
 
-/// Why a change of the catalog that comes from a program of `version` is refused: it brings a node
-/// that would not understand what the others say, or has lost what only newer programs know.
+/// The reason to reject a catalog change from a binary of `version`, if any: the change adds a node
+/// that would not understand the others, or may have dropped fields that only newer binaries know.
 pub fn too_old_to_join(
     current: &wire::Catalog,
     next: &wire::Catalog,

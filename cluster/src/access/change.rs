@@ -1,4 +1,4 @@
-//! Changes of users and roles: from one catalog to the next.
+//! Changes to users and roles, each of which produces the next catalog.
 
 use bytes::Bytes;
 use quorate_proto::internal as wire;
@@ -10,106 +10,107 @@ use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT, validate_name};
 use crate::catalog::{CatalogError, advance};
 use crate::version::{ACCESS_VERSION, all_know};
 
-/// Users of one cluster.
+/// Maximum number of users per cluster.
 pub const USERS_MAX: usize = 5_000;
-/// Names that users of one cluster have ever had: stored versions name their authors by them.
+/// Maximum number of user names that a cluster has ever had. Stored versions refer to them as
+/// authors.
 pub const AUTHORS_MAX: usize = 50_000;
-/// Roles of one cluster.
+/// Maximum number of roles per cluster.
 pub const ROLES_MAX: usize = 1_000;
-/// Grants of one role.
+/// Maximum number of grants per role.
 pub const GRANTS_MAX: usize = 200;
-/// Access tokens of one user that have not ended.
+/// Maximum number of unexpired access tokens per user.
 pub const TOKENS_MAX: usize = 50;
-/// Longest text that says what a token is for.
+/// Maximum length of a token's label.
 const LABEL_MAX_BYTES: usize = 200;
-/// Longest prefix of a grant: as the longest key.
+/// Maximum length of a grant's prefix, the same as for a key.
 const PREFIX_MAX_BYTES: usize = 4096;
 
-/// What is to change.
+/// A change to users, roles or access control.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Rights are checked from now on. Refused if whoever asks could not switch it off again.
+    /// Turns access control on. Rejected if the caller could not turn it off again.
     Enable {
-        /// Who asks, by name; none: nobody that is known.
+        /// The caller's user name. `None` if the caller is not authenticated.
         by: Option<String>,
     },
-    /// Everybody may do everything.
+    /// Turns access control off, so that all requests are allowed.
     Disable,
-    /// A new user, with roles that are there.
+    /// Creates a user.
     AddUser {
-        /// The name.
+        /// The new user's name.
         name: String,
-        /// Names of roles.
+        /// The user's roles, which must exist.
         roles: Vec<String>,
     },
-    /// A user goes, with tokens and sessions.
+    /// Removes a user, which invalidates their tokens and sessions.
     RemoveUser(String),
-    /// Another password; sessions of the one before are over.
+    /// Sets a user's password and invalidates their sessions.
     SetPassword {
-        /// Whose.
+        /// The user's name.
         user: String,
-        /// As a PHC string; empty: none any more.
+        /// The password hash as a PHC string. Empty removes the password.
         hash: String,
-        /// Random bytes, in case that nobody had a password before.
+        /// Random bytes that become the session signing key if the cluster has none yet.
         session_key: Bytes,
     },
-    /// Other limits; those that are not named stay.
+    /// Changes a user's limits. Unset limits stay unchanged.
     SetLimits {
-        /// Whose.
+        /// The user's name.
         user: String,
-        /// 0: none any more.
+        /// The new limits. A value of 0 removes that limit.
         limits: v1::UserLimits,
     },
-    /// All of these, or none.
+    /// Applies several changes atomically.
     Several(Vec<Change>),
-    /// A user gets a role.
+    /// Assigns a role to a user.
     GrantRole {
-        /// The user.
+        /// The user's name.
         user: String,
-        /// The role.
+        /// The role's name.
         role: String,
     },
-    /// A user loses a role.
+    /// Removes a role from a user.
     RevokeRole {
-        /// The user.
+        /// The user's name.
         user: String,
-        /// The role.
+        /// The role's name.
         role: String,
     },
-    /// A role that allows nothing yet.
+    /// Creates a role without grants.
     AddRole(String),
-    /// A role goes, from all users too.
+    /// Deletes a role and removes it from all users.
     RemoveRole(String),
-    /// A role allows more.
+    /// Adds permissions to a role.
     Grant {
-        /// The role.
+        /// The role's name.
         role: String,
-        /// What is added.
+        /// The keys and permissions to add.
         grant: v1::Grant,
     },
-    /// A role allows less.
+    /// Removes permissions from a role.
     Revoke {
-        /// The role.
+        /// The role's name.
         role: String,
-        /// What is taken from the grant on the same keyspace and prefix.
+        /// The permissions to remove from the role's grant on exactly the same keys.
         grant: v1::Grant,
     },
-    /// A new access token.
+    /// Adds an access token.
     AddToken {
-        /// Whose.
+        /// The name of the token's owner.
         user: String,
-        /// What is known of it.
+        /// The token's metadata.
         token: v1::AccessToken,
-        /// Of its text.
+        /// SHA-256 hash of the token's text.
         hash: [u8; 32],
-        /// Tokens that have ended by now are forgotten.
+        /// The current time. The user's expired tokens are removed.
         now: Timestamp,
     },
-    /// An access token ends.
+    /// Revokes an access token.
     RevokeToken {
-        /// Which.
+        /// The token's ID.
         id: String,
-        /// Only if it is this user's; none: anybody's.
+        /// If set, the token must belong to this user.
         of: Option<String>,
     },
 }
@@ -122,7 +123,7 @@ fn refused(why: impl Into<String>) -> CatalogError {
 ///
 /// # Errors
 ///
-/// [`CatalogError::Refused`] says why not, and what to do first.
+/// [`CatalogError::Refused`] explains why the change was rejected and what to do first.
 pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalog, CatalogError> {
     all_know(base, ACCESS_VERSION, "users and roles")?;
     let mut next = advance(base);
@@ -140,7 +141,7 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     Ok(next)
 }
 
-/// Gives a name its number as an author, unless it has one.
+/// Assigns an author number to a name, unless it has one.
 pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result<(), CatalogError> {
     if !access.authors.iter().any(|known| known == name) {
         if access.authors.len() >= AUTHORS_MAX {
@@ -153,12 +154,12 @@ pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result
     Ok(())
 }
 
-/// The next catalog, with those users and roles of a backup whose names are free. `session_key`: random
-/// bytes, for a cluster that has none yet.
+/// The next catalog, with the users and roles of a backup whose names are not taken. `session_key`
+/// is random bytes, used if the cluster has no session key yet.
 ///
 /// # Errors
 ///
-/// [`CatalogError::Refused`] as where they are added one by one.
+/// [`CatalogError::Refused`], as when adding them individually.
 pub fn with_users_restored(
     base: &wire::Catalog,
     saved: &wire::CatalogAccess,
@@ -191,7 +192,7 @@ pub fn with_users_restored(
     Ok(next)
 }
 
-/// What a catalog's users and roles do by themselves.
+/// Editing operations on a catalog's users and roles.
 trait Editing {
     fn make(&mut self, change: &Change, epoch: u64) -> Result<(), CatalogError>;
     fn user(&mut self, name: &str) -> Result<&mut wire::CatalogUser, CatalogError>;

@@ -1,4 +1,4 @@
-//! Keys that a request is about, and whether those that were granted cover them.
+//! The keys that a request accesses, and whether granted keys cover them.
 
 use std::fmt;
 
@@ -6,22 +6,22 @@ use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::prefix_end;
 
-/// Bytes of a key that a refusal shows.
+/// Maximum number of key bytes shown in an error.
 const SHOWN_MAX_BYTES: usize = 64;
 
 /// User keys of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// This one.
+    /// A single key.
     One(Bytes),
-    /// Those that begin with it; empty: all.
+    /// All keys with this prefix. An empty prefix matches every key.
     Prefix(Bytes),
-    /// From the first up to but without the second; empty: to the end.
+    /// A half-open interval: start inclusive, end exclusive. An empty end is unbounded.
     Interval(Bytes, Bytes),
 }
 
 impl Keys {
-    /// All of a keyspace.
+    /// All keys of a keyspace.
     pub const ALL: Keys = Keys::Prefix(Bytes::new());
 
     /// The keys of a grant.
@@ -34,7 +34,7 @@ impl Keys {
         }
     }
 
-    /// The first of them, and the key behind the last; empty: there is none.
+    /// The inclusive start and exclusive end. An empty end is unbounded.
     pub fn bounds(&self) -> (Bytes, Bytes) {
         match self {
             Keys::One(key) => (key.clone(), [key, &[0][..]].concat().into()),
@@ -51,14 +51,14 @@ impl Keys {
         }
     }
 
-    /// Whether others cover them whole, one alone or several together.
+    /// Whether the union of `granted` covers all of these keys.
     pub fn are_within<'a>(&self, granted: impl Iterator<Item = &'a Keys> + Clone) -> bool {
         let holder = |key: &Bytes| granted.clone().find(|keys| keys.contain(key));
         if let Keys::One(key) = self {
             return holder(key).is_some();
         }
         let (mut covered, end) = self.bounds();
-        // Each round comes further than the one before it: keys end behind all that they hold.
+        // The loop terminates: a grant's end is greater than every key that it contains.
         while let Some(holder) = holder(&covered) {
             covered = holder.bounds().1;
             if covered.is_empty() || (!end.is_empty() && covered >= end) {
@@ -68,7 +68,7 @@ impl Keys {
         false
     }
 
-    /// Whether some of them may begin with a prefix.
+    /// Whether any of these keys may start with `prefix`.
     pub fn meets(&self, prefix: &Bytes) -> bool {
         let (start, end) = match self {
             Keys::One(key) => return key.starts_with(prefix),
@@ -157,7 +157,7 @@ mod tests {
             (interval("app/a", "app1"), false),
             (interval("app/a", ""), false),
             (interval("ap", "app/b"), false),
-            // Holds nothing, but names a key that is not granted.
+            // An empty interval, but it names a key that is not granted.
             (interval("b", "a"), false),
         ] {
             assert_eq!(check(&keys, &["app/"]), expected, "{keys}");

@@ -1,10 +1,11 @@
-//! Who may do what: users, the roles that they have, and the grants of those.
+//! Role-based access control (RBAC): users, their roles, and the roles' grants.
 //!
-//! [`view`] judges by one epoch of the catalog, [`change`] makes the next one, [`secret`] has the
-//! texts that users show in place of a certificate. Nothing is allowed that no grant allows.
+//! [`view`] checks requests against one catalog epoch, [`change`] produces the next epoch, and
+//! [`secret`] has the tokens and sessions that users present instead of a certificate. Anything not
+//! granted is denied.
 //!
-//! Plain code over values. Not here: what each call needs, and where that is checked (the gateway),
-//! and hashing passwords, which takes its time.
+//! No I/O. The gateway defines and checks the permissions that each call needs. Password hashing,
+//! which is slow, is not done here either.
 
 pub mod change;
 pub mod keys;
@@ -18,29 +19,30 @@ use std::fmt;
 use quorate_proto::v1;
 use quorate_types::FieldError;
 
-/// The role that is always there: it may do everything.
+/// The built-in role that has all permissions.
 pub const ROLE_ROOT: &str = "root";
-/// Of a grant: all keyspaces.
+/// The keyspace name with which a grant covers all keyspaces.
 pub const EVERY_KEYSPACE: &str = "*";
-/// Longest name of a user (X.520) or a role.
+/// Maximum length of a user name (X.520) or role name.
 const NAME_MAX_BYTES: usize = 64;
 
-/// What a grant allows.
+/// A kind of access that a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Seeing keys, their values and their history.
+    /// Read keys, their values and their history.
     Read,
-    /// Changing and deleting keys.
+    /// Write and delete keys.
     Write,
-    /// Keyspaces and their options; on everything: nodes, ranges, users and roles.
+    /// Manage keyspaces and their options. If granted on everything, also nodes, ranges, users and
+    /// roles.
     Admin,
 }
 
 impl Permission {
-    /// All of them.
+    /// All permissions.
     pub const ALL: [Permission; 3] = [Permission::Read, Permission::Write, Permission::Admin];
 
-    /// As it travels.
+    /// Converts to the wire enum.
     pub fn to_wire(self) -> v1::Permission {
         match self {
             Permission::Read => v1::Permission::Read,
@@ -60,11 +62,11 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Whether a text can name a user or a role. It stands in certificates, files' names and headers.
+/// Validates a user or role name. Names appear in certificates, file names and headers.
 ///
 /// # Errors
 ///
-/// What is wrong, and what is wanted.
+/// The name is invalid; the error states what is allowed.
 pub fn validate_name(field: &'static str, text: &str) -> Result<(), FieldError> {
     let is_name = (1..=NAME_MAX_BYTES).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -1,5 +1,5 @@
-//! Texts that prove who a user is: access tokens, which the catalog keeps as hashes, and sessions,
-//! which it does not keep at all: they are signed, so that any node accepts them by itself.
+//! Bearer credentials. The catalog stores access tokens as hashes. It does not store sessions: they
+//! are signed, so that any node can verify them locally.
 
 use hmac::{Hmac, Mac};
 use quorate_types::Timestamp;
@@ -9,22 +9,22 @@ use subtle::ConstantTimeEq;
 const TOKEN: &str = "qt";
 const SESSION: &str = "qs";
 const SEPARATOR: char = '_';
-/// Of a token's id.
+/// Number of hexadecimal digits in a token's ID.
 const ID_DIGITS: usize = 12;
-/// Bits of a token's id and secret, in 64-bit words.
+/// Size of a token's secret, in 64-bit words.
 const SECRET_WORDS: usize = 4;
 
 /// A new access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
-    /// Names it, and is no secret.
+    /// The token's ID, which is not secret.
     pub id: String,
-    /// What its user shows.
+    /// The full token that the user presents.
     pub text: String,
 }
 
 impl NewToken {
-    /// Of random bits.
+    /// Generates a token from a source of random bits.
     pub fn of(mut random: impl FnMut() -> u64) -> NewToken {
         let id = format!("{:0ID_DIGITS$x}", random() >> 16);
         let secret: String = (0..SECRET_WORDS)
@@ -35,18 +35,18 @@ impl NewToken {
     }
 }
 
-/// A session as it is signed.
+/// The signed fields of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session<'a> {
-    /// Whose.
+    /// The user's name.
     pub user: &'a str,
-    /// Of the user's password then.
+    /// The user's password generation at login.
     pub generation: u64,
-    /// When it is over.
+    /// When the session expires.
     pub ends: Timestamp,
 }
 
-/// What a text says it is, before anything of it is believed.
+/// A parsed credential that has not been verified yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shown<'a> {
     Token { id: &'a str },
@@ -61,7 +61,7 @@ pub(super) fn read(text: &str) -> Option<Shown<'_>> {
             (id.len() <= ID_DIGITS).then_some(Shown::Token { id })
         }
         SESSION => {
-            // The user's name stands last: it may have separators in it.
+            // The user name comes last because it may contain separators.
             let mut parts = rest.splitn(4, SEPARATOR);
             let mac = parts.next()?;
             let generation = parts.next()?.parse().ok()?;
@@ -79,7 +79,7 @@ pub(super) fn read(text: &str) -> Option<Shown<'_>> {
 }
 
 impl Session<'_> {
-    /// Its text, signed with the catalog's key.
+    /// The session's text, signed with the catalog's key.
     pub fn signed(&self, key: &[u8]) -> String {
         let mac = self.mac(key);
         let content = self.content();
@@ -88,7 +88,7 @@ impl Session<'_> {
 
     /// Whether it was signed with this key.
     pub(super) fn is_signed(&self, mac: &str, key: &[u8]) -> bool {
-        // An empty key is none.
+        // An empty key means that no key is set.
         !key.is_empty() && is_same(self.mac(key).as_bytes(), mac.as_bytes())
     }
 
@@ -107,12 +107,12 @@ impl Session<'_> {
     }
 }
 
-/// Whether a text is an access token, and not a session's.
+/// Whether a credential has the form of an access token rather than a session.
 pub fn is_token(text: &str) -> bool {
     matches!(read(text), Some(Shown::Token { .. }))
 }
 
-/// What a text is, as a log may say it: a token by its id, which is no secret.
+/// Describes a credential for logs, without its secret. A token is identified by its ID.
 pub fn kind(text: &str) -> String {
     match read(text) {
         Some(Shown::Token { id }) => format!("token {}", id.escape_default()),
@@ -121,12 +121,12 @@ pub fn kind(text: &str) -> String {
     }
 }
 
-/// What the catalog keeps of a token.
+/// The SHA-256 hash of a token, as stored in the catalog.
 pub fn hash(text: &str) -> [u8; 32] {
     Sha256::digest(text.as_bytes()).into()
 }
 
-/// Takes the same time for all of one length.
+/// Compares in constant time for inputs of equal length.
 pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
     one.ct_eq(other).into()
 }

@@ -1,4 +1,4 @@
-//! Users and roles as a catalog has them, from their making to what they may do.
+//! Tests of users and roles in the catalog, from creation to permission checks.
 
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
@@ -132,7 +132,7 @@ fn what_is_revoked_is_gone_and_the_rest_stays() {
     assert!(!may(&view(&less), "bob", "k", Keys::ALL, Write));
     let none = after(&base, &[Change::RemoveRole("app".to_owned())]);
     assert!(!may(&view(&none), "bob", "k", Keys::ALL, Read));
-    // A role of the same name is another one.
+    // A new role with the same name is a different role.
     let again = after(&none, &[Change::AddRole("app".to_owned())]);
     assert!(again.access.unwrap().users[0].roles.is_empty());
 }

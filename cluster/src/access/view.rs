@@ -1,4 +1,4 @@
-//! Users and roles of one epoch of the catalog, ready to judge requests by.
+//! The users and roles of one catalog epoch, indexed for authentication and authorization.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,82 +14,82 @@ use super::keys::Keys;
 use super::secret::{self, Shown};
 use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT};
 
-/// What a request shows of who sends it.
+/// The credentials that a request presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim<'a> {
-    /// Nothing.
+    /// No credentials.
     Nobody,
-    /// A name that a certificate or a JWT has proved.
+    /// A user name authenticated by a certificate or a JWT.
     Proved(&'a str),
     /// An access token, or a session's text.
     Secret(&'a str),
 }
 
-/// Why a request is refused. It tells nothing of what is there.
+/// Why a request is denied. It reveals nothing about the stored data.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// Nobody is named.
+    /// The request has no credentials.
     #[error(
         "it is not known who asks: connect with a client's certificate, or show an access token \
          (`--access-token-file`, QUORATE_ACCESS_TOKEN)"
     )]
     Unknown,
-    /// A token or a session that does not hold, or holds no more.
+    /// The token or session is invalid, expired or revoked.
     #[error(
         "the access token is not valid: it has ended, was revoked, or is of another cluster; \
          `quorate token create` makes one, `quorate login USER` a session"
     )]
     BadSecret,
-    /// A JWT that does not hold.
+    /// The JWT is invalid.
     #[error("the JWT is not accepted: {why}")]
     BadJwt {
-        /// What is wrong with it.
+        /// Why the JWT was rejected.
         why: &'static str,
     },
     /// A login that failed.
     #[error("there is no such user, or the password is another one")]
     BadPassword,
-    /// A certificate or a JWT without a user.
+    /// A certificate or JWT names a user that does not exist.
     #[error(
         "there is no user `{user}`, whom the certificate or JWT names: `quorate user add {user}` makes one"
     )]
     NoUser {
-        /// As the certificate has it.
+        /// The name in the certificate or JWT.
         user: String,
     },
-    /// No grant allows it.
+    /// No grant allows the request.
     #[error(
         "user `{user}` has no {permission} permission for {what}; `quorate role grant ROLE {} {permission}` \
          gives it to a role",
         if keyspace == EVERY_KEYSPACE { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
     )]
     Missing {
-        /// Who asked.
+        /// The caller's user name.
         user: String,
-        /// Where; `*`: everywhere.
+        /// The keyspace, or `*` for all keyspaces.
         keyspace: String,
-        /// Keys and keyspace, in words.
+        /// A description of the keys and keyspace.
         what: String,
-        /// What is needed.
+        /// The missing permission.
         permission: Permission,
     },
 }
 
-/// What a request needs.
+/// The authorization that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// To be a user, with any rights or none.
+    /// Any authenticated user, even one without permissions.
     User,
-    /// A permission for all of some keys.
+    /// A permission on all the given keys of a keyspace.
     Keys(Cow<'a, str>, Keys, Permission),
-    /// A permission for some key of a keyspace, whichever.
+    /// A permission on at least one key of a keyspace.
     Any(Cow<'a, str>, Permission),
-    /// A permission for all keys of all keyspaces, those included that are not there yet.
+    /// A permission on all keys of all keyspaces, including future ones.
     Everything(Permission),
 }
 
 impl Need<'_> {
-    /// The same need, for longer than its request.
+    /// Converts to an owned value that can outlive the request.
     pub fn into_owned(self) -> Need<'static> {
         match self {
             Need::User => Need::User,
@@ -102,10 +102,10 @@ impl Need<'_> {
     }
 }
 
-/// What one grant gives, ready to compare.
+/// One grant, parsed for permission checks.
 #[derive(Clone, Debug)]
 struct Granted {
-    /// None: all keyspaces.
+    /// `None` means all keyspaces.
     keyspace: Option<String>,
     keys: Keys,
     permissions: Vec<Permission>,
@@ -121,7 +121,7 @@ impl Granted {
         }
     }
 
-    /// The same for the steps of configuration that is kept in these keys.
+    /// The same permissions on the configuration history that belongs to these keys.
     fn for_configuration(&self) -> impl Iterator<Item = Granted> {
         let folders = match &self.keys {
             Keys::Prefix(prefix) => Some(config_folders(prefix)),
@@ -146,7 +146,7 @@ impl Granted {
     }
 }
 
-/// A user, and what the roles of that user allow together.
+/// A user and the combined grants of their roles.
 #[derive(Clone, Debug)]
 pub struct User {
     name: String,
@@ -157,7 +157,7 @@ pub struct User {
     limits: Option<v1::UserLimits>,
 }
 
-/// An access token, as far as a text can be compared with it.
+/// The stored data needed to verify an access token.
 #[derive(Clone, Debug)]
 struct Token {
     user: String,
@@ -166,32 +166,32 @@ struct Token {
 }
 
 impl User {
-    /// The name.
+    /// The user's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// What stands for the name in stored versions.
+    /// The number that identifies the user in stored versions.
     pub fn author(&self) -> Author {
         self.author
     }
 
-    /// What the user may take of each node; none: whatever there is.
+    /// The user's limits on each node. `None` if unlimited.
     pub fn limits(&self) -> Option<v1::UserLimits> {
         self.limits
     }
 
-    /// Counts passwords; sessions of another one are over.
+    /// Increases with each password change. Sessions of another generation are invalid.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The hash of the password, as a PHC string; empty: there is none.
+    /// The password hash as a PHC string. Empty if the user has no password.
     pub fn password(&self) -> &str {
         &self.password
     }
 
-    /// Whether the roles of the user allow it.
+    /// Checks that the user's roles satisfy `need`.
     ///
     /// # Errors
     ///
@@ -246,7 +246,7 @@ impl User {
         })
     }
 
-    /// Whether some grant, of whatever permission, has to do with keys of a prefix.
+    /// Whether any grant, with any permission, overlaps the keys of a prefix.
     pub fn knows_of(&self, keyspace: &str, prefix: &[u8]) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
@@ -256,19 +256,19 @@ impl User {
     }
 }
 
-/// All users.
+/// All users and their credentials.
 #[derive(Clone, Debug, Default)]
 pub struct AccessView {
     enabled: bool,
     users: HashMap<String, User>,
-    /// By their ids.
+    /// Access tokens by ID.
     tokens: HashMap<String, Token>,
     session_key: Bytes,
     authors: Vec<String>,
 }
 
 impl AccessView {
-    /// Of a catalog's users and roles.
+    /// Indexes a catalog's users and roles.
     pub fn new(access: &wire::CatalogAccess) -> AccessView {
         let of_role = |role: &v1::AccessRole| {
             let grants = role.grants.iter().map(Granted::of);
@@ -323,7 +323,7 @@ impl AccessView {
         }
     }
 
-    /// Whether rights are checked.
+    /// Whether access control is on.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
@@ -333,28 +333,28 @@ impl AccessView {
         self.users.get(name)
     }
 
-    /// The name of somebody who is or was a user.
+    /// The name of the current or former user with this author number.
     pub fn name_of(&self, author: Author) -> Option<&str> {
         let at = author.0.checked_sub(1)?;
         self.authors.get(at as usize).map(String::as_str)
     }
 
-    /// What sessions are signed with; empty: nobody has a password yet.
+    /// The key that signs sessions. Empty if none has been set yet.
     pub fn session_key(&self) -> &Bytes {
         &self.session_key
     }
 
-    /// Whether anybody could still change users and roles.
+    /// Whether any user may change users and roles.
     pub fn has_administrator(&self) -> bool {
         let mut users = self.users.values();
         users.any(|user| user.has_everywhere(Permission::Admin))
     }
 
-    /// Whose request it is.
+    /// Authenticates a request and returns its user.
     ///
     /// # Errors
     ///
-    /// All of [`Refusal`] but [`Refusal::Missing`].
+    /// [`Refusal::Unknown`], [`Refusal::NoUser`] or [`Refusal::BadSecret`].
     pub fn identify(&self, claim: Claim<'_>, now: Timestamp) -> Result<&User, Refusal> {
         match claim {
             Claim::Nobody => Err(Refusal::Unknown),

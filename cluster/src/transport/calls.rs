@@ -1,4 +1,4 @@
-//! Calls with an answer over one-way messages: pairs responses with requests by id.
+//! Request-response calls over one-way messages: matches responses to requests by ID.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,28 +12,28 @@ use tokio::sync::oneshot;
 
 use super::{Class, ENVELOPE_MAX_BYTES, SendError, SharedTransport};
 
-/// Why a call has no answer.
+/// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say what the fields are")]
 pub enum CallError {
-    /// It was never sent: the peer has done nothing.
+    /// The request was never sent, so the peer did not execute it.
     #[error("not sent: {0}")]
     NotSent(#[from] SendError),
-    /// The connection broke: the peer may have done it.
+    /// The connection broke. The peer may have executed the request.
     #[error("the connection broke before an answer came")]
     Lost,
-    /// No answer in time: the peer may have done it.
+    /// No response arrived in time. The peer may have executed the request.
     #[error("no answer in time")]
     TimedOut,
-    /// The peer cannot answer it.
+    /// The peer cannot serve the request.
     #[error("the peer says: {0}")]
     Refused(String),
-    /// It is larger than a message between nodes: it was not sent.
+    /// The request exceeds the message size limit and was not sent.
     #[error(
         "{bytes} bytes are more than the {ENVELOPE_MAX_BYTES} that a message between nodes holds"
     )]
     TooLarge { bytes: u64 },
-    /// The peer has done it; its answer is larger than a message between nodes.
+    /// The peer executed the request, but its response exceeds the message size limit.
     #[error(
         "the answer has {bytes} bytes, more than the {ENVELOPE_MAX_BYTES} that a message between nodes holds"
     )]
@@ -47,7 +47,7 @@ struct Pending {
     answer: oneshot::Sender<Result<Body, CallError>>,
 }
 
-/// All calls of a node that wait for an answer.
+/// A node's calls that are waiting for a response.
 #[derive(Debug)]
 pub struct Calls {
     transport: SharedTransport,
@@ -56,8 +56,8 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Calls over a transport. `first_id` is drawn at random at each start of the process: an
-    /// answer to a call of the process before must not be taken for one to a call of this one.
+    /// Creates a call table over a transport. `first_id` must be random at each process start, so
+    /// that a response to the previous process is not matched to a call of this one.
     pub fn new(transport: SharedTransport, first_id: u64) -> Calls {
         Calls {
             transport,
@@ -66,17 +66,17 @@ impl Calls {
         }
     }
 
-    /// The transport below.
+    /// The underlying transport.
     pub fn transport(&self) -> &SharedTransport {
         &self.transport
     }
 
-    /// A number that no other call to this, of this process or one before it, has given.
+    /// Returns a number that neither this process nor an earlier one has returned.
     pub fn unique(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Sends a message that expects no answer.
+    /// Sends a one-way message.
     pub fn tell(&self, to: NodeId, class: Class, group: u64, body: Body) -> Result<(), SendError> {
         let envelope = Envelope {
             group,
@@ -88,7 +88,7 @@ impl Calls {
         self.transport.send(to, class, envelope)
     }
 
-    /// Answers a call. Of an answer that is too large the caller learns its size.
+    /// Responds to a call. If the response is too large, the caller gets its size instead.
     pub fn answer(&self, to: NodeId, class: Class, group: u64, id: u64, body: Body) {
         let mut envelope = Envelope {
             group,
@@ -101,7 +101,7 @@ impl Calls {
         if bytes > ENVELOPE_MAX_BYTES {
             tracing::warn!(%to, bytes, "an answer is larger than a message between nodes");
             let answer_bytes = bytes as u64;
-            // For nodes that do not know the number.
+            // A message for older nodes that do not know `answer_bytes`.
             let problem = CallError::AnswerTooLarge {
                 bytes: answer_bytes,
             }
@@ -116,7 +116,7 @@ impl Calls {
         }
     }
 
-    /// Sends a request at once (when first polled) and waits for its answer.
+    /// Sends a request when first polled, and waits for its response.
     pub async fn call(
         &self,
         to: NodeId,
@@ -128,7 +128,8 @@ impl Calls {
         self.call_one((to, 0), class, group, body, timeout).await
     }
 
-    /// The same for one replica: that of the disk after so many others of its node.
+    /// Like [`Calls::call`], addressed to one specific replica of the node: see
+    /// [`added_of`](crate::replica_ids::added_of).
     pub async fn call_one(
         &self,
         (to, added): (NodeId, u32),
@@ -145,7 +146,7 @@ impl Calls {
             body: Some(body),
             added,
         };
-        // Entries are held against their own limit when they are proposed.
+        // Log entries are checked against their own limit when they are proposed.
         if !matches!(envelope.body, Some(Body::Append(_))) {
             let bytes = envelope.encoded_len();
             if bytes > ENVELOPE_MAX_BYTES {
@@ -170,7 +171,7 @@ impl Calls {
         }
     }
 
-    /// Hands an answer to the call that waits for it. Late answers are dropped.
+    /// Delivers a response to the waiting call. Late responses are dropped.
     pub fn complete(&self, from: NodeId, id: u64, body: Body) {
         let Some(pending) = self.pending.lock().remove(&id) else {
             return;
@@ -193,7 +194,7 @@ impl Calls {
     }
 }
 
-/// Removes a call that is not waited for any more.
+/// Removes a call once its caller stops waiting.
 struct Forget<'a> {
     calls: &'a Calls,
     id: u64,

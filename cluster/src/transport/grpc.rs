@@ -1,6 +1,6 @@
-//! The real transport: one gRPC call per peer and class, dialled by the sender, carrying frames
-//! of many envelopes. What a node sends goes out on the calls that it dialled; what it receives
-//! comes in on those that its peers dialled. With certificates both sides must be nodes.
+//! The real transport: one gRPC stream per peer and class, dialled by the sender, carrying frames
+//! of many envelopes. A node sends on the streams that it dialled and receives on those that its
+//! peers dialled. With TLS, both sides must present node certificates.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -23,19 +23,19 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, SendError};
 
-/// Messages that may wait for one peer and class.
+/// Maximum number of queued messages per peer and class.
 const QUEUE_MESSAGES_MAX: usize = 16_384;
-/// Envelopes in one frame.
+/// Maximum number of envelopes per frame.
 const FRAME_ENVELOPES_MAX: usize = 256;
-/// A frame takes no further envelope past so many bytes.
+/// No envelope is added to a frame if it would exceed this size.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
-/// What a frame adds to one envelope, at the most.
+/// Maximum framing overhead for a single envelope.
 const FRAME_AROUND_BYTES: usize = 16;
-/// A connection takes one round trip to be made, and a host that is away never answers.
+/// Connecting takes one round trip, and a host that is down never responds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Once there is a connection somebody listens there: the first answer on it may be slow.
+/// Once connected, a listener is known to exist, so the first response may take longer.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// A connection that another one takes the place of has so long to deliver what is under way.
+/// Time for a replaced connection to deliver its messages in flight.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(2_000);
 const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(400);
@@ -49,16 +49,16 @@ const HEADER_TO: &str = "quorate-to";
 const HEADER_CLUSTER: &str = "quorate-cluster";
 const HEADER_CLASS: &str = "quorate-class";
 
-/// Who this node is towards its peers.
+/// This node's identity and settings for peer connections.
 #[derive(Clone, Debug)]
 pub struct TransportOptions {
-    /// This node.
+    /// This node's ID.
     pub node: NodeId,
-    /// The cluster's name; nodes of another one are refused.
+    /// The cluster's name. Nodes of other clusters are rejected.
     pub cluster: String,
-    /// Peers that are dialled elsewhere than where they say they are: at a relay on the way.
+    /// Addresses to dial instead of these peers' advertised ones, such as those of relays.
     pub detours: BTreeMap<NodeId, String>,
-    /// What this node proves itself with, and holds its peers to; none: everybody is believed.
+    /// Certificates for mutual TLS. If `None`, peers are not authenticated.
     pub credentials: Option<Arc<Credentials>>,
 }
 
@@ -83,7 +83,7 @@ impl Drop for PeerLanes {
     }
 }
 
-/// Peers over gRPC.
+/// The gRPC implementation of the peer transport.
 pub struct GrpcTransport {
     options: TransportOptions,
     handler: OnceLock<Weak<dyn PeerHandler>>,
@@ -180,7 +180,7 @@ impl PeerTransport for GrpcTransport {
     }
 }
 
-/// Keeps one call to one peer alive.
+/// Maintains one stream to one peer, reconnecting as needed.
 struct Dialler {
     options: TransportOptions,
     to: NodeId,
@@ -188,7 +188,7 @@ struct Dialler {
     class: Class,
     lane: Arc<Lane>,
     handler: Weak<dyn PeerHandler>,
-    /// Why the peer has refused last: that is told once.
+    /// The last rejection, so that it is logged only once.
     refusal: Mutex<String>,
 }
 
@@ -236,7 +236,7 @@ impl Dialler {
         ended
     }
 
-    /// A queue that begins with what the peer is to hear first.
+    /// Creates a queue that starts with the greeting for the peer.
     fn queue(&self) -> (mpsc::Sender<Envelope>, mpsc::Receiver<Envelope>) {
         let (sender, receiver) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let greeting = self.handler.upgrade().and_then(|h| h.greet(self.to));
@@ -247,13 +247,13 @@ impl Dialler {
         (sender, receiver)
     }
 
-    /// Puts a connection with new certificates in the place of one with old ones. Messages wait until all
-    /// before them have arrived: nothing is lost, and their order stays.
+    /// Replaces the connection with one that uses new certificates. New messages wait until all
+    /// earlier ones have arrived, so none is lost or reordered.
     async fn renew(&self, answers: &mut Streaming<Frame>) -> Result<(), String> {
         let channel = match self.connect().await {
             Ok(channel) => channel,
             Err(problem) => {
-                // The old one is as good as it was.
+                // Keep using the old connection.
                 tracing::debug!(to = %self.to, class = ?self.class, problem, "not renewed");
                 return Ok(());
             }
@@ -277,7 +277,7 @@ impl Dialler {
         Ok(())
     }
 
-    /// Begins to send what comes into a queue.
+    /// Opens a stream that sends the queue's messages.
     async fn call(
         &self,
         channel: Channel,
@@ -300,9 +300,9 @@ impl Dialler {
         }
     }
 
-    /// A peer that is there and refuses this node, or is refused, goes on so: somebody must change a setting.
+    /// Logs a rejection by or of a peer. It persists until an operator changes a setting.
     fn tell_refusal(&self, problem: &str) {
-        // Both connections are refused alike.
+        // Both connections get the same rejection, so log it for only one.
         let is_told = self.class == Class::Consensus;
         let mut told = self.refusal.lock();
         if is_told && *told != problem {
@@ -358,7 +358,7 @@ impl Dialler {
     }
 }
 
-/// Waits for other certificates; without any, for ever.
+/// Waits until the certificates change. Never returns without certificates.
 async fn changed(certificates: &mut Option<watch::Receiver<()>>) {
     let changed = match certificates {
         Some(certificates) => certificates.changed().await.is_ok(),
@@ -369,14 +369,14 @@ async fn changed(certificates: &mut Option<watch::Receiver<()>>) {
     }
 }
 
-/// What the peer has said, or the port in its stead: one that speaks TLS says so to whoever does not.
+/// The peer's error message, or that of its listener, as when a TLS port rejects plaintext.
 fn said_in(status: &Status) -> String {
     let source = status.source().map(chain);
     source.unwrap_or_else(|| status.message().to_string())
 }
 
-/// Packs waiting envelopes into frames. One that does not fit behind others begins the next frame,
-/// so that no frame is larger than the target, but for one envelope alone.
+/// Packs queued envelopes into frames. An envelope that does not fit starts the next frame, so only
+/// a frame with a single envelope can exceed the target size.
 fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
     let held: Option<Envelope> = None;
     let sent = metrics::counter!("quorate_peer_sent_bytes_total");
@@ -413,7 +413,8 @@ async fn next_envelope(receiver: &mut mpsc::Receiver<Envelope>) -> Option<Envelo
     }
 }
 
-/// Any other would end the connection, and all that is under way on it, again and again.
+/// Whether an envelope fits in a message. An oversized one would break the connection on every
+/// retry, losing all messages in flight.
 fn can_be_sent(envelope: &Envelope) -> bool {
     let bytes = envelope.encoded_len();
     let fits = bytes + FRAME_AROUND_BYTES <= PEER_MESSAGE_MAX_BYTES;
@@ -427,7 +428,7 @@ fn can_be_sent(envelope: &Envelope) -> bool {
     fits
 }
 
-/// The receiving side: takes the calls that peers dial.
+/// The receiving side: accepts the streams that peers dial.
 pub struct PeerService {
     options: TransportOptions,
     handler: Weak<dyn PeerHandler>,
@@ -435,8 +436,8 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// A service that hands what it receives to `handler`, and ends its calls once `stopped` is
-    /// true: they would keep their connections open for ever.
+    /// Creates a service that passes received messages to `handler`. It ends its streams once
+    /// `stopped` is true; otherwise they would keep their connections open forever.
     pub fn new(
         options: TransportOptions,
         handler: Weak<dyn PeerHandler>,
@@ -449,7 +450,7 @@ impl PeerService {
         }
     }
 
-    /// Adds it to what a node serves on its port.
+    /// Adds the service to a node's gRPC routes.
     pub fn add_to(self, routes: Routes) -> Routes {
         let service = PeerServer::new(self)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
@@ -457,7 +458,7 @@ impl PeerService {
         routes.add_service(service)
     }
 
-    /// Who dials, if it may.
+    /// Authorizes the dialling peer and returns its node ID.
     fn dialler<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         let caller = request.extensions().get::<Caller>();
         if self.options.credentials.is_some() && !caller.is_some_and(Caller::is_node) {
@@ -516,7 +517,7 @@ impl Peer for PeerService {
                 handler.receive(from, frame.envelopes);
             }
         });
-        // Says nothing, and ends when the dialler's side does, or this node stops.
+        // The response stream is empty. It ends when the dialler's stream ends or this node stops.
         let ends = (end, self.stopped.clone());
         let silence = futures::stream::unfold(ends, |(end, mut stopped)| async move {
             tokio::select! {
@@ -549,8 +550,8 @@ mod tests {
         }
     }
 
-    /// What waits behind small messages must not make their frame too large for the peer: it would
-    /// end the connection, for all ranges, and again with the next attempt.
+    /// A large message queued after small ones must not make their frame too large for the peer.
+    /// That would break the connection for all ranges, and again on each retry.
     #[tokio::test]
     async fn large_messages_travel_alone_and_impossible_ones_not_at_all() {
         let (sender, receiver) = mpsc::channel(9);

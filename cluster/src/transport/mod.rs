@@ -1,7 +1,7 @@
-//! How nodes reach each other: the transport seam, and calls with answers on top of it.
+//! Communication between nodes: the transport interface, and request-response calls on top of it.
 //!
-//! A transport moves envelopes and knows nothing of Raft. It never blocks: a peer that is slow or
-//! gone costs its own queue alone, and the sender learns of it at once.
+//! A transport carries envelopes and knows nothing of Raft. It never blocks: a slow or dead peer
+//! affects only its own queue, and the sender gets an error immediately.
 
 mod calls;
 mod grpc;
@@ -20,37 +20,37 @@ pub use grpc::{GrpcTransport, PeerService, TransportOptions};
 pub use requests::{NODE, PeerRequest};
 pub use simulated::{Link, Passage, Quality, SimulatedNetwork};
 
-/// Room in a message for what stands around an envelope, and around an entry in it.
+/// Space reserved in a message for the overhead around an envelope and around an entry in it.
 const AROUND_BYTES: usize = 64 << 10;
 
-/// Largest question or answer between nodes: any node takes it, of any version. What is larger
-/// fails alone, with its size; the connection, which others share, never meets it.
+/// Maximum size of a request or response between nodes, which nodes of every version accept. A
+/// larger one fails individually, reporting its size, and never reaches the shared connection.
 pub const ENVELOPE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - AROUND_BYTES;
 
-/// Largest entry of a log that is proposed, in bytes: an append holds it alone, and any node takes
-/// it.
+/// Maximum size of a proposed log entry, in bytes. Every node accepts an append with one such
+/// entry.
 pub const ENTRY_MAX_BYTES: usize = ENVELOPE_MAX_BYTES;
 
-/// Largest message that a node takes from another one, and sends: an append with the largest entry
-/// that any log holds. Entries above [`ENTRY_MAX_BYTES`] are not proposed,
-/// but may be in logs that are older than that limit, and must reach all replicas.
+/// Maximum size of a message that a node sends or accepts: an append with the largest entry in any
+/// log. Entries above [`ENTRY_MAX_BYTES`] are not proposed, but logs that predate that limit may
+/// contain them, and they must reach all replicas.
 pub const PEER_MESSAGE_MAX_BYTES: usize = 40 << 20;
 
 /// Which of the two connections of a pair of nodes a message takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// Small and urgent: appends, votes, beats, reads.
+    /// Small, latency-sensitive messages: appends, votes, heartbeats, reads.
     Consensus,
-    /// Large and patient: snapshots, large requests of clients and their answers.
+    /// Large messages that can wait: snapshots, and large client requests and responses.
     Bulk,
 }
 
-/// What clients ask and are answered takes the bulk connection from this size on: a beat must not
-/// wait behind it.
+/// Client requests and responses of at least this size use the bulk connection, so that they do not
+/// delay heartbeats.
 const BULK_BYTES_MIN: usize = 64 << 10;
 
 impl Class {
-    /// Of what a client asks, or is answered, by way of another node.
+    /// The class of a forwarded client request or response.
     pub fn by_size(message: &impl prost::Message) -> Class {
         if message.encoded_len() < BULK_BYTES_MIN {
             Class::Consensus
@@ -74,12 +74,12 @@ pub enum SendError {
     Full,
 }
 
-/// The seam to the network between nodes. Envelopes to one peer in one class arrive in the order
-/// of sending, or not at all; after a loss everything up to the next connection is lost.
+/// The interface to the network between nodes. Envelopes to one peer in one class arrive in order
+/// or not at all. After a loss, all later envelopes are lost until the next connection.
 pub trait PeerTransport: Send + Sync + Debug {
-    /// Gives the transport who receives, and lets it start.
+    /// Sets the handler for received messages and starts the transport.
     fn start(&self, handler: Weak<dyn PeerHandler>);
-    /// Tells where a peer listens, `HOST:PORT`. Telling it again changes it.
+    /// Sets or updates a peer's address, as `HOST:PORT`.
     fn set_peer(&self, id: NodeId, address: &str);
     /// Queues a message. Never blocks.
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError>;
@@ -87,16 +87,16 @@ pub trait PeerTransport: Send + Sync + Debug {
     fn connected(&self, to: NodeId) -> bool;
 }
 
-/// Who receives what peers sent. Neither function may block.
+/// Handles messages from peers. Its methods must not block.
 pub trait PeerHandler: Send + Sync {
-    /// Messages of one peer, in order.
+    /// Receives messages from one peer, in order.
     fn receive(&self, from: NodeId, envelopes: Vec<Envelope>);
-    /// What a peer is to hear first on each new connection to it.
+    /// The first message to send on each new connection to a peer.
     fn greet(&self, peer: NodeId) -> Option<Envelope> {
         let _ = peer;
         None
     }
-    /// The connection to a peer broke: what was sent and not answered may be lost.
+    /// Called when a connection to a peer breaks. Unanswered messages may have been lost.
     fn lost(&self, peer: NodeId, class: Class);
 }
 

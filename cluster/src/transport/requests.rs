@@ -1,7 +1,6 @@
-//! The questions that nodes ask each other, each with the answer that belongs to it and the
-//! connection that it takes.
+//! The request types between nodes, each with its response type and connection class.
 //!
-//! Not here: appends, votes and snapshots, whose callers choose the connection message by message.
+//! Appends, votes and snapshots are not here: their senders choose the connection per message.
 
 use std::time::Duration;
 
@@ -16,25 +15,26 @@ use quorate_types::{NodeId, RangeId};
 
 use super::{CallError, Calls, Class};
 
-/// In place of a range: the question is for the node itself.
+/// A pseudo range ID that addresses the node itself.
 pub const NODE: RangeId = RangeId(0);
 
-/// A question to another node.
+/// A request to another node.
 pub trait PeerRequest: Sized {
-    /// What it is answered with.
+    /// The response type.
     type Answer;
 
-    /// The connection that it takes.
+    /// The connection that the request uses.
     fn class(&self) -> Class;
 
-    /// The question as it travels.
+    /// Wraps the request in a message body.
     fn into_body(self) -> Body;
 
-    /// The answer as it came; none: it is one to another question.
+    /// Extracts the response. Returns `None` if the body has another type.
     fn answer(body: Body) -> Option<Self::Answer>;
 }
 
-/// Question, the connection that it takes, and how it and its answer travel.
+/// Implements [`PeerRequest`] from the request type, its class, and the body variants of request
+/// and response.
 macro_rules! questions {
     ($($question:ty, $class:expr, $ask:path => $answer:ty, $told:pat => $taken:expr;)+) => {$(
         impl PeerRequest for $question {
@@ -78,7 +78,7 @@ questions! {
         Body::ReplaceVoter => ReplaceVoterResponse, Body::ReplaceVoterResponse(told) => told;
 }
 
-/// Writes and reads of clients are urgent; hand-over and repair are patient.
+/// Client reads and writes are latency-sensitive; hinted handoff and repair can wait.
 fn eventual_class(request: &EventualRequest) -> Class {
     match &request.request {
         Some(
@@ -102,11 +102,12 @@ fn eventual_class(request: &EventualRequest) -> Class {
 }
 
 impl Calls {
-    /// Asks a node, about a range or itself ([`NODE`]), and waits for the answer.
+    /// Sends a request to a node, about a range or the node itself ([`NODE`]), and waits for the
+    /// response.
     ///
     /// # Errors
     ///
-    /// [`CallError`], which says whether the peer may have done it.
+    /// [`CallError`], which shows whether the peer may have executed the request.
     pub async fn ask<Q: PeerRequest>(
         &self,
         to: NodeId,

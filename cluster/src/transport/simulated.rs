@@ -1,4 +1,4 @@
-//! The simulated transport: nodes of one process, seeded delays, cuts, and losses.
+//! The simulated transport: nodes in one process, with seeded delays, partitions and message loss.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, OnceLock, Weak};
@@ -13,52 +13,52 @@ use tokio::time::Instant;
 
 use super::{Class, PeerHandler, PeerTransport, SendError};
 
-/// The queues, and the handles of processes, follow nodes and classes.
+/// One direction of a connection: sender, receiver and class.
 type Lane = (NodeId, NodeId, Class);
 
 /// Bounds of the delay of one message.
 const DELAY_MIN_MICROSECONDS: u64 = 50;
 const DELAY_MAX_MICROSECONDS: u64 = 2_000;
-/// What a process is sent in so long a beginning is kept for [`SimulatedNetwork::echo`].
+/// Messages that a process receives within this time of its start are kept for
+/// [`SimulatedNetwork::echo`].
 const HEARD_TIME: Duration = Duration::from_millis(1_500);
-/// Of a thousand of those messages, how many come once more.
+/// How many of those messages, per thousand, are replayed.
 const ECHOED_PER_MILLE: u64 = 300;
 
-/// How bad the links are, beside what is cut.
+/// Fault rates of all links, apart from partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quality {
-    /// Of a thousand messages, how many are lost.
+    /// Messages lost, per thousand.
     pub lost_per_mille: u64,
-    /// Of a thousand messages, how many are held up; those behind them wait.
+    /// Messages delayed, per thousand. Later messages wait for them.
     pub slow_per_mille: u64,
-    /// For how long at the most.
+    /// Maximum extra delay of such a message, in microseconds.
     pub slow_max_micros: u64,
-    /// Of a thousand messages, how many come a second time, after such as were sent later. Here and
-    /// below a client's request that was sent on comes once.
+    /// Messages duplicated, per thousand. Forwarded client requests are never duplicated, here or
+    /// by `late_per_mille`.
     pub doubled_per_mille: u64,
-    /// Of a thousand messages, how many come a second time much later, whichever process there is
-    /// then.
+    /// Messages redelivered much later, per thousand, even if the receiver has restarted.
     pub late_per_mille: u64,
-    /// How much later at the most.
+    /// Maximum delay of such a redelivery.
     pub late_max: Duration,
 }
 
-/// What became of a message.
+/// An event in a message's delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Passage {
-    /// It is under way.
+    /// The message is in flight.
     Sent,
-    /// It was lost, by a cut or by a bad link.
+    /// The message was lost to a partition or a faulty link.
     Lost,
-    /// It has come.
+    /// The message was delivered.
     Delivered,
-    /// It has come once more, much later.
+    /// The message was redelivered much later.
     Again,
 }
 
 type Sees = dyn Fn(NodeId, NodeId, Class, &Envelope, Passage) + Send + Sync;
 
-/// Sees every message of a network: who sent it, to whom, as which class, what, and its passage.
+/// Observes every message: its sender, receiver, class, content and delivery event.
 #[derive(Clone, Default)]
 struct Watcher(Option<Arc<Sees>>);
 
@@ -72,30 +72,31 @@ pub struct SimulatedNetwork {
 struct State {
     random: Option<SmallRng>,
     quality: Quality,
-    /// What every message takes at the least, one way.
+    /// Minimum one-way latency of every message.
     distance: Duration,
-    /// And between two nodes so much more.
+    /// Additional one-way latency between specific nodes.
     oceans: BTreeMap<(NodeId, NodeId), Duration>,
     handlers: HashMap<NodeId, Weak<dyn PeerHandler>>,
     cut: HashSet<(NodeId, NodeId)>,
-    /// Messages under way. A timer delivers the first, so that order holds whatever timer fires.
+    /// Messages in flight. Each timer delivers the oldest, so order holds whichever timer fires.
     queues: HashMap<Lane, VecDeque<Sent>>,
     busy_until: HashMap<Lane, Instant>,
-    /// Crashes of each node so far: what a dead process sends goes nowhere.
+    /// Number of crashes of each node. Messages from a crashed process are dropped.
     crashes: HashMap<NodeId, u64>,
     /// How many more messages of a lane get through until one is lost.
     losses: HashMap<Lane, u64>,
-    /// Nodes that neither send nor receive until then.
+    /// Nodes that neither send nor receive until the given time.
     paused_until: HashMap<NodeId, Instant>,
-    /// Nodes that take up to so many microseconds more for each message that they send or get.
+    /// Slow nodes, with the maximum extra delay in microseconds of each message that they send or
+    /// receive.
     slow: BTreeMap<NodeId, u64>,
     last_number: u64,
     delivered: u64,
     watcher: Watcher,
     keeps_beginnings: bool,
-    /// What nodes were sent since their processes began.
+    /// The messages that each node received shortly after its process started.
     heard: BTreeMap<NodeId, Heard>,
-    /// Copies of messages of an earlier age come no more.
+    /// Incremented to cancel all pending redeliveries.
     age: u64,
 }
 
@@ -113,11 +114,11 @@ fn may_outlive_process(envelope: &Envelope) -> bool {
     }
 }
 
-/// What one process was sent in its beginning.
+/// The messages that one process received shortly after it started.
 struct Heard {
     since: Instant,
     messages: Vec<(Duration, NodeId, Class, Envelope)>,
-    /// The next process is sent it once more.
+    /// Whether to replay them to the node's next process.
     comes_again: bool,
 }
 
@@ -144,13 +145,13 @@ impl State {
         random.map_or(0, |random| random.next_u64() % bound.max(1))
     }
 
-    /// Draws no number where nothing can come of it: whole links stay as they are by their seed.
+    /// Uses no random number for a rate of zero, so that fault-free runs of a seed stay unchanged.
     fn chance(&mut self, per_mille: u64) -> bool {
         per_mille > 0 && self.below(1_000) < per_mille
     }
 }
 
-/// A message under way. A crash removes some, so a timer names the one that it is for.
+/// A message in flight. A crash removes messages, so each timer identifies its message by number.
 struct Sent {
     number: u64,
     envelope: Envelope,
@@ -163,7 +164,7 @@ impl std::fmt::Debug for SimulatedNetwork {
 }
 
 impl SimulatedNetwork {
-    /// A whole network; delays follow from the seed.
+    /// A network without faults. The seed determines the delays.
     pub fn new(seed: u64) -> SimulatedNetwork {
         let network = SimulatedNetwork::default();
         network.state.lock().random = Some(SmallRng::seed_from_u64(seed));
@@ -181,8 +182,8 @@ impl SimulatedNetwork {
         })
     }
 
-    /// Ends a node's process as its peers see it: what is under way from and to it is lost, and
-    /// its present link is dead. A new [`SimulatedNetwork::link`] is its next process's.
+    /// Crashes a node's process, as seen by its peers: messages in flight to and from it are lost,
+    /// and its current link stops working. Call [`SimulatedNetwork::link`] for its next process.
     pub fn crash(&self, node: NodeId) {
         let mut state = self.state.lock();
         *state.crashes.entry(node).or_default() += 1;
@@ -192,29 +193,29 @@ impl SimulatedNetwork {
             .retain(|(from, to, _), _| *from != node && *to != node);
     }
 
-    /// Keeps from now on what processes are sent in their beginnings, for
+    /// Starts recording the messages that processes receive shortly after they start, for
     /// [`SimulatedNetwork::echo`].
     pub fn keep_beginnings(&self) {
         self.state.lock().keeps_beginnings = true;
     }
 
-    /// Much of what a node's process was sent in its beginning comes once more to its next one, as
-    /// long after that one's start: late copies from the life before.
+    /// Replays some of the messages that a node's process received after it started to its next
+    /// process, at the same offsets from its start. This simulates stale duplicates.
     pub fn echo(&self, node: NodeId) {
         if let Some(heard) = self.state.lock().heard.get_mut(&node) {
             heard.comes_again = true;
         }
     }
 
-    /// Nothing that was sent before now comes once more.
+    /// Cancels the redelivery of all messages sent so far.
     pub fn end_echoes(&self) {
         let mut state = self.state.lock();
         state.heard.clear();
         state.age += 1;
     }
 
-    /// A node's process begins: what it is sent is kept, and what the one before was sent comes
-    /// again if that is to be.
+    /// Starts recording for a node's new process, and replays the previous one's messages if
+    /// requested.
     fn begin_hearing(&self, node: NodeId) {
         let mut state = self.state.lock();
         if !state.keeps_beginnings {
@@ -231,7 +232,7 @@ impl SimulatedNetwork {
         }
     }
 
-    /// Has a message come once more, so much later.
+    /// Schedules a redelivery of a message after `later`.
     fn again(&self, lane: Lane, envelope: Envelope, later: Duration) {
         let network = self.clone();
         let age = self.state.lock().age;
@@ -253,7 +254,7 @@ impl SimulatedNetwork {
         });
     }
 
-    /// How much later a message that is sent now comes once more, if it does.
+    /// Decides whether a message is redelivered, and after what delay.
     fn comes_again(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let Quality {
@@ -269,12 +270,12 @@ impl SimulatedNetwork {
         self.state.lock().crashes.get(&node).copied().unwrap_or(0)
     }
 
-    /// Cuts what `from` sends to `to`; messages under way are lost.
+    /// Drops all messages from `from` to `to`, including those in flight.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.state.lock().cut.insert((from, to));
     }
 
-    /// Cuts both ways between two groups of nodes.
+    /// Partitions two groups of nodes from each other, in both directions.
     pub fn partition(&self, left: &[NodeId], right: &[NodeId]) {
         for (a, b) in left
             .iter()
@@ -285,19 +286,19 @@ impl SimulatedNetwork {
         }
     }
 
-    /// Undoes all cuts.
+    /// Heals all partitions.
     pub fn heal(&self) {
         self.state.lock().cut.clear();
     }
 
-    /// Pauses a node as its peers see it: what it sends and is sent arrives once it goes on.
+    /// Pauses a node, as seen by its peers: its messages in both directions arrive after the pause.
     pub fn pause(&self, node: NodeId, time: Duration) {
         let until = Instant::now() + time;
         self.state.lock().paused_until.insert(node, until);
     }
 
-    /// A node takes up to so much more for each message that it sends or gets; zero: it is quick
-    /// again.
+    /// Adds a random delay of up to `by` to each message that a node sends or receives. Zero
+    /// removes the delay.
     pub fn slow_down(&self, node: NodeId, by: Duration) {
         let mut state = self.state.lock();
         match by.as_micros() as u64 {
@@ -306,8 +307,8 @@ impl SimulatedNetwork {
         };
     }
 
-    /// Has a node see its connections to another one break: whoever waits there for an answer hears
-    /// that it is lost. What is under way arrives all the same.
+    /// Reports to node `of` that its connections to `to` broke, which fails its pending calls.
+    /// Messages in flight still arrive.
     pub fn break_connections(&self, of: NodeId, to: NodeId) {
         let handler = self.state.lock().handlers.get(&of).cloned();
         if let Some(handler) = handler.and_then(|handler| handler.upgrade()) {
@@ -317,33 +318,33 @@ impl SimulatedNetwork {
         }
     }
 
-    /// Loses one message of a lane, after so many more that get through.
+    /// Drops one message of a lane, after letting `passing` messages through.
     pub fn lose_after(&self, passing: u64, from: NodeId, to: NodeId, class: Class) {
         let mut state = self.state.lock();
         state.losses.insert((from, to, class), passing);
     }
 
-    /// Whether a message that is to be lost has not come yet.
+    /// Whether a loss scheduled by [`SimulatedNetwork::lose_after`] is still pending.
     pub fn loss_is_due(&self) -> bool {
         !self.state.lock().losses.is_empty()
     }
 
-    /// Puts all nodes so far from each other: every message takes this longer, one way.
+    /// Sets a one-way latency that is added to every message.
     pub fn set_distance(&self, distance: Duration) {
         self.state.lock().distance = distance;
     }
 
-    /// Has every message from one node to another take this longer.
+    /// Sets an additional one-way latency from one node to another.
     pub fn set_ocean(&self, from: NodeId, to: NodeId, one_way: Duration) {
         self.state.lock().oceans.insert((from, to), one_way);
     }
 
-    /// Makes all links so bad from now on.
+    /// Sets the fault rates of all links.
     pub fn set_quality(&self, quality: Quality) {
         self.state.lock().quality = quality;
     }
 
-    /// Has every message seen from now on.
+    /// Installs an observer for all messages from now on.
     pub fn watch(
         &self,
         sees: impl Fn(NodeId, NodeId, Class, &Envelope, Passage) + Send + Sync + 'static,
@@ -450,7 +451,7 @@ impl SimulatedNetwork {
         }
         state.delivered += 1;
         let handler = state.handlers.get(&to).and_then(Weak::upgrade);
-        // A copy is one of what has come: what was lost does not come after what was sent later.
+        // Record only delivered messages, so that a lost message never arrives after later ones.
         if let Some(heard) = state.heard.get_mut(&to).filter(|_| handler.is_some()) {
             heard.take((from, to, class), &envelope);
         }
@@ -467,7 +468,7 @@ impl SimulatedNetwork {
 }
 
 impl State {
-    /// Counts a message of a lane; answers whether it is the one to be lost.
+    /// Counts a message of a lane, and returns whether it is the one to drop.
     fn loses(&mut self, lane: &Lane) -> bool {
         match self.losses.get_mut(lane) {
             Some(0) => self.losses.remove(lane).is_some(),
@@ -510,7 +511,7 @@ impl PeerTransport for Link {
     fn set_peer(&self, _id: NodeId, _address: &str) {}
 
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
-        // A cut cable is silent: the sender learns nothing.
+        // Partitions are silent: the sender gets no error.
         let from = self.node;
         if self.life != self.network.crashes(from) {
             return Ok(());
