@@ -160,8 +160,8 @@ pub struct WriteOptions {
     /// Retries an earlier write with this request ID, so that it is applied only once across all
     /// attempts. `None` generates a new ID.
     pub request_id: Option<RequestId>,
-    /// When the first attempt under `request_id` was made; none: now. Every attempt of an increment
-    /// must pass the same time, or it is rejected with `REQUEST_ID_REUSED`.
+    /// The time of the first attempt with `request_id`. `None` means now. Every attempt of an
+    /// increment must pass the same time, or it is rejected with `REQUEST_ID_REUSED`.
     pub first_tried: Option<Timestamp>,
     /// Sends no request ID, so a retry after a lost response may apply the write twice. At eventual
     /// levels that can happen anyway, except for increments, which are never repeated.

@@ -185,7 +185,8 @@ impl Config {
     }
 
     /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
-    /// step. Keys that no bundle wrote are kept, or deleted if both `prune` and `to` are set.
+    /// step. Keys outside that state that no bundle wrote are kept, unless both `prune` and `to`
+    /// are set.
     ///
     /// # Errors
     ///
