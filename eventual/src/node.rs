@@ -57,8 +57,7 @@ const ENVELOPE_BYTES: usize = 65 << 10;
 /// Settings of a node's eventual store.
 #[derive(Clone, Debug)]
 pub struct EventualOptions {
-    /// Limit on the bytes of hints across this node's replicas. Beyond it a stand-in rejects new hints for a
-    /// range that alone uses more than half of the limit.
+    /// Limit on the bytes of hints across this node's replicas. Beyond it a stand-in rejects new hints.
     pub hints_max_bytes: u64,
     /// Maximum bytes of best-effort hints (those that no acknowledgement relies on) per range.
     pub courtesy_max_bytes: usize,
@@ -132,6 +131,8 @@ pub(crate) struct Inner {
     pub(crate) compared: Mutex<AllCompared>,
     pub(crate) counts: Counts,
     pub(crate) old_copy: AtomicBool,
+    /// Whether the hints of all replicas exceeded their limit at the last maintenance round.
+    were_hints_full: AtomicBool,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
@@ -230,6 +231,7 @@ impl EventualNode {
             compared: Mutex::default(),
             counts: Counts::default(),
             old_copy: AtomicBool::new(false),
+            were_hints_full: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
         inner.open_known()?;
@@ -406,9 +408,10 @@ impl Inner {
     /// Rejects new hints once their space is used up.
     pub(crate) fn check_hint_room(&self, replica: &Replica) -> Result<(), EventualError> {
         let limit_bytes = self.options.hints_max_bytes;
-        // Sum over all replicas only if this range alone uses more than half of the limit.
+        // Summing over all replicas is too slow for every write.
         let here = replica.with_hints(|hints| hints.bytes()) as u64;
-        if here * 2 > limit_bytes && self.hint_bytes() > limit_bytes {
+        let may_be_full = here * 2 > limit_bytes || self.were_hints_full.load(Ordering::Relaxed);
+        if may_be_full && self.hint_bytes() > limit_bytes {
             metrics::counter!("quorate_hints_declined_total").increment(1);
             return Err(EventualError::HintsFull { limit_bytes });
         }
@@ -635,7 +638,10 @@ impl Inner {
                 self.sweep_hints(&replica, &place);
             }
         }
-        metrics::gauge!("quorate_hint_bytes").set(self.hint_bytes() as f64);
+        let hint_bytes = self.hint_bytes();
+        let is_full = hint_bytes > self.options.hints_max_bytes;
+        self.were_hints_full.store(is_full, Ordering::Relaxed);
+        metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);
         metrics::gauge!("quorate_repair_lag_seconds").set(self.repair_lag().as_secs_f64());
     }
 
