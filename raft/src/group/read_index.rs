@@ -257,7 +257,8 @@ impl Inner {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let leads = metrics.current_leader == Some(self.id);
+        // The metrics show the vote on disk, which a new leader marks as committed only afterwards.
+        let leads = metrics.current_leader == Some(self.id) && metrics.vote.committed;
         let has_left = self.handed_over.load(Ordering::Relaxed) == metrics.current_term;
         (leads && !has_left).then(|| Led {
             vote: metrics.vote,

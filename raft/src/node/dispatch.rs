@@ -382,6 +382,10 @@ impl Inner {
                 "committed in a later term than the leader's",
             );
         }
+        // Earlier releases can send one, and openraft asserts that it never receives it.
+        if !request.vote.unwrap_or_default().committed {
+            return self.refuse(from, range, id, "the leader's vote is not committed");
+        }
         group.wake_by_leader();
         let append = Append { group, id, request };
         let mut lanes = self.inbound.lanes.lock();
