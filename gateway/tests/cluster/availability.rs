@@ -59,11 +59,13 @@ async fn serves(world: &World, keyspace: &str, nodes: &[usize]) -> bool {
     futures::future::select_ok(puts).await.is_ok()
 }
 
-async fn assert_explained(world: &World, case: usize) {
+/// The levels, on any node, for which `explain` does not predict the response.
+async fn mispredicted(world: &World, case: usize) -> Vec<String> {
+    let mut wrong = Vec::new();
     for node in 0..world.nodes.len() {
-        let (_, wrong) = try_all(world, node, case).await;
-        assert!(wrong.is_empty(), "{wrong:#?}");
+        wrong.extend(try_all(world, node, case).await.1);
     }
+    wrong
 }
 
 /// Cuts the directed links between three nodes that are set in `state`. Returns the nodes that are
@@ -88,14 +90,16 @@ fn cut_links(network: &SimulatedNetwork, leader: usize, state: usize) -> Vec<usi
 
 async fn every_link_state(is_idle: bool) {
     let world = start(7, 3).await;
+    let mut wrong = Vec::new();
     for state in 1..64 {
         let leader = prepare(&world, "default", is_idle).await;
         let connected = cut_links(&world.network, leader, state);
         if !connected.is_empty() {
-            let is_served = serves(&world, "default", &connected).await;
-            assert!(is_served, "link state {state:06b}, leader {}", id(leader));
+            if !serves(&world, "default", &connected).await {
+                wrong.push(format!("link state {state:06b}: no put was served"));
+            }
             sleep(RECOVERY).await;
-            assert_explained(&world, state).await;
+            wrong.extend(mispredicted(&world, state).await);
         }
         world.network.heal();
         // The failure detector must forget the outage, or it takes longer to notice the next one.
@@ -106,6 +110,7 @@ async fn every_link_state(is_idle: bool) {
         }))
         .await;
     }
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +224,7 @@ async fn every_level_is_served_on_a_node_with_a_stalled_disk() {
         assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
         assert!(world.gateways[stalled].ready().is_err());
         assert_ne!(world.leader("default", KEY).await, stalled);
-        assert_explained(&world, usize::from(is_leader)).await;
+        assert_eq!(mispredicted(&world, 0).await, [""; 0]);
 
         world.disks[stalled].set_sync_latency(Duration::ZERO);
         eventually("the node is ready again", || {
@@ -228,7 +233,7 @@ async fn every_level_is_served_on_a_node_with_a_stalled_disk() {
         .await;
         sleep(2 * RECOVERY).await;
         assert_eq!(alarms(&world, stalled).await, [""; 0]);
-        assert_explained(&world, 2).await;
+        assert_eq!(mispredicted(&world, 1).await, [""; 0]);
     }
 }
 

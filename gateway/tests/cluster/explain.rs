@@ -20,9 +20,12 @@ pub async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<Str
         keyspace: "default".to_owned(),
         key: Some(Bytes::from_static(b"known")),
     };
-    let said = world.gateways[node].explain(&request).unwrap();
+    let explain = || world.gateways[node].explain(&request).unwrap().levels;
+    let count = explain().len();
     let mut wrong = Vec::new();
-    for outlook in &said.levels {
+    for level in 0..count {
+        // A rejected request can take seconds, in which a replica ages.
+        let outlook = &explain()[level];
         // A session that has seen nothing.
         let is_session = outlook
             .level
@@ -45,7 +48,7 @@ pub async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<Str
             wrong.push(format!("turn {turn}, node {node}: {outlook:?}: {answer}"));
         }
     }
-    (said.levels.len(), wrong)
+    (count, wrong)
 }
 
 /// Until all that can be heard was heard, and all silence noticed, and ranges are led again.
