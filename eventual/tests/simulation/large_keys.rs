@@ -7,14 +7,27 @@ use bytes::Bytes;
 use quorate_eventual::WriteRequest;
 use quorate_types::Copies;
 use quorate_types::causal::{Dots, Update};
+use tokio::time::Instant;
 
 use crate::clients::{key, read, rung, write_of};
 use crate::network::Quality;
 use crate::run::run;
-use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::world::{PATIENCE, PRIMARIES, SIBLINGS, Settings, Shared};
 
 const SIBLINGS_PER_NODE: usize = 4;
 const SMALL_KEYS: u64 = 50;
+
+/// Unlike `World::converge`, this does not wait for hints, which nothing delivers here.
+async fn await_equal_primaries(world: &Shared) {
+    let deadline = Instant::now() + PATIENCE;
+    let hash = |at| world.report(at, SIBLINGS).and_then(|report| report.hash);
+    while !(0..PRIMARIES).all(|at| hash(at).is_some() && hash(at) == hash(0)) {
+        assert!(Instant::now() < deadline, "repair did not converge");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    // Repair joins in memory first, and the power cut that follows must find the result on disk.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}
 
 async fn assert_all_hold_everything(world: &Shared) {
     for at in 0..PRIMARIES {
@@ -54,7 +67,7 @@ fn repair_moves_a_key_in_chunks_and_the_log_keeps_it_in_fragments() {
             }
         }
         world.network.heal();
-        world.converge(SIBLINGS).await;
+        await_equal_primaries(&world).await;
         assert_all_hold_everything(&world).await;
         (0..PRIMARIES).for_each(|at| world.cut_power(at));
         for at in 0..PRIMARIES {
