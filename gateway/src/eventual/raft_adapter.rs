@@ -253,6 +253,11 @@ impl CommittedState for RaftCommittedState {
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
         let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
+        // Its Raft core may be waiting for a vote to be synced, and would not even reject the proposal.
+        if self.0.is_disk_slow(self.0.node_id()) && !group.is_leader() {
+            let why = "this replica is not the leader".to_owned();
+            return Err(EventualError::NotCommitted { range, why });
+        }
         let operation = match proposal {
             Proposal::Absorb { items, base } => command::Operation::Absorb(Absorb {
                 items: items

@@ -10,7 +10,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::explain::try_all;
-use crate::world::{PATIENCE, World, at_level, eventually, get, put};
+use crate::world::{PATIENCE, World, at_level, eventually, get, level, put};
 
 /// A healthy majority must serve again within this time.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -190,9 +190,14 @@ async fn alarms(world: &World, node: usize) -> Vec<String> {
 async fn assert_all_levels_served(world: &World, node: usize, when: &str) {
     let write = || put("default", KEY, "value");
     let read = || Request::Get(get("default", KEY));
+    let fenced = Request::Get(v1::GetRequest {
+        consistency: level("linearizable").map(|it| v1::Consistency { fence: true, ..it }),
+        ..get("default", KEY)
+    });
     let requests = [
         at_level(write(), LADDER),
         at_level(write(), "eventual:one"),
+        fenced,
         at_level(write(), "linearizable"),
         at_level(read(), "linearizable"),
         at_level(read(), "bounded:1000"),
