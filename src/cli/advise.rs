@@ -1,5 +1,4 @@
-//! `quorate advise`: whether the cluster wants another node or fewer, and what else there is to do, with the
-//! commands for it.
+//! `quorate advise`: recommends adding or removing nodes and other maintenance, with the commands to run.
 
 use clap::Args;
 use quorate_gateway::advice_as_json;
@@ -14,8 +13,8 @@ use super::output::Output;
   quorate advise
   quorate advise --output json
 
-Nothing is changed, and the exit code is 0 whatever is advised. The answer is that of one node, and
-needs no majority. Autoscalers find it in the metric quorate_nodes_wanted of every node.")]
+This command changes nothing and exits with 0 regardless of the advice. A single node responds, so
+no majority is needed. Autoscalers can read the metric quorate_nodes_wanted on any node.")]
 pub(super) struct AdviseArgs {}
 
 pub(super) async fn run(session: Session) -> Result<(), CliError> {
@@ -40,7 +39,7 @@ fn print(output: &mut Output, advice: &v1::AdviseResponse) -> Result<(), CliErro
     Ok(())
 }
 
-/// What can be done, each with its command in a line of its own, to be copied.
+/// Prints each remedy, with its command on a separate line for easy copying.
 fn tell(output: &mut Output, remedies: &[v1::Remedy]) -> Result<(), CliError> {
     for remedy in remedies {
         output.line(format_args!("  {}", remedy.what))?;

@@ -1,4 +1,4 @@
-//! `quorate audit verify`: whether a node's audit log is as it was written.
+//! `quorate audit verify`: checks the integrity of a node's audit log.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::audit::check::check;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum AuditCommand {
-    /// Check that no line was taken away or changed
+    /// Verify that no line was removed or modified
     Verify(VerifyArgs),
 }
 
@@ -20,11 +20,11 @@ pub(super) enum AuditCommand {
 #[command(after_help = "Example:
   quorate audit verify /data/audit
 
-A node writes the log with `quorate server --audit`. It may be running. Lines at the end that are
-gone show once the node has written others behind them. Exit code 7: the log was changed, or is
-damaged.")]
+A node writes the log when started with `quorate server --audit`, and may keep running during the
+check. Lines removed from the end are detected only after the node has appended new ones. Exits
+with 7 if the log was modified or is corrupt.")]
 pub(super) struct VerifyArgs {
-    /// The folder `audit` in a node's folder, or a copy of it
+    /// The `audit` directory in a node's data directory, or a copy of it
     dir: PathBuf,
 }
 
@@ -34,7 +34,7 @@ pub(super) fn run(command: AuditCommand, mut output: Output) -> Result<(), CliEr
     if report.files == 0 {
         return Err(CliError::usage(
             format!("{} has no audit log", args.dir.display()),
-            "name the folder `audit` in a node's folder; `quorate server --audit admin` writes it",
+            "specify the `audit` directory in a node's data directory; `quorate server --audit admin` writes it",
         ));
     }
     if let Some(problem) = &report.problem {
@@ -42,7 +42,7 @@ pub(super) fn run(command: AuditCommand, mut output: Output) -> Result<(), CliEr
         return Err(CliError::refused(
             Exit::DataLoss,
             format!("{file}, line {line}: {}", problem.what),
-            "everything before this line is as it was written",
+            "all earlier lines are intact",
         ));
     }
     if output.is_json() {
@@ -54,7 +54,7 @@ pub(super) fn run(command: AuditCommand, mut output: Output) -> Result<(), CliEr
         }))?;
     } else {
         output.line(format_args!(
-            "{} lines from line {} on in {} files, all as they were written",
+            "{} lines starting at line {} in {} files, all intact",
             report.lines, report.first, report.files
         ))?;
         if report.lost > 0 {

@@ -1,4 +1,4 @@
-//! `quorate bench`: arguments and results; the load itself is in `crate::bench`.
+//! `quorate bench`: arguments and output. The load generator is in `crate::bench`.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use super::transfer::Spinner;
 use crate::bench::{self, LoadOptions, QuorateTarget, Report, Workload};
 use crate::connection::Connection;
 
-/// Most clients, each with its own connection.
+/// Maximum number of clients, each with its own connection.
 const CLIENTS_MAX: u64 = 10_000;
-/// Most requests in flight of one client: what one pipeline takes.
+/// Maximum in-flight requests per client, which is the capacity of one pipeline.
 const DEPTH_MAX: u64 = quorate_client::limits::PIPELINE_IN_FLIGHT_MAX as u64;
-/// Most different keys; their numbers keep one length.
+/// Maximum number of distinct keys, so that key numbers have a fixed width.
 const KEYS_MAX: u64 = 1_000_000_000_000;
 
 #[derive(Args, Debug)]
@@ -26,48 +26,48 @@ const KEYS_MAX: u64 = 1_000_000_000_000;
   quorate bench --workload get --clients 4 --depth 64 --level stale --output json
   quorate bench --workload mixed:0.9 --clients 8 --rate 5000")]
 pub(super) struct BenchArgs {
-    /// put, get, scan, mixed:SHARE_OF_GETS, or txn:KEYS
+    /// Workload: put, get, scan, mixed:SHARE_OF_GETS, or txn:KEYS
     #[arg(long)]
     workload: Workload,
-    /// Clients, each with connections of its own
+    /// Number of clients, each with its own connections
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX))]
     clients: u64,
-    /// Requests that each client has in flight on its stream; 1: unary calls
+    /// In-flight requests per client stream; 1 uses unary calls
     #[arg(long, value_name = "D", default_value = "1", value_parser = clap::value_parser!(u64).range(1..=DEPTH_MAX))]
     depth: u64,
-    /// Size of values
+    /// Value size in bytes
     #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u64).range(0..=VALUE_MAX_BYTES_CAP as u64))]
     value_bytes: u64,
-    /// Different keys, drawn evenly
+    /// Number of distinct keys, chosen uniformly
     #[arg(long, value_name = "K", default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
-    /// Rows of each scan
+    /// Rows per scan
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=SCAN_ROWS_MAX as i64))]
     scan_rows: u32,
-    /// How long is measured
+    /// Duration of the measurement
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_length)]
     duration: Duration,
-    /// How long the load runs before it counts
+    /// Warm-up time before the measurement starts
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     warmup: Duration,
-    /// Consistency of reads, and of writes where they have it [default: the keyspace's]
+    /// Consistency level for reads, and for writes if it applies to them [default: the keyspace's]
     #[arg(long, value_name = "LEVEL")]
     level: Option<Ladder>,
-    /// Each request sees first what a majority took in eventually (not scans)
+    /// Make each request see all eventual writes acknowledged by a majority (except scans)
     #[arg(long)]
     fence: bool,
-    /// Requests a second over all clients, due at fixed times [default: as fast as answered]
+    /// Total requests per second, sent on a fixed schedule [default: as fast as responses arrive]
     #[arg(long, value_name = "R", value_parser = parse_rate)]
     rate: Option<f64>,
-    /// Write all keys first: auto does so for loads that read
+    /// Whether to preload all keys; auto preloads for workloads that read
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     load: Load,
-    /// The same seed draws the same keys and values
+    /// Random seed; the same seed generates the same keys and values
     #[arg(long, value_name = "N", default_value = "1")]
     seed: u64,
 }
 
-/// When keys are written before the load begins.
+/// Whether keys are preloaded before the benchmark starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Load {
     Auto,
@@ -78,7 +78,7 @@ enum Load {
 fn parse_length(text: &str) -> Result<Duration, String> {
     let length = parse_duration(text).map_err(|error| error.to_string())?;
     if length.is_zero() {
-        return Err("a measurement takes some time, as in 10s".to_owned());
+        return Err("duration must be greater than zero, for example 10s".to_owned());
     }
     Ok(length)
 }
@@ -87,7 +87,7 @@ fn parse_rate(text: &str) -> Result<f64, String> {
     text.parse()
         .ok()
         .filter(|rate: &f64| rate.is_finite() && *rate >= 0.001)
-        .ok_or_else(|| "wanted: requests a second, at least 0.001".to_owned())
+        .ok_or_else(|| "expected requests per second, at least 0.001".to_owned())
 }
 
 impl BenchArgs {

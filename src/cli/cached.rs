@@ -1,5 +1,5 @@
-//! What commands share that read configuration at their start: a prefix, a ladder, and a copy for
-//! when nothing answers.
+//! Shared by commands that read configuration at startup: a prefix, a ladder, and a local cache for when no
+//! server responds.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -14,17 +14,17 @@ use super::exit::Exit;
 use super::input;
 use super::output::Output;
 
-/// With a copy on disk: servers are given that long, and the copy may be that old.
+/// Default ladder with a disk cache: the timeout for servers, then the maximum age of the cached copy.
 const LADDER_WITH_COPY: &str = "linearizable@2s > cached:24h";
 const LADDER: &str = "linearizable";
 
 #[derive(Args, Debug)]
 pub(super) struct CachedArgs {
-    /// Keep a last-known-good copy in this folder, and take it when no server answers
+    /// Keep a last-known-good copy in this directory and use it when no server responds
     #[arg(long, value_name = "DIR", env = "QUORATE_CACHE")]
     cache: Option<PathBuf>,
-    /// Levels in order of preference; the last may be `cached:AGE`, the copy if it is no older
-    /// [default: linearizable, with --cache linearizable@2s > cached:24h]
+    /// Levels in order of preference; the last may be `cached:AGE`, which uses the cached copy if it is at
+    /// most AGE old [default: linearizable, with --cache linearizable@2s > cached:24h]
     #[arg(long, value_name = "LEVELS")]
     level: Option<CachedLadder>,
 }
@@ -56,7 +56,7 @@ impl CachedArgs {
     }
 }
 
-/// Reads, and says where from if that is not what was hoped for.
+/// Reads the configuration, and warns if it came from the cache.
 pub(super) async fn read(
     cached: &Cached,
     ladder: &CachedLadder,
@@ -66,11 +66,11 @@ pub(super) async fn read(
     if let (Some(age), false) = (state.receipt.cached_age, output.receipt) {
         let seconds = age.as_secs_f64();
         output.remark(&format!(
-            "no server answered: this is the last-known-good copy, {seconds:.1} s old"
+            "no server responded: using the last-known-good copy, {seconds:.1} s old"
         ));
     }
     if output.receipt {
-        // Standard output belongs to what is run or rendered.
+        // Standard output is reserved for the child process or the rendered result.
         if output.is_json() {
             output.remark(&super::json::receipt(&state.receipt).to_string())
         } else {
@@ -89,9 +89,9 @@ pub(super) fn cached_error(error: CachedError) -> CliError {
     };
     let hint = match &error {
         CachedError::Unanswered { .. } | CachedError::NoCopy { .. } => {
-            "`--cache DIR` keeps a copy of what servers answer; a longer `cached:AGE` takes an older one"
+            "`--cache DIR` keeps a copy of server responses; a longer `cached:AGE` accepts an older copy"
         }
-        CachedError::TooLarge => "name a longer prefix",
+        CachedError::TooLarge => "use a longer prefix",
         CachedError::Refused(_) | CachedError::File { .. } => "",
     };
     CliError::refused(exit, chain(&error), hint)

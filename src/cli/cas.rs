@@ -1,4 +1,4 @@
-//! `quorate cas`: write a key if it is as expected.
+//! `quorate cas`: compare-and-set on a single key.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -23,20 +23,20 @@ use crate::transfer::shown;
   quorate cas leader you --revision 1762000000000000
   quorate cas leader you --expect me")]
 pub(super) struct CasArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
     #[command(flatten)]
     value: ValueArgs,
     #[command(flatten)]
     expected: ExpectArgs,
-    /// The key goes after this time [default: the keyspace's]
+    /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// The key goes with this lease [default: with none]
+    /// Attach the key to this lease [default: no lease]
     #[arg(long, value_name = "ID")]
     lease: Option<LeaseId>,
-    /// Compare after the log has taken in every eventual write that a majority of the key's
-    /// primaries had acknowledged (keyspaces of mode mixed)
+    /// Before comparing, commit all eventual writes acknowledged by a majority of the key's primaries (mixed
+    /// keyspaces)
     #[arg(long)]
     fence: bool,
     #[command(flatten)]
@@ -46,13 +46,13 @@ pub(super) struct CasArgs {
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
 struct ExpectArgs {
-    /// Write if the key has this revision
+    /// Write only if the key has this revision
     #[arg(long, value_name = "REVISION")]
     revision: Option<u64>,
-    /// Write if there is no such key
+    /// Write only if the key does not exist
     #[arg(long)]
     absent: bool,
-    /// Write if the key has this value
+    /// Write only if the key has this value
     #[arg(long, value_name = "VALUE")]
     expect: Option<OsString>,
 }
@@ -132,11 +132,11 @@ fn refused(key: &[u8], current: Option<&Entry>) -> CliError {
     let key = shown(key);
     let there = match current {
         Some(entry) => format!("it has revision {}", entry.revision.0),
-        None => "there is no such key".to_owned(),
+        None => "it does not exist".to_owned(),
     };
     CliError::refused(
         Exit::Condition,
         format!("key {key:?} is not as expected: {there}"),
-        "read the key again, and decide with what is there now",
+        "read the key again and retry based on its current state",
     )
 }

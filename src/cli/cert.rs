@@ -1,6 +1,6 @@
-//! `quorate cert`: a CA of the cluster's own, and certificates for its nodes and clients, as files.
+//! `quorate cert`: creates the cluster's CA and the certificate files for its nodes and clients.
 //!
-//! It asks no node. What is in a certificate is in `crate::certificates::make`.
+//! It does not contact any node. Certificate contents are defined in `crate::certificates::make`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -22,24 +22,24 @@ use crate::certificates::make::{
     Authority, Made, MakeError, Validity, authority, parse_host, parse_user, signing_key,
 };
 
-/// What ends within this time is worth a warning.
+/// Certificates that expire within this time trigger a warning.
 const ENDS_SOON: Duration = Duration::from_secs(30 * 24 * 3600);
 const DAY_SECONDS: i64 = 24 * 3600;
-/// Who may read keys, and what everybody may.
+/// File modes: keys are private, certificates are world-readable.
 const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CertCommand {
-    /// Make the CA that signs all other certificates
+    /// Create the CA that signs all other certificates
     CreateCa(CreateCaArgs),
-    /// Make the certificate of a node, or one for all nodes
+    /// Create a certificate for one node, or one shared by all nodes
     CreateNode(CreateNodeArgs),
-    /// Make the certificate of a client
+    /// Create a client certificate
     CreateClient(CreateClientArgs),
-    /// Trust only the newest CA from now on
+    /// Remove all CAs except the newest from the trusted set
     DropOldCa(DropOldCaArgs),
-    /// Show whose certificates are there, and until when they are valid
+    /// List certificates with their subjects and expiry dates
     List(ListArgs),
 }
 
@@ -48,16 +48,17 @@ pub(super) enum CertCommand {
   quorate cert create-ca --certs-dir certs
   quorate cert create-ca --certs-dir certs --add
 
-It writes ca.crt, which every node and client needs, and ca.key, which none of them needs: keep
-that where certificates are made. With --add certificates of the CAs before it stay valid.")]
+Writes ca.crt, which every node and client needs, and ca.key, which is only needed to issue
+certificates: keep it where you create them. With --add, certificates signed by earlier CAs remain
+valid.")]
 pub(super) struct CreateCaArgs {
-    /// How long it is valid
+    /// Validity period
     #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = parse_validity)]
     valid_for: Duration,
-    /// Put a new CA beside the ones that are trusted now
+    /// Add a new CA and keep trusting the existing ones
     #[arg(long)]
     add: bool,
-    /// Put a new CA in the place of the one that is there: all its certificates are refused then
+    /// Replace the existing CA; all certificates it signed will be rejected
     #[arg(long, conflicts_with = "add")]
     overwrite: bool,
 }
@@ -66,10 +67,10 @@ pub(super) struct CreateCaArgs {
 #[command(after_help = "Example:
   quorate cert create-node node-1.example node-2.example node-3.example localhost 127.0.0.1
 
-The hosts are those that clients and other nodes connect to. Copy ca.crt, node.crt and node.key to
-the --certs-dir of each node.")]
+List the hosts that clients and other nodes connect to. Copy ca.crt, node.crt and node.key to each
+node's --certs-dir.")]
 pub(super) struct CreateNodeArgs {
-    /// Names and IP addresses, without ports
+    /// Host names and IP addresses, without ports
     #[arg(value_name = "HOST", required = true, value_parser = check_host)]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -82,7 +83,7 @@ pub(super) struct CreateNodeArgs {
 
 Copy ca.crt, client.alice.crt and client.alice.key to the --certs-dir of that user.")]
 pub(super) struct CreateClientArgs {
-    /// Name of the user
+    /// User name
     #[arg(value_name = "USER", value_parser = parse_user)]
     name: String,
     #[command(flatten)]
@@ -91,10 +92,10 @@ pub(super) struct CreateClientArgs {
 
 #[derive(Args, Debug)]
 struct NewArgs {
-    /// How long it is valid, but no longer than its CA
+    /// Validity period, capped at the CA's expiry
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_validity)]
     valid_for: Duration,
-    /// Replace the certificate and the key that are there
+    /// Replace the existing certificate and key
     #[arg(long)]
     overwrite: bool,
 }
@@ -103,8 +104,8 @@ struct NewArgs {
 #[command(after_help = "Example:
   quorate cert drop-old-ca
 
-The last step after `quorate cert create-ca --add`, once all nodes and clients have certificates of
-the new CA: it takes the others out of ca.crt. Copy that file to all of them.")]
+Removes the older CAs from ca.crt. Run it after `quorate cert create-ca --add`, once all nodes and
+clients have certificates from the new CA. Then copy ca.crt to all of them.")]
 pub(super) struct DropOldCaArgs {}
 
 #[derive(Args, Debug)]
@@ -134,12 +135,12 @@ fn create_ca(args: &CreateCaArgs, dir: &Path, output: &mut Output) -> Result<(),
         refuse_existing(
             [&certificate, &key],
             args.overwrite,
-            "--add puts a new CA beside it, --overwrite in its place",
+            "use --add to add a new CA, or --overwrite to replace the existing one",
         )?;
     }
     let validity = valid_for(args.valid_for);
     let mut made = authority(validity).map_err(not_made)?;
-    // The newest stands first: `drop-old-ca` and people look there.
+    // The newest CA comes first, where `drop-old-ca` and users expect it.
     made.certificate.push_str(&trusted);
     write(dir, (&certificate, &key), &made, output)
 }
@@ -186,14 +187,14 @@ fn drop_old_ca(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     ))
 }
 
-const OVERWRITE_HINT: &str = "--overwrite puts new ones in their place";
+const OVERWRITE_HINT: &str = "use --overwrite to replace the certificate and key";
 
-/// What is there is somebody's way in.
+/// Refuses to overwrite existing files, since they may be credentials in use.
 fn refuse_existing(paths: [&PathBuf; 2], overwrite: bool, hint: &str) -> Result<(), CliError> {
     match paths.into_iter().find(|path| path.exists()) {
         Some(path) if !overwrite => Err(CliError::refused(
             Exit::Condition,
-            format!("{} is there already", path.display()),
+            format!("{} already exists", path.display()),
             hint,
         )),
         Some(_) | None => Ok(()),
@@ -206,7 +207,7 @@ fn authority_key(dir: &Path) -> Result<(rcgen::KeyPair, Vec<u8>), CliError> {
         CliError::refused(
             Exit::Failed,
             format!("{}: {error}", path.display()),
-            "`openssl pkcs8 -topk8 -nocrypt -in ca.key` writes a key in the form that is read",
+            "`openssl pkcs8 -topk8 -nocrypt -in ca.key` converts the key to the supported format",
         )
     })
 }
@@ -219,11 +220,11 @@ fn no_such_authority(dir: &Path) -> CliError {
             dir.join(files::CA_KEY).display(),
             files::CA_CERTIFICATE
         ),
-        "the two files belong to different CAs: bring the right one back",
+        "the two files belong to different CAs: restore the matching file",
     )
 }
 
-/// The folder's CA, and how long what it signs is valid.
+/// Returns the directory's CA and the validity period for certificates it signs.
 fn signer(dir: &Path, lasts: Duration, output: &Output) -> Result<(Authority, Validity), CliError> {
     let (key, public) = authority_key(dir)?;
     let all = files::read_certificates(&dir.join(files::CA_CERTIFICATE))?;
@@ -235,13 +236,13 @@ fn signer(dir: &Path, lasts: Duration, output: &Output) -> Result<(Authority, Va
     if left.is_zero() {
         return Err(CliError::refused(
             Exit::Failed,
-            format!("the CA has expired, at {}", certificate.ends()),
-            "`quorate cert create-ca --add` makes a new one",
+            format!("the CA expired at {}", certificate.ends()),
+            "`quorate cert create-ca --add` creates a new one",
         ));
     }
     if left < validity.lasts {
         let end = certificate.ends();
-        output.remark(&format!("valid until {end} only, when its CA expires"));
+        output.remark(&format!("valid only until {end}, when its CA expires"));
         validity.lasts = left;
     }
     Ok((Authority::new(der, key).map_err(not_made)?, validity))
@@ -256,7 +257,7 @@ fn not_made(error: MakeError) -> CliError {
     CliError::refused(Exit::Failed, quorate_types::chain(&error), "")
 }
 
-/// The key first: a certificate without its key is of no use.
+/// Writes the key first, because a certificate is useless without it.
 fn write(
     dir: &Path,
     (certificate, key): (&Path, &Path),
@@ -273,7 +274,7 @@ fn write(
     output.line(key.display())
 }
 
-/// Replaces a file as a whole. One that was there keeps its permissions, but for a key that others could read.
+/// Replaces a file atomically. An existing file keeps its permissions, unless it is an exposed key.
 fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
     let failed = |error| CliError::file("write", path, error);
     let is_exposed = |found: fs::Metadata| found.permissions().mode() & 0o037 != 0;
@@ -300,7 +301,7 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
             Ok(found) if name == files::CA_CERTIFICATE => {
                 rows.extend(found.into_iter().map(|(_, it)| Row::of(&name, it, now)));
             }
-            // Others in the file are those of CAs between it and the one that is trusted.
+            // Any further certificates in the file are intermediate CAs.
             Ok(found) => rows.extend(
                 found
                     .into_iter()
@@ -342,7 +343,7 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     output.line(table(&heads, rows))
 }
 
-/// One certificate of a folder.
+/// One certificate in the `list` output.
 struct Row {
     file: String,
     certificate: Certificate,
@@ -358,12 +359,12 @@ impl Row {
         }
     }
 
-    /// Whole days; below 0 once it has ended.
+    /// Whole days until expiry; negative once expired.
     fn days_left(&self) -> i64 {
         self.seconds_left.div_euclid(DAY_SECONDS)
     }
 
-    /// The hosts of a node, the name of a user or a CA.
+    /// The hosts of a node, or the name of a user or CA.
     fn whose(&self) -> Vec<String> {
         if self.certificate.hosts.is_empty() {
             vec![self.certificate.name.clone()]
@@ -384,7 +385,7 @@ impl Row {
         let (file, end) = (&self.file, self.certificate.ends());
         let soon = i64::try_from(ENDS_SOON.as_secs()).unwrap_or(i64::MAX);
         let how = match self.seconds_left {
-            left if left < 0 => "has expired, at",
+            left if left < 0 => "expired at",
             left if left < soon => "expires soon, at",
             _ => return None,
         };
@@ -408,7 +409,7 @@ impl Row {
     }
 }
 
-/// PEM has lines of 64 characters.
+/// Encodes a certificate as PEM, with 64-character lines.
 fn pem(der: &[u8]) -> String {
     use base64::Engine;
     const LINE_BYTES: usize = 48;
@@ -426,7 +427,7 @@ fn parse_validity(text: &str) -> Result<Duration, String> {
     const MIN: Duration = Duration::from_secs(1);
     let lasts = parse_duration(text).map_err(|error| error.to_string())?;
     if lasts < MIN {
-        return Err(format!("the shortest is {}", format_duration(MIN)));
+        return Err(format!("must be at least {}", format_duration(MIN)));
     }
     Ok(lasts)
 }

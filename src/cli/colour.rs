@@ -1,4 +1,4 @@
-//! Colours on terminals, for those who want them: none in pipes, none with `NO_COLOR`.
+//! Terminal colours. Disabled for pipes and when `NO_COLOR` is set.
 
 use std::fmt::Display;
 

@@ -11,7 +11,7 @@ use super::output::Output;
 #[command(after_help = "Example:
   quorate completions bash > ~/.local/share/bash-completion/completions/quorate")]
 pub(super) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 

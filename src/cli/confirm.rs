@@ -1,5 +1,5 @@
-//! A question before what cannot be taken back. Only people are asked: where input or output is no
-//! terminal, a script goes on as if they had agreed.
+//! Confirmation prompts for irreversible operations. If input or output is not a terminal, the prompt is
+//! skipped and the operation proceeds.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -8,16 +8,16 @@ use clap::Args;
 use super::error::CliError;
 use super::output::Output;
 
-/// The way past the question.
+/// The flag that skips the prompt.
 #[derive(Args, Debug)]
 pub(super) struct ConfirmArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub(super) yes: bool,
 }
 
 impl ConfirmArgs {
-    /// Whether to go on: asks on a terminal, unless --yes is given.
+    /// Returns whether to proceed. Prompts on a terminal unless --yes is given.
     pub(super) fn agreed(&self, output: &Output, question: &str) -> Result<bool, CliError> {
         if self.yes || !output.is_terminal() || !io::stdin().is_terminal() {
             return Ok(true);
@@ -26,7 +26,7 @@ impl ConfirmArgs {
     }
 }
 
-/// Asks on standard error; anything but a yes is a no.
+/// Prompts on standard error. Anything other than yes means no.
 fn ask(question: &str) -> Result<bool, CliError> {
     let mut terminal = io::stderr().lock();
     let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());

@@ -1,6 +1,6 @@
-//! `--level` and `--token`: how a request is to be served, and what a session has seen.
+//! `--level` and `--token`: a request's consistency level and session token.
 //!
-//! What levels mean, and which a keyspace serves, is the server's part.
+//! The server defines what the levels mean and which ones a keyspace supports.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,31 +15,30 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::input;
 
-/// Largest session token that is read from a file, bytes.
+/// Maximum size of a session token file, in bytes.
 pub(super) const TOKEN_MAX_BYTES: u64 = 1 << 20;
-/// The token of a session that has seen nothing yet.
+/// The token of a new session, with no reads or writes yet.
 pub(super) const SESSION_BEGIN: &[u8] = &[0];
 
-/// Where a command needs an eventual level and none is named: a majority sees what another one
-/// has written.
+/// Default for commands that need an eventual level. A quorum read overlaps every quorum write.
 const EVENTUAL_LEVEL: Level = Level::Eventual {
     copies: Copies::Quorum,
     strict: false,
     ack: Ack::Disk,
 };
 
-/// How reads and writes are to be served.
+/// Consistency options for reads and writes.
 #[derive(Args, Debug, Default)]
 pub(super) struct LevelArgs {
-    /// Consistency: linearizable, bounded:5s, session, stale, eventual:one|quorum|all|2, or
-    /// several with budgets, 'linearizable@200ms > stale' [default: the keyspace's]
+    /// Consistency level: linearizable, bounded:5s, session, stale, eventual:one|quorum|all|2, or a fallback
+    /// list with timeouts, such as 'linearizable@200ms > stale' [default: the keyspace's]
     #[arg(long, value_name = "LEVEL")]
     level: Option<Ladder>,
-    /// The session's token: read from this file, the new one written back
+    /// Session token file; read before the request and updated after it
     #[arg(long, value_name = "FILE")]
     token: Option<PathBuf>,
-    /// Where what the session has seen cannot be shown in time: the best that is there, not an
-    /// error; the receipt says what is missing
+    /// If the session guarantee cannot be met in time, return the best available result instead of an error;
+    /// the receipt reports what is missing
     #[arg(long, requires = "token")]
     best_available: bool,
 }
@@ -69,8 +68,8 @@ impl LevelArgs {
         })
     }
 
-    /// A read and the write that follows it, at the same eventual level: siblings are seen at
-    /// no other one.
+    /// Options for a read followed by a write at the same eventual level. Only eventual levels expose
+    /// siblings.
     pub(super) fn resolve(&self) -> Result<(ReadOptions, WriteOptions), CliError> {
         let eventual = || Ladder::from(EVENTUAL_LEVEL);
         let ladder = self.level.clone().unwrap_or_else(eventual);
@@ -82,14 +81,14 @@ impl LevelArgs {
         Ok((levels.read()?, levels.write()?))
     }
 
-    /// Whether concurrent values can stay at the level, if one is named.
+    /// Whether the level can keep concurrent values, or no level was given.
     pub(super) fn is_eventual_or_none(&self) -> bool {
         let mut rungs = self.rungs();
         rungs.all(|level| matches!(level, Level::Eventual { .. }))
     }
 
-    /// How what was written at this level is read, to see whether it is there: only the default
-    /// level, the strictest that the keyspace has, tells; of an eventual write, an eventual one.
+    /// Options for checking whether a write at this level is present. Eventual writes need an eventual read;
+    /// all others need the default level, which is the keyspace's strictest.
     pub(super) fn read_back(&self) -> ReadOptions {
         let eventual = self
             .rungs()
@@ -118,7 +117,7 @@ impl LevelArgs {
         }
     }
 
-    /// Keeps what the session has seen now, if it is one.
+    /// Saves the updated session token, if a token file was given.
     pub(super) fn remember(&self, receipt: &Receipt) -> Result<(), CliError> {
         match &self.token {
             Some(path) if !receipt.session_token.is_empty() => {
@@ -129,15 +128,15 @@ impl LevelArgs {
     }
 }
 
-/// Writes what a request has seen into its file.
+/// Writes a session token or causal context to its file.
 ///
 /// # Errors
 ///
-/// [`Exit::Failed`], whatever is wrong with the file: by then the request is done.
+/// [`Exit::Failed`] for any file error, because the request has already succeeded.
 pub(super) fn keep_seen(path: &Path, seen: &[u8]) -> Result<(), CliError> {
     atomic_file::replace(path, seen, None).map_err(|error| {
         let message = format!("cannot write {}: {error}", path.display());
-        let hint = "the request itself is done: what it has seen is not kept";
+        let hint = "the request itself succeeded, but its token or context was not saved";
         CliError::refused(Exit::Failed, message, hint)
     })
 }
@@ -167,7 +166,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let error = keep_seen(&folder.path().join("none/session"), b"seen").unwrap_err();
         assert_eq!(error.exit(), Exit::Failed);
-        assert!(error.hint().unwrap().contains("is done"));
+        assert!(error.hint().unwrap().contains("itself succeeded"));
     }
 
     #[test]

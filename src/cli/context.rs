@@ -1,6 +1,6 @@
-//! `--context`: what a writer has seen of one key, kept in a file between two commands.
+//! `--context`: a key's causal context, kept in a file between commands.
 //!
-//! What a context means, and whether it is that of this key, is the server's part.
+//! The server interprets the context and checks that it belongs to the key.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,21 +14,21 @@ use super::error::CliError;
 use super::input;
 use super::output::Output;
 
-/// Largest context that is read from a file, bytes.
+/// Maximum size of a context file, in bytes.
 const CONTEXT_MAX_BYTES: u64 = 1 << 20;
 
-/// How a request for one key is to be served.
+/// Consistency options for a single-key request.
 #[derive(Args, Debug, Default)]
 pub(super) struct KeyArgs {
     #[command(flatten)]
     level: LevelArgs,
-    /// The key's causal context (eventual levels): a write replaces what it covers, the new one
-    /// is written back. No such file: a write replaces what its coordinator sees; an empty one:
-    /// nothing, so the value becomes a sibling
+    /// Causal context file (eventual levels), updated after the request. A write replaces the values that the
+    /// context covers. If the file does not exist, it replaces the values that its coordinator sees; if the
+    /// file is empty, it replaces nothing and becomes a sibling
     #[arg(long, value_name = "FILE")]
     context: Option<PathBuf>,
-    /// See every eventual write that a majority of the key's primaries had acknowledged
-    /// (linearizable, in keyspaces of mode mixed)
+    /// Observe all eventual writes acknowledged by a majority of the key's primaries (linearizable level,
+    /// mixed keyspaces)
     #[arg(long)]
     fence: bool,
 }
@@ -66,15 +66,15 @@ impl KeyArgs {
         }
     }
 
-    /// Keeps what has been seen now: of the session, and of the key.
+    /// Saves the updated session token and causal context.
     pub(super) fn remember(&self, receipt: &Receipt, output: &Output) -> Result<(), CliError> {
         self.level.remember(receipt)?;
         match &self.context {
             Some(path) if !receipt.context.is_empty() => keep_seen(path, &receipt.context),
             Some(path) => {
-                // An empty file would say "nothing was seen", and make the next put a sibling.
+                // An empty file would mean "nothing was seen" and make the next put a sibling.
                 output.remark(&format!(
-                    "no context for {}: eventual levels have one, this one does not",
+                    "no context for {}: only eventual levels return one",
                     path.display()
                 ));
                 Ok(())

@@ -1,4 +1,4 @@
-//! `quorate await`: until all primaries hold what a session or a reader has seen.
+//! `quorate await`: waits until all primaries have the writes that a session or reader has seen.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -21,26 +21,26 @@ use super::output::Output;
   quorate get title --level eventual:one --context title.seen
   quorate await title --context title.seen --timeout 10s
 
-Returns once all primaries hold it, and, in keyspaces of mode mixed, their logs have decided it. If
-the time is up before, the error says who lacks what. With --token the session's new token is
-written back: it is shorter then.")]
+Returns once all primaries have the writes and, in mixed keyspaces, their logs have committed them.
+On timeout, the error reports which nodes lack which writes. With --token, the file is updated with
+a new, shorter token.")]
 #[command(group = clap::ArgGroup::new("named").required(true).args(["token", "context"]))]
 pub(super) struct AwaitArgs {
-    /// The key of the context
+    /// Key that the context belongs to
     #[arg(requires = "context", conflicts_with = "token")]
     key: Option<OsString>,
-    /// All that the session of this token has read and written
+    /// Wait for all reads and writes of the session in this token file
     #[arg(long, value_name = "FILE")]
     token: Option<PathBuf>,
-    /// What was seen of the key
+    /// Wait for the writes covered by this causal context file
     #[arg(long, value_name = "FILE", requires = "key")]
     context: Option<PathBuf>,
 }
 
-/// How far a write is to have come before its command ends.
+/// The state a write must reach before the command returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum AwaitLevel {
-    /// All primaries hold it, and in keyspaces of mode mixed the log has committed it
+    /// Stored on all primaries and, in mixed keyspaces, committed to the log
     Committed,
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn run(args: AwaitArgs, session: Session) -> Result<(), CliErro
         }
         (None, _, _) => {
             return Err(CliError::usage(
-                "--context needs its key",
+                "--context requires a key",
                 "`quorate await KEY --context FILE`",
             ));
         }
@@ -67,7 +67,7 @@ pub(super) async fn run(args: AwaitArgs, session: Session) -> Result<(), CliErro
     print(&mut output, &receipt)
 }
 
-/// Waits until what a receipt's session has written has come far enough.
+/// Waits until the writes of the token's session have converged.
 pub(super) async fn wait(client: &Client, token: &Bytes) -> Result<Receipt, CliError> {
     Ok(client.await_converged(token.clone(), None).await?)
 }

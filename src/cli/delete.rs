@@ -23,15 +23,15 @@ use super::{input, json};
   quorate delete --prefix config/
   quorate delete title --level eventual:quorum --context title.seen
 
-Before it deletes all keys (--prefix ''), it asks on a terminal, unless --yes is given.")]
+On a terminal, deleting all keys (--prefix '') asks for confirmation unless --yes is given.")]
 pub(super) struct DeleteArgs {
-    /// Keys, byte for byte; one that is not there is no error
+    /// Keys to delete (used as raw bytes); missing keys are ignored
     #[arg(required_unless_present = "prefix")]
     keys: Vec<OsString>,
-    /// All keys that start with this, in steps
+    /// Delete all keys with this prefix, in batches
     #[arg(long, value_name = "PREFIX", conflicts_with = "keys")]
     prefix: Option<OsString>,
-    /// Only if the key has this revision
+    /// Delete only if the key has this revision
     #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
     revision: Option<u64>,
     #[command(flatten)]
@@ -46,13 +46,13 @@ pub(super) async fn run(args: DeleteArgs, session: Session) -> Result<(), CliErr
     let Session { client, mut output } = session;
     if args.revision.is_some() && args.keys.len() > 1 {
         return Err(CliError::usage(
-            format!("--revision goes with one key, not with {}", args.keys.len()),
-            "delete them one by one, or by `quorate txn`",
+            format!("--revision requires one key, but got {}", args.keys.len()),
+            "delete them one by one, or use `quorate txn`",
         ));
     }
     if args.plane.has_context() && (args.keys.len() > 1 || args.prefix.is_some()) {
         return Err(CliError::usage(
-            "--context goes with one key: it is that key's",
+            "--context requires one key: a context belongs to a single key",
             "delete them one by one",
         ));
     }
@@ -67,7 +67,7 @@ pub(super) async fn run(args: DeleteArgs, session: Session) -> Result<(), CliErr
     output.flush()
 }
 
-/// Deletes a key while a lock has not moved on.
+/// Deletes a key if the lock's fencing token is still current.
 async fn delete_fenced(
     args: &DeleteArgs,
     fence: &Fence,
@@ -76,8 +76,8 @@ async fn delete_fenced(
 ) -> Result<(), CliError> {
     let ([key], None, false) = (&args.keys[..], args.revision, args.plane.has_context()) else {
         return Err(CliError::usage(
-            "--lock goes with one key, and with neither --revision, --prefix nor --context",
-            "`quorate txn` compares several keys",
+            "--lock requires one key and conflicts with --revision, --prefix and --context",
+            "use `quorate txn` to compare several keys",
         ));
     };
     let key = input::argument(key);

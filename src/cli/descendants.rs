@@ -1,7 +1,7 @@
-//! The processes that come from one, as the system lists them now, whatever groups they have made
-//! for themselves since: shells with job control, `timeout` and others do.
+//! Finds and signals the descendants of this process, even those that have created their own process groups,
+//! as shells with job control and `timeout` do.
 //!
-//! Whoever is to find all of them must be the one to whom orphans go (`adopt_orphans`).
+//! To find all of them, this process must be their subreaper (`adopt_orphans`).
 
 use std::fs;
 use std::time::Duration;
@@ -9,29 +9,28 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 use tokio::time::Instant;
 
-/// Between two looks at who is left.
+/// Interval between checks for remaining processes.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
-/// How long the system may take to end those that cannot refuse. Who hangs in a disk's or a
-/// network's call, or belongs to another user, is left to it then.
+/// Maximum time to wait for processes to exit after SIGKILL. Any that are blocked in disk or network I/O, or
+/// belong to another user, are then left to the OS.
 const KILLED_MAX: Duration = Duration::from_secs(10);
 
-/// One process.
+/// A process, as listed in `/proc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     pid: Pid,
     parent: i32,
-    /// 0: a session from outside of this container.
+    /// Session ID; 0 for a session outside this container.
     session: i32,
 }
 
-/// Has processes whose parent has ended come to this one, as long as it lives.
+/// Makes this process the subreaper of its orphaned descendants.
 pub(super) fn adopt_orphans() {
-    // Where the system does not know this, they go to the first process, and are not found.
+    // Without subreaper support, orphans are reparented to init and cannot be found.
     let _ = set_child_subreaper(Some(getpid()));
 }
 
-/// Takes note of children that have ended, so that nothing of them is left. Says what became of
-/// each one: the code as shells tell it.
+/// Reaps exited children and reports each one's exit code, using the shell convention (128 + signal).
 pub(super) fn reap(mut told: impl FnMut(Pid, u8)) {
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
         let signal = status.terminating_signal().map(|signal| 128 + signal);
@@ -41,36 +40,36 @@ pub(super) fn reap(mut told: impl FnMut(Pid, u8)) {
     }
 }
 
-/// All processes below this one, without those that have ended.
+/// All live descendants of this process.
 pub(super) fn all() -> Vec<Process> {
     let folder = fs::read_dir("/proc").into_iter().flatten().flatten();
     let stats = folder.filter_map(|entry| read(entry.file_name().to_str()?.parse().ok()?));
     below(getpid().as_raw_pid(), stats.collect())
 }
 
-/// Those of them that did not leave this process's session, as daemons do.
+/// The descendants that are still in this process's session, which excludes daemons.
 pub(super) fn of_this_session() -> Vec<Process> {
-    // Not `getsid`: it cannot say 0.
+    // Avoids `getsid`, which cannot return 0.
     let own = read(getpid().as_raw_pid());
     let mut found = all();
     found.retain(|process| own.is_some_and(|own| own.session == process.session));
     found
 }
 
-/// Sends each of them a signal.
+/// Sends a signal to each process.
 pub(super) fn signal(processes: &[Process], number: Signal) {
     for process in processes {
-        // It may have ended this moment.
+        // The process may have just exited.
         let _ = kill_process(process.pid, number);
     }
 }
 
-/// Ends all processes below this one, which get no time to end in.
+/// Kills all descendants without a grace period.
 pub(super) async fn kill_all() {
     kill(all).await;
 }
 
-/// Ends what `left` finds: first by SIGTERM, and by SIGKILL after `grace`.
+/// Sends SIGTERM to the processes that the closure returns, then SIGKILL after `grace`.
 pub(super) async fn end(left: impl Fn() -> Vec<Process>, grace: Duration) {
     let until = Instant::now() + grace;
     signal(&left(), Signal::TERM);
@@ -113,8 +112,8 @@ fn read(pid: i32) -> Option<Process> {
     parse(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// A line of `/proc/PID/stat`: `PID (NAME) STATE PARENT GROUP SESSION …`, where a name may have any
-/// character. None: it has ended.
+/// Parses `/proc/PID/stat`: `PID (NAME) STATE PARENT GROUP SESSION …`, where the name may contain any
+/// character. Returns `None` if the process has exited.
 fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     let rest = std::str::from_utf8(&stat[name_end + 1..]).ok()?;

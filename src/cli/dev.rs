@@ -1,4 +1,4 @@
-//! `quorate dev`: arguments, and what is said on the terminal.
+//! `quorate dev`: arguments and terminal output.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use super::saved_context::SavedContexts;
 use super::signal::StopSignals;
 use crate::dev::{self, Console, DEV_USER, DevOptions, Topology, quoted};
 
-/// Where etcd's clients look for it.
+/// The default port of etcd clients.
 const ETCD_PORT_DEFAULT: u16 = 2379;
 
 #[derive(Args, Debug)]
@@ -22,32 +22,32 @@ const ETCD_PORT_DEFAULT: u16 = 2379;
   quorate dev --secure --dir /tmp/secure
   quorate dev --nodes 5 --dir /tmp/cluster --port 0 --ready-file ready.json
 
-Node N takes the ports PORT+2(N-1) for gRPC and the next one for HTTP. Ctrl-C stops all nodes;
-the data in DIR stays, and the same command starts them again.")]
+Node N listens on PORT+2(N-1) for gRPC and on the next port for HTTP. Ctrl-C stops all nodes. The
+data in DIR is kept, and the same command restarts the cluster.")]
 pub(super) struct DevArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value = "3")]
     nodes: u16,
-    /// Folder of all data
+    /// Data directory for all nodes
     #[arg(long, value_name = "DIR", default_value = "quorate-dev")]
     dir: PathBuf,
-    /// The first port; 0: any that are free
+    /// First port; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value = "7450")]
     port: u16,
-    /// The first port for etcd's clients, node N's is PORT+2(N-1); 0: any that are free
-    /// [default: 2379; 0 where --port is 0]
+    /// First port for etcd clients; node N uses PORT+2(N-1), and 0 picks free ports [default: 2379; 0 if
+    /// --port is 0]
     #[arg(long, value_name = "PORT")]
     etcd_port: Option<u16>,
-    /// Make a CA, certificates and a first user in DIR/certs, and check rights
+    /// Create a CA, certificates and an initial user in DIR/certs, and enable access control
     #[arg(long)]
     secure: bool,
-    /// Written when a linearizable put has succeeded: endpoints and nodes as JSON
+    /// Write endpoints and nodes to this file as JSON once a linearizable put has succeeded
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
 }
 
 pub(super) async fn run(args: DevArgs) -> Result<(), CliError> {
-    // Shared by the wait for the first signal and for the second.
+    // Shared between the waits for the first and the second signal.
     let signals = Arc::new(Mutex::new(StopSignals::listen()?));
     let options = DevOptions {
         nodes: args.nodes,
@@ -81,7 +81,7 @@ impl Console for Terminal {
     }
 
     fn warn(&self, text: &str) {
-        // As above.
+        // A closed terminal does not stop the cluster.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 }
@@ -100,7 +100,7 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
     let table = super::table::table(&["node", "grpc", "http", "etcd", "pid", "dir"], rows);
     let endpoints = topology.endpoints().join(",");
     let flag = match topology.endpoints().first() {
-        // A saved context would lead elsewhere.
+        // A saved context would override the default endpoint.
         Some(first) if first == ENDPOINT_DEFAULT && !has_context => String::new(),
         _ => format!(" --endpoints {endpoints}"),
     };
@@ -128,8 +128,8 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
          {program} put greeting hello{flag}\n  \
          {program} get greeting{flag}\n  \
          {program} status{flag}\n{etcd}\
-         To keep on when a node is lost: export QUORATE_ENDPOINTS={endpoints}\n\n\
-         Ctrl-C stops all nodes; the data stays.\n",
+         To fail over when a node is down: export QUORATE_ENDPOINTS={endpoints}\n\n\
+         Ctrl-C stops all nodes; the data is kept.\n",
         topology.nodes.len(),
     )
 }

@@ -1,7 +1,6 @@
-//! Concurrent values in a text editor, between conflict markers as version control writes
-//! them, and back.
+//! Edits concurrent values in a text editor, separated by version-control conflict markers.
 //!
-//! What is done with the outcome is in `resolve`.
+//! `resolve` writes the result.
 
 use std::borrow::Cow;
 use std::ffi::OsString;
@@ -23,20 +22,20 @@ use super::resolve::unresolved;
 const BEGIN: &str = "<<<<<<<";
 const BETWEEN: &str = "=======";
 const END: &str = ">>>>>>>";
-/// Where no editor is named.
+/// Used if neither `$VISUAL` nor `$EDITOR` is set.
 const EDITOR_DEFAULT: &str = "vi";
 
-/// The file under edit; gone when dropped.
+/// The temporary file being edited; removed on drop.
 struct Draft(PathBuf);
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // Best effort: it lies among other temporary files.
+        // Best effort: the file is in the temporary directory.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// What the user's editor makes of the values.
+/// Opens the values in the user's editor and returns the merged result.
 ///
 /// # Errors
 ///
@@ -45,12 +44,12 @@ pub(super) fn merged(siblings: &[&Entry]) -> Result<Bytes, CliError> {
     let path = std::env::temp_dir().join(format!("quorate-resolve-{}.txt", std::process::id()));
     let draft = write(path, &conflict(siblings))?;
     edit(&draft.0)?;
-    // The markers come on top of the values.
+    // Leave space for the markers in addition to the values.
     let edited = input::read_file(&draft.0, 2 * VALUE_MAX_BYTES_CAP as u64)?;
     outcome(siblings, &edited)
 }
 
-/// Readable by nobody else: values are not for everybody on this machine.
+/// Creates the file with mode 0600, so that other local users cannot read the values.
 fn write(path: PathBuf, text: &[u8]) -> Result<Draft, CliError> {
     OpenOptions::new()
         .write(true)
@@ -67,7 +66,7 @@ fn edit(path: &Path) -> Result<(), CliError> {
     let editor = named("VISUAL")
         .or_else(|| named("EDITOR"))
         .unwrap_or_else(|| OsString::from(EDITOR_DEFAULT));
-    // Through a shell, as others do: the variable may hold arguments.
+    // Run through a shell, because the variable may contain arguments.
     let mut script = editor.clone();
     script.push(" \"$1\"");
     let status = Command::new("sh")
@@ -79,7 +78,7 @@ fn edit(path: &Path) -> Result<(), CliError> {
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(unresolved(format!(
-            "{} ended with {status}",
+            "{} failed with {status}",
             editor.display()
         ))),
         Err(error) => Err(unresolved(format!("{}: {error}", editor.display()))),
@@ -108,9 +107,9 @@ fn conflict(siblings: &[&Entry]) -> Vec<u8> {
     text
 }
 
-/// The file as a value. Editors end the last line; if no value had one, it is no part of it.
+/// Converts the edited file to a value. Strips the editor's final newline unless a sibling had one.
 fn outcome(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
-    // Of texts an editor makes a text, in whatever encoding it saves; of anything else, bytes.
+    // If all values are text, decode whichever encoding the editor saved. Otherwise keep the raw bytes.
     let are_texts = siblings
         .iter()
         .all(|one| std::str::from_utf8(&one.value).is_ok());

@@ -1,6 +1,6 @@
-//! What goes wrong in a command, in words: what failed, what it did to the data, how to fix it.
+//! Command errors: what failed, its effect on the data, and how to fix it.
 //!
-//! The number that a script sees is in `exit`. An error is written here, once, to standard error.
+//! Exit codes are defined in `exit`. Each error is printed once, here, to standard error.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -18,71 +18,71 @@ use crate::dev::DevError;
 use crate::server::ServerError;
 use crate::transfer::TransferError;
 
-/// What to do about an address that others can reach.
-pub(super) const EXPOSED_HINT: &str = "without certificates whoever reaches the port can read and write \
-                                       everything: `quorate cert create-ca` makes them, and --certs-dir DIR \
-                                       uses them; if the network is trusted, say so with --insecure";
+/// Hint for a listen address that is reachable from other machines without TLS.
+pub(super) const EXPOSED_HINT: &str = "without TLS, any client that reaches the port can read and write \
+                                       everything: create certificates with `quorate cert create-ca` and pass \
+                                       --certs-dir DIR; on a trusted network, pass --insecure";
 
-/// Why a command ended without doing all of what it was told.
+/// The reason a command failed.
 #[derive(Debug, Error)]
 pub enum CliError {
-    /// Refused, or found otherwise than asked; `exit` says which. No effect.
+    /// The request was rejected or a condition was not met; `exit` tells which. It had no effect.
     #[error("{message}")]
     Refused {
-        /// What kind of end it is.
+        /// The exit code to return.
         exit: Exit,
-        /// What is wrong.
+        /// The error message.
         message: String,
-        /// What to do instead; empty: nothing to add.
+        /// How to fix the problem; empty if there is no advice.
         hint: String,
     },
-    /// A file or folder of this machine.
+    /// An operation on a local file or directory failed.
     #[error("cannot {doing} {}", path.display())]
     File {
-        /// What was tried.
+        /// The failed operation, as a verb.
         doing: &'static str,
-        /// With which file.
+        /// The affected path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The cluster, or the way to it.
+    /// An error from the cluster or the connection to it.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The node that was to run here.
+    /// The server failed to start or run.
     #[error(transparent)]
     Server(#[from] ServerError),
-    /// The local cluster.
+    /// The local development cluster failed.
     #[error(transparent)]
     Dev(#[from] DevError),
-    /// The load generator.
+    /// The load generator failed.
     #[error(transparent)]
     Bench(#[from] BenchError),
-    /// Import or export.
+    /// An import or export failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
-    /// Backups.
+    /// A backup operation failed.
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// A certificate or key that cannot be used.
     #[error(transparent)]
     Certs(#[from] CertsError),
-    /// Nobody takes the results.
+    /// Writing to standard output failed.
     #[error("cannot write the results")]
     Output(#[source] io::Error),
-    /// Everything has been said already, the exit code is left.
+    /// The failure has already been reported; only the exit code remains.
     #[error("some items failed")]
     Reported(Exit),
 }
 
 impl CliError {
-    /// Wrong usage.
+    /// Creates a usage error.
     pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::refused(Exit::Usage, message, hint)
     }
 
-    /// An end with a message and a way out.
+    /// Creates an error with an exit code, a message and a hint.
     pub fn refused(exit: Exit, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::Refused {
             exit,
@@ -91,7 +91,7 @@ impl CliError {
         }
     }
 
-    /// A file or folder that could not be used.
+    /// Creates an error for a failed file or directory operation.
     pub fn file(doing: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File {
             doing,
@@ -100,7 +100,7 @@ impl CliError {
         }
     }
 
-    /// How the process ends.
+    /// The process exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
             Self::Refused { exit, .. } | Self::Reported(exit) => *exit,
@@ -112,7 +112,7 @@ impl CliError {
             Self::Dev(error) => Exit::from(error),
             Self::Transfer(error) => Exit::from(error),
             Self::Backup(error) => Exit::from(error),
-            // A reader that has seen enough, as `head` does, is no failure.
+            // A reader that closes the pipe early, such as `head`, is not a failure.
             Self::Output(source) if source.kind() == io::ErrorKind::BrokenPipe => Exit::Done,
             Self::Server(ServerError::Exposed { .. }) => Exit::Usage,
             Self::Server(error) if error.is_data_loss() => Exit::DataLoss,
@@ -120,7 +120,7 @@ impl CliError {
         }
     }
 
-    /// What to do about it, if there is something to say.
+    /// Advice on how to fix the error, if any.
     pub fn hint(&self) -> Option<String> {
         match self {
             Self::Refused { hint, .. } => Some(hint.clone()).filter(|hint| !hint.is_empty()),
@@ -140,7 +140,7 @@ impl CliError {
         }
     }
 
-    /// Says it on standard error.
+    /// Prints the error to standard error.
     pub fn report(&self) {
         if matches!(self, Self::Reported(_)) || self.exit() == Exit::Done {
             return;
@@ -152,7 +152,7 @@ impl CliError {
         if let Some(hint) = self.hint() {
             text.push_str(&format!("hint: {hint}\n"));
         }
-        // Without a standard error there is nobody left to tell.
+        // A failure to write to standard error cannot be reported.
         let _ = io::stderr().lock().write_all(text.as_bytes());
     }
 }
@@ -181,7 +181,7 @@ fn exit_of(error: &CertsError) -> Exit {
     }
 }
 
-/// What is known of a write that failed, beyond the message.
+/// Describes the effect and request ID of a failed write.
 fn fate(error: &ClientError) -> String {
     let id = match (error.handle(), error.request()) {
         (Some(handle), _) => handle.to_string(),
@@ -198,12 +198,12 @@ fn fate(error: &ClientError) -> String {
 fn client_hint(error: &ClientError) -> Option<String> {
     if error.effect() == Effect::Unknown {
         return Some(match error.handle() {
-            Some(handle) => format!("`quorate outcome {handle}` tells what became of it"),
-            None => "read the key before writing again: the write may be applied".to_owned(),
+            Some(handle) => format!("`quorate outcome {handle}` shows whether it was applied"),
+            None => "read the key before writing again: the write may have been applied".to_owned(),
         });
     }
     if let ClientError::Lost(lost) = error {
-        // What is wrong with certificates says itself what to do.
+        // Certificate errors already include their own advice.
         if ["certificate", "TLS"]
             .iter()
             .any(|word| lost.problem.contains(word))
@@ -211,15 +211,15 @@ fn client_hint(error: &ClientError) -> Option<String> {
             return None;
         }
         return Some(
-            "does a majority of the nodes run, and are these their addresses? `quorate status` shows who \
-             answers (`--endpoints HOST:PORT,…`; `quorate dev` starts a cluster here)"
+            "check that a majority of the nodes is running at these addresses; `quorate status` shows which \
+             respond (`--endpoints HOST:PORT,…`; `quorate dev` starts a local cluster)"
                 .to_owned(),
         );
     }
     let after = error.retry_after().map(|delay| {
         let after = format!("try again in {} ms", delay.as_millis());
         match error.metadata("levels") {
-            Some(levels) => format!("{after}; what can be met now: --level {levels}"),
+            Some(levels) => format!("{after}; available now: --level {levels}"),
             None => after,
         }
     });
@@ -230,48 +230,48 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
     match reason {
         Reason::KeyspaceExists => Some("`quorate keyspace show NAME` shows its options"),
         Reason::LevelNotServed => {
-            Some("`quorate keyspace show NAME` shows the mode; `--level` names another level")
+            Some("`quorate keyspace show NAME` shows the mode; `--level` selects another level")
         }
         Reason::ValueTooLong | Reason::KeyTooLong => {
             Some("`quorate keyspace alter NAME --value-max-bytes N` sets the limit, up to 16 MiB")
         }
         Reason::RangesSpanned => Some(
-            "transactions go over several ranges once all nodes are upgraded: `quorate status` shows their versions",
+            "transactions can span ranges once all nodes are upgraded: `quorate status` shows their versions",
         ),
         Reason::RevisionCollected => {
             Some("`quorate keyspace alter NAME --history 1h` keeps versions longer from now on")
         }
-        Reason::CompareFailed => Some("read the key again, and decide with what is there now"),
-        Reason::TokenInvalid => Some("delete the token's file to begin a new session"),
+        Reason::CompareFailed => Some("read the key again and retry based on its current state"),
+        Reason::TokenInvalid => Some("delete the token file to start a new session"),
         Reason::TimedOut => Some("`--timeout 30s` gives it more time"),
         Reason::NoLeader | Reason::NoMajority | Reason::NodeStopping | Reason::HoldersMissing => {
-            Some("`quorate status` shows which nodes answer")
+            Some("`quorate status` shows which nodes are reachable")
         }
         Reason::NotCaughtUp | Reason::StalenessExceeded => {
-            Some("another level may be served: `--level 'LEVEL > LEVEL'` tries them in turn")
+            Some("another level may be available: `--level 'LEVEL > LEVEL'` tries them in turn")
         }
         Reason::NotConverged => {
-            Some("they get it by themselves once they can be reached: wait longer, `--timeout 1m`")
+            Some("replicas catch up automatically once reachable; wait longer with `--timeout 1m`")
         }
         Reason::ContextInvalid => {
-            Some("it is not this key's: `quorate get KEY --context FILE` writes a new one")
+            Some("not a context of this key: `quorate get KEY --context FILE` writes a new one")
         }
         Reason::PolicyMismatch => Some(
-            "counters take `quorate incr`, sets `set-add` and `set-remove`, maps `map-put`; \
-                 `quorate keyspace show NAME` shows which it is",
+            "use `quorate incr` for counters, `set-add` and `set-remove` for sets, `map-put` for maps; \
+                 `quorate keyspace show NAME` shows the conflict policy",
         ),
         Reason::TooManySiblings => {
-            Some("`quorate resolve KEY` shows the values, and puts one in their place")
+            Some("`quorate resolve KEY` shows the values and replaces them with one")
         }
-        Reason::SchemaViolated => Some("`quorate config schema show PREFIX` shows what is wanted"),
+        Reason::SchemaViolated => Some("`quorate config schema show PREFIX` shows the schema"),
         Reason::QuotaExceeded => Some(
-            "delete something, or raise it: of a prefix `quorate config quota set`, of a keyspace \
+            "delete data, or raise the quota: for a prefix with `quorate config quota set`, for a keyspace with \
                  `quorate keyspace alter --quota`",
         ),
         Reason::DataLoss => {
-            Some("`quorate node replace ID` puts a healthy replica in the place of a damaged one")
+            Some("`quorate node replace ID` replaces a corrupt replica with a healthy one")
         }
-        // What remains is said by the message itself.
+        // For the remaining reasons, the message is sufficient.
         Reason::KeyEmpty
         | Reason::Unauthenticated
         | Reason::PermissionDenied

@@ -1,4 +1,4 @@
-//! `quorate exec`: a command with configuration as its environment.
+//! `quorate exec`: runs a command with configuration keys as environment variables.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -27,33 +27,34 @@ use crate::config::variables;
   quorate exec --prefix app/ --restart -- ./server
   quorate exec --prefix app/ --cache /var/cache/app -- ./server
 
-The key app/db/host is the variable DB_HOST: what follows the prefix, in capital letters, with `_`
-for all that is no letter or digit. All values are of one snapshot. Without --restart this process
-becomes COMMAND. With it, COMMAND and all that it has started are stopped whenever a variable
-changes (SIGTERM, then SIGKILL), and COMMAND is started anew. Signals are passed on, and this
-process ends as COMMAND does.
+The key app/db/host becomes the variable DB_HOST: the prefix is removed, letters are upper-cased,
+and any character other than a letter or digit becomes `_`. All values come from one snapshot.
 
-With --cache, what servers answered is kept on disk; if none answers within the ladder's budgets,
-COMMAND starts with that, and standard error says how old it is.")]
+Without --restart, COMMAND replaces this process. With --restart, COMMAND and its descendants are
+stopped (SIGTERM, then SIGKILL) and COMMAND is restarted whenever a variable changes. Signals are
+forwarded, and this process exits with COMMAND's exit code.
+
+With --cache, server responses are saved on disk. If no server responds within the --level
+timeouts, COMMAND starts with the cached values, and their age is printed to standard error.")]
 pub(super) struct ExecArgs {
-    /// Keys that start with it are variables
+    /// Export keys with this prefix as variables
     #[arg(long, value_name = "P")]
     prefix: OsString,
-    /// Start COMMAND anew whenever a variable changes
+    /// Restart COMMAND whenever a variable changes
     #[arg(long)]
     restart: bool,
-    /// How long COMMAND has to stop before it is killed
+    /// Grace period for COMMAND to exit before it is killed
     #[arg(long, value_name = "DURATION", default_value = KILL_AFTER, value_parser = parse_duration)]
     kill_after: Duration,
-    /// Nothing but these variables
+    /// Do not inherit the current environment
     #[arg(long)]
     pristine: bool,
-    /// Leave letters as they are
+    /// Do not convert variable names to upper case
     #[arg(long)]
     no_upcase: bool,
     #[command(flatten)]
     cached: CachedArgs,
-    /// What is run
+    /// Command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -73,7 +74,7 @@ pub(super) async fn run(args: ExecArgs, session: Session) -> Result<(), CliError
             .ok_or_else(|| CliError::usage("no COMMAND", "`quorate exec --prefix P -- COMMAND`"))?;
         let mut command = Command::new(program);
         args.furnish(&mut command, &variables);
-        // Returns only if it failed.
+        // `exec` returns only on failure.
         let error = command.args(arguments).exec();
         return Err(CliError::file("run", program.as_ref(), error));
     }
@@ -94,7 +95,7 @@ impl ExecArgs {
             .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))
     }
 
-    /// What COMMAND finds in its environment.
+    /// Sets up COMMAND's environment.
     fn furnish(&self, command: &mut Command, variables: &Variables) {
         if self.pristine {
             command.env_clear();
@@ -114,7 +115,7 @@ impl ExecArgs {
     }
 }
 
-/// Runs the command until it ends by itself, or because this process was told to.
+/// Runs the command until it exits on its own or this process receives a termination signal.
 async fn supervise(
     args: &ExecArgs,
     copy: &Cached,
@@ -125,7 +126,7 @@ async fn supervise(
     let mut signals = PassedSignals::for_command()?;
     let mut changes = copy.changes();
     let mut job = args.start(&variables)?;
-    // It is to end: with which variables to start it anew, or by which signal for good.
+    // Why the job is stopping: to restart with new variables, or permanently because of a signal.
     let mut next = None;
     let mut told = None;
     loop {
@@ -144,7 +145,7 @@ async fn supervise(
                     (next, told) = (None, Some(signal));
                 }
             }
-            // The follower lives as long as the copy, which is borrowed here.
+            // The sender lives as long as the cache, which is borrowed here.
             Ok(()) = changes.changed(), if next.is_none() && told.is_none() => {
                 next = differing(args, copy, ladder, &variables, output).await;
                 if next.is_some() {
@@ -156,7 +157,7 @@ async fn supervise(
     }
 }
 
-/// Whoever ends by the signal that is passed on has done as it was told.
+/// Maps the command's exit to a result. Exiting on the forwarded signal counts as success.
 fn verdict(ended: Exit, told: Option<Signal>) -> Result<(), CliError> {
     match ended {
         Exit::Command(0) => Ok(()),
@@ -165,7 +166,7 @@ fn verdict(ended: Exit, told: Option<Signal>) -> Result<(), CliError> {
     }
 }
 
-/// The variables now, if they are others, and can be variables.
+/// Returns the current variables if they are valid and have changed.
 async fn differing(
     args: &ExecArgs,
     copy: &Cached,
@@ -180,7 +181,7 @@ async fn differing(
     match next {
         Ok(next) => (next != *variables).then_some(next),
         Err(error) => {
-            output.remark(&format!("COMMAND runs on as it is: {error}"));
+            output.remark(&format!("not restarting COMMAND: {error}"));
             None
         }
     }

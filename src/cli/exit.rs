@@ -1,6 +1,6 @@
-//! Exit codes: what a script learns from a command without reading its output.
+//! Process exit codes.
 //!
-//! The one place where reasons of errors become numbers. How errors are worded is in `error`.
+//! This is the only place that maps error reasons to exit codes. Error messages are in `error`.
 
 use std::io::ErrorKind;
 use std::process::ExitCode;
@@ -14,26 +14,26 @@ use crate::bench::BenchError;
 use crate::dev::DevError;
 use crate::transfer::TransferError;
 
-/// How a command ended.
+/// The exit status of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Done,
-    /// Failed, no effect.
+    /// The command failed and had no effect.
     Failed,
-    /// Wrong usage, or a level that the keyspace's mode does not serve.
+    /// A usage error, or a level that the keyspace's mode does not support.
     Usage,
     /// No such key, keyspace or file.
     NotFound,
-    /// A condition did not hold.
+    /// A condition was not met.
     Condition,
-    /// Cannot be served now; no effect.
+    /// Temporarily unavailable; the command had no effect.
     Unavailable,
     /// The outcome is unknown.
     Unknown,
     /// A checksum failed, and no good copy was found.
     DataLoss,
-    /// As a command that was run here.
+    /// The exit code of a child process.
     Command(u8),
 }
 
@@ -53,10 +53,10 @@ impl Exit {
         }
     }
 
-    /// The exit for an error that a cluster answered, or that the client made of silence.
+    /// The exit status for an error returned by the cluster, or raised by the client without a response.
     ///
-    /// What happened to the data comes first: a write that may have been applied is never
-    /// reported as one without effect, whatever the reason says.
+    /// The effect on the data takes precedence over the reason: a write that may have been applied is never
+    /// reported as having had no effect.
     pub const fn of(effect: Effect, reason: Option<Reason>, code: Code) -> Self {
         match (effect, reason) {
             (Effect::Unknown | Effect::Applied, _) => Self::Unknown,
@@ -113,7 +113,7 @@ impl Exit {
         }
     }
 
-    /// For answers without a reason: other gRPC software in between, or no answer at all.
+    /// For errors without a reason: those from a gRPC intermediary, or when there was no response.
     const fn of_code(code: Code) -> Self {
         match code {
             Code::Ok => Self::Done,

@@ -1,5 +1,4 @@
-//! `quorate explain`: what each level would get now, and what would have to fail for it to be
-//! refused.
+//! `quorate explain`: shows which levels are available now, and which failures would make each unavailable.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -22,11 +21,11 @@ use super::table::table;
   quorate explain --keyspace orders
   quorate explain greeting --endpoints 127.0.0.1:7454 --output json
 
-The answer is that of one node: of two sides of a cut, each has its own. What is said of the cost is
-what such requests took there lately. VISIBLE is an estimate (PBS): how long after an eventual
-put was acknowledged 999 of 1,000 gets see it; a bound is never an estimate.")]
+The result is one node's view, so it differs on the two sides of a network partition. Latencies
+come from recent requests on that node. VISIBLE is an estimate (PBS) of the time after an eventual
+put is acknowledged until 999 of 1,000 gets see it. Bounds are never estimates.")]
 pub(super) struct ExplainArgs {
-    /// The key, byte for byte [default: whichever range of the keyspace is worst off]
+    /// Key (used as raw bytes) [default: the keyspace's least available range]
     key: Option<OsString>,
 }
 
@@ -53,7 +52,7 @@ fn nodes(nodes: &[u64]) -> String {
     nodes.join(", ")
 }
 
-/// Both, or a dash.
+/// Formats both percentiles, or a dash if either is missing.
 fn latency(p50: Option<u64>, p99: Option<u64>) -> String {
     match (p50, p99) {
         (Some(p50), Some(p99)) => format!("{} / {}", millis(p50), millis(p99)),
@@ -76,34 +75,34 @@ fn age(level: &v1::LevelOutlook) -> String {
     bound.or(estimate).unwrap_or_else(|| "-".to_owned())
 }
 
-/// What the keyspace wants of regions and zones; none: there is nothing to say.
+/// Describes the keyspace's region and zone settings; `None` if there are none.
 fn geography(geography: &v1::Geography, has_regions: bool) -> Option<String> {
     let mut said = Vec::new();
     if !geography.survive().is_empty() {
         said.push(format!("survives the loss of a {}", geography.survive()));
     }
     match geography.leaders() {
-        "" if has_regions => said.push("leaders go where the writes come from".to_owned()),
+        "" if has_regions => said.push("leaders are placed near the writers".to_owned()),
         "" => {}
         region => said.push(format!("leaders are in {region}")),
     }
     if let Some(bound) = geography.lease_reads_ms.filter(|bound| *bound > 0) {
         said.push(format!(
-            "they read by a lease, trusting clocks to {bound} ms"
+            "lease reads assume a clock bound of {bound} ms"
         ));
     }
     (!said.is_empty()).then(|| said.join("; "))
 }
 
-/// Why the range of a key is busy.
+/// Describes the hot key of the range.
 fn busy_with(hot: &v1::HotKey) -> String {
     let (share, requests) = (percent(hot.share), hot.range_requests_per_second);
     if hot.key.is_empty() {
         format!(
-            "the range is busy with another key: {share} of its {requests} requests a second are for that"
+            "another key is hot: it receives {share} of the range's {requests} requests per second"
         )
     } else {
-        format!("the key is hot: {share} of the range's {requests} requests a second are for it")
+        format!("the key is hot: it receives {share} of the range's {requests} requests per second")
     }
 }
 

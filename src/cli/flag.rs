@@ -1,6 +1,6 @@
-//! `quorate flag`: feature flags as definitions under a prefix, and what they come to for somebody.
+//! `quorate flag`: stores feature flag definitions under a prefix and evaluates them.
 //!
-//! What a flag is, and how it is evaluated, is in `quorate_client::flags`.
+//! The flag format and evaluation are in `quorate_client::flags`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,25 +24,25 @@ use super::output::Output;
 use super::table::table;
 use crate::transfer::shown;
 
-/// Largest definition, bytes.
+/// Maximum size of a definition, in bytes.
 const DEFINITION_MAX_BYTES: u64 = 1 << 20;
 
-/// What can be done with feature flags.
+/// Feature flag subcommands.
 #[derive(Debug, Subcommand)]
 pub(super) enum FlagCommand {
-    /// Make or change a flag
+    /// Create or update a flag
     Set(SetArgs),
-    /// Say which value a flag has for somebody
+    /// Evaluate a flag for a targeting key
     Get(GetArgs),
-    /// List the flags
+    /// List all flags
     List(ListArgs),
-    /// Say why a flag has its value for somebody
+    /// Explain how a flag is evaluated for a targeting key
     Explain(GetArgs),
 }
 
 #[derive(Args, Debug)]
 struct FlagPrefix {
-    /// Where the flags lie
+    /// Key prefix under which flags are stored
     #[arg(long, value_name = "P", default_value = FLAGS_PREFIX)]
     prefix: String,
 }
@@ -56,8 +56,8 @@ impl FlagPrefix {
 #[derive(Args, Debug)]
 #[command(after_help = r##"Example:
   quorate flag set new-checkout false
-  quorate flag set new-checkout --percent 25        # the same quarter of all, wherever asked
-  quorate flag set new-checkout --disable           # everybody has the program's own default
+  quorate flag set new-checkout --percent 25        # on for a stable 25% of targeting keys
+  quorate flag set new-checkout --disable           # applications use their own default
   quorate flag set banner '"Hello"'
   quorate flag set theme -f theme.json
 with theme.json:
@@ -67,29 +67,29 @@ with theme.json:
       "serve": "dark"},
      {"split": {"dark": 10, "light": 90}, "by": "targeting_key"}]}
 
-Types: boolean, string, number, json. The first rule whose conditions all hold picks the variant.
-Tests: in (the default), not_in, starts_with, ends_with, contains, above, below, exists. A split
-gives each variant its share of all targeting keys (or of what `by` names); growing one of two
-shares moves nobody out of it.
+Types: boolean, string, number, json. The first rule whose conditions all match selects the
+variant. Tests: in (the default), not_in, starts_with, ends_with, contains, above, below, exists. A
+split assigns each variant a share of all targeting keys (or of the attribute named by `by`).
+Increasing one of two shares never moves a key out of it.
 
-VALUE, --percent, --enable and --disable change a flag that is there only if nobody else does so
-meanwhile (exit code 4)."##)]
+VALUE, --percent, --enable and --disable fail with exit code 4 if the flag is modified
+concurrently."##)]
 pub(super) struct SetArgs {
-    /// The flag
+    /// Flag name
     name: String,
-    /// One value for everybody, as JSON; what is no JSON is a text. Removes all rules
+    /// Constant value, parsed as JSON or else used as a string. Removes all rules
     #[arg(conflicts_with_all = ["file", "percent"])]
     value: Option<String>,
-    /// The whole definition, as JSON; `-`: standard input
+    /// Read the full JSON definition from this file; `-` for standard input
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["percent", "enable", "disable"])]
     file: Option<PathBuf>,
-    /// A boolean flag that is on for this share of all. Replaces all rules
+    /// Turn a boolean flag on for this percentage of targeting keys. Replaces all rules
     #[arg(long, value_name = "0..100", value_parser = parse_percent)]
     percent: Option<f64>,
-    /// The program's own default for everybody
+    /// Disable the flag, so that applications use their own default
     #[arg(long, conflicts_with = "enable")]
     disable: bool,
-    /// The opposite
+    /// Enable the flag
     #[arg(long)]
     enable: bool,
     #[command(flatten)]
@@ -102,22 +102,22 @@ pub(super) struct SetArgs {
   quorate flag explain new-checkout --for user-7 --with country=de --with age=42
   quorate flag get theme --for user-7 --output json
 
-`get` prints the value; exit code 3 where there is no such flag, 1 where it cannot be evaluated.
-With --output json: value, variant, reason and error_code in OpenFeature's words. `explain` shows
-each rule that was looked at.")]
+`get` prints the value. It exits with 3 if the flag does not exist, and with 1 if it cannot be
+evaluated. With --output json, it prints value, variant, reason and error_code as defined by
+OpenFeature. `explain` shows each rule that was evaluated.")]
 pub(super) struct GetArgs {
-    /// The flag
+    /// Flag name
     name: String,
-    /// The targeting key: who asks
+    /// Targeting key, such as a user ID
     #[arg(long = "for", value_name = "KEY")]
     targeting_key: Option<String>,
-    /// An attribute that rules look at; VALUE as JSON, what is no JSON is a text
+    /// Attribute for rules to match; VALUE is parsed as JSON or else used as a string
     #[arg(long = "with", value_name = "NAME=VALUE", value_parser = parse_attribute)]
     attributes: Vec<(String, Value)>,
-    /// Of this type, or it is an error
+    /// Fail unless the flag has this type
     #[arg(long = "type", value_name = "TYPE", value_parser = parse_type)]
     wanted: Option<FlagType>,
-    /// The program's own default, as JSON; what is no JSON is a text
+    /// Default value, parsed as JSON or else used as a string
     #[arg(long, value_name = "VALUE")]
     default: Option<String>,
     #[command(flatten)]
@@ -137,46 +137,46 @@ fn parse_percent(text: &str) -> Result<f64, String> {
     text.parse()
         .ok()
         .filter(|percent| (0.0..=100.0).contains(percent))
-        .ok_or_else(|| "a share goes from 0 to 100".to_owned())
+        .ok_or_else(|| "percentage must be between 0 and 100".to_owned())
 }
 
 fn parse_attribute(text: &str) -> Result<(String, Value), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => {
             let found = as_value(value);
-            // Two long numbers are not to be one.
+            // Keep long numbers distinct that would round to the same value.
             Ok((name.to_owned(), rounded(&found, value).unwrap_or(found)))
         }
-        Some(_) | None => Err("wanted: NAME=VALUE, as in country=de".to_owned()),
+        Some(_) | None => Err("expected NAME=VALUE, for example country=de".to_owned()),
     }
 }
 
 fn parse_type(text: &str) -> Result<FlagType, String> {
     serde_json::from_value(text.into())
-        .map_err(|_| "a type is boolean, string, number or json".to_owned())
+        .map_err(|_| "type must be boolean, string, number or json".to_owned())
 }
 
-/// JSON as it is, anything else as a text.
+/// Parses JSON, falling back to a string.
 fn as_value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
-/// As [`as_value`], with all digits.
+/// Like [`as_value`], but keeps the full precision of numbers.
 fn as_node(text: &str) -> Node {
     parse(text, Form::Json).unwrap_or_else(|_| Node::text(text))
 }
 
-/// A map with one part.
+/// A map with a single entry.
 fn only(name: &str, node: Node) -> Node {
     Node::Map([(name.to_owned(), node)].into_iter().collect())
 }
 
-/// A definition as it was stored; none: it is no document.
+/// Parses a stored definition; `None` if it is not valid JSON.
 fn stored(text: &[u8]) -> Option<Node> {
     parse(&text_of(text).ok()?, Form::Json).ok()
 }
 
-/// What went through types that round numbers as one line, with the numbers of its source.
+/// Formats a value on one line, restoring rounded numbers to their full precision from `source`.
 fn with_digits(value: &Value, source: Option<&Node>) -> String {
     let text = value.to_string();
     match (parse(&text, Form::Json), source) {
@@ -201,7 +201,7 @@ fn no_flag(name: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no flag {name:?}"),
-        "`quorate flag list` shows those that are there",
+        "`quorate flag list` shows the existing flags",
     )
 }
 
@@ -209,7 +209,7 @@ fn broken(name: &str, error: &FlagError) -> CliError {
     CliError::refused(
         Exit::Usage,
         format!("{name}: {error}"),
-        "`quorate flag set --help` shows a definition",
+        "`quorate flag set --help` shows an example definition",
     )
 }
 
@@ -217,7 +217,7 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     if args.name.is_empty() || args.name.contains('/') {
         return Err(CliError::usage(
-            "a flag's name is not empty and has no `/`",
+            "a flag name must not be empty or contain `/`",
             "",
         ));
     }
@@ -234,8 +234,8 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         CasOutcome::Refused { .. } => {
             return Err(CliError::refused(
                 Exit::Condition,
-                format!("somebody else has changed {:?} meanwhile", args.name),
-                "look at it again: `quorate flag list`",
+                format!("flag {:?} was modified concurrently", args.name),
+                "check its current state with `quorate flag list`",
             ));
         }
     };
@@ -251,7 +251,7 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     output.flush()
 }
 
-/// What the flag is to be, and the document that has its numbers with all digits.
+/// Builds the new flag, along with the document that holds its numbers at full precision.
 fn wanted(args: &SetArgs, there: Option<&Entry>) -> Result<(Flag, Option<Node>), CliError> {
     if let Some(file) = &args.file {
         let text = input::read_file_or_stdin(file, DEFINITION_MAX_BYTES)?;
@@ -285,7 +285,7 @@ fn wanted(args: &SetArgs, there: Option<&Entry>) -> Result<(Flag, Option<Node>),
     Ok((flag, source))
 }
 
-/// One value for everybody; what people have written down about the flag stays.
+/// Builds a constant flag, keeping the existing description, salt and enabled state.
 fn of_value(value: Value, there: Option<Flag>) -> Flag {
     let mut flag = Flag::constant(value);
     if let Some(there) = there {
@@ -305,9 +305,9 @@ fn of_percent(percent: f64, there: Option<Flag>) -> Result<Flag, CliError> {
         found.map(|(name, _)| name.clone())
     };
     let (Some(on), Some(off)) = (named(true), named(false)) else {
-        let hint = "`-f FILE` with a split shares among other variants";
+        let hint = "for other variants, define a split and pass it with `-f FILE`";
         return Err(CliError::usage(
-            "only a boolean flag has a percentage",
+            "--percent requires a boolean flag",
             hint,
         ));
     };
@@ -318,7 +318,7 @@ fn of_percent(percent: f64, there: Option<Flag>) -> Result<Flag, CliError> {
     Ok(flag)
 }
 
-/// Evaluates a flag as it is in the cluster now; with its value as it was written.
+/// Evaluates the flag's current definition. Also returns the value as it was written.
 async fn evaluate(args: &GetArgs, client: &Client) -> Result<(Evaluation, Option<Node>), CliError> {
     let entry = client.get(args.at.key(&args.name)).await?.entry;
     let found = entry.as_ref().map(|entry| Flag::parse(&entry.value));
@@ -372,18 +372,18 @@ async fn get(args: GetArgs, session: Session) -> Result<(), CliError> {
     ending(&args, &evaluation, &output)
 }
 
-/// A value as it was written, in one line; `source`: a map with it.
+/// Formats a value on one line as it was written. `source` is a map that contains it.
 fn value_line(value: &Value, source: Option<&Node>) -> String {
     let source = source.and_then(Node::as_map);
     with_digits(value, source.and_then(|map| map.get("value")))
 }
 
-/// A caller's default is an answer; without one there is none.
+/// Determines the command's result. An evaluation error is fatal unless the caller gave a default.
 fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<(), CliError> {
     use quorate_client::flags::FlagErrorCode;
     match &evaluation.error {
         Some((code, problem)) if args.default.is_some() => {
-            output.remark(&format!("the default, for: {code}: {problem}"));
+            output.remark(&format!("using the default: {code}: {problem}"));
             Ok(())
         }
         Some((FlagErrorCode::FlagNotFound, _)) => Err(no_flag(&args.name)),
@@ -392,11 +392,11 @@ fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<()
             Err(CliError::refused(
                 Exit::Failed,
                 message,
-                "--default VALUE is taken instead",
+                "pass --default VALUE to use a fallback",
             ))
         }
         None if evaluation.value.is_none() => {
-            output.remark("the flag is disabled: programs have their own default");
+            output.remark("the flag is disabled: applications use their own default");
             Ok(())
         }
         None => Ok(()),
@@ -478,7 +478,7 @@ fn row(name: String, flag: Result<Flag, FlagError>) -> [String; 6] {
                 dash(),
                 dash(),
                 dash(),
-                format!("no flag: {error}"),
+                format!("invalid flag: {error}"),
             ]
         }
     }

@@ -22,15 +22,15 @@ use crate::transfer::shown;
   quorate get greeting --at 1762000000000000
   quorate get title --level eventual:one --context title.seen
 
-Several concurrent values are all shown, each under a header line; `quorate resolve` puts one in
-their place. A counter is shown as a number, a set one element a line, a map as a tree.")]
+Concurrent values are all printed, each under a header line; `quorate resolve` replaces them with
+one. A counter is printed as a number, a set as one element per line, and a map as a tree.")]
 pub(super) struct GetArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// Exactly the value's bytes, no newline after them
+    /// Print the value's exact bytes, without a trailing newline
     #[arg(long)]
     raw: bool,
-    /// As of this revision, not the newest
+    /// Read at this revision instead of the latest
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
     #[command(flatten)]
@@ -54,7 +54,7 @@ pub(super) async fn run(args: GetArgs, session: Session) -> Result<(), CliError>
     output.flush()
 }
 
-/// What was found, with all siblings.
+/// Prints an entry with all its siblings.
 pub(super) fn print(
     output: &mut Output,
     entry: &Entry,
@@ -66,7 +66,7 @@ pub(super) fn print(
         return output.object(object, &got.receipt);
     }
     if got.partial {
-        output.remark("partial: no primary was asked, there may be more than is shown");
+        output.remark("partial: no primary was queried, so the result may be incomplete");
     }
     if let Some(typed) = &got.typed {
         let text = typed::text(typed);
@@ -92,7 +92,7 @@ pub(super) fn print(
     Ok(())
 }
 
-/// No such key, named.
+/// The error for a missing key.
 pub(super) fn not_found(key: &[u8], keyspace: &str, at: Option<u64>) -> CliError {
     let when = at.map_or_else(String::new, |revision| format!(" at revision {revision}"));
     CliError::refused(

@@ -1,4 +1,4 @@
-//! Flags that every command takes, and what they stand for: a client and an output.
+//! Global flags, and the client and output built from them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::connection::{AccessToken, Connection};
 
 /// The first node of `quorate dev`.
 pub(super) const ENDPOINT_DEFAULT: &str = "127.0.0.1:7450";
-/// Where certificates are, below the user's home, unless `--certs-dir` says otherwise.
+/// Default certificate directory, relative to the user's home.
 const CERTS_DIR_DEFAULT: &str = ".quorate/certs";
-/// Has an access token, unless `--access-token-file` names one.
+/// Environment variable with the access token, used unless `--access-token-file` is given.
 const TOKEN_VARIABLE: &str = "QUORATE_ACCESS_TOKEN";
 const TOKEN_MAX_BYTES: u64 = 4096;
 
@@ -30,8 +30,7 @@ const TOKEN_MAX_BYTES: u64 = 4096;
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(super) struct GlobalArgs {
-    /// Nodes to ask, any of them serves any request [default: those of the context, or
-    /// 127.0.0.1:7450]
+    /// Nodes to connect to; any node can serve any request [default: from the context, or 127.0.0.1:7450]
     #[arg(
         long,
         global = true,
@@ -41,23 +40,23 @@ pub(super) struct GlobalArgs {
         value_parser = parse_endpoint
     )]
     endpoints: Vec<String>,
-    /// Context that `quorate login` has saved: nodes, certificates and user [default: the current
-    /// one, where neither nodes nor certificates are named]
+    /// Saved context (nodes, certificates and user) from `quorate login` [default: the current context,
+    /// unless endpoints or certificates are given]
     #[arg(long, global = true, env = "QUORATE_CONTEXT", value_name = "NAME")]
     context_name: Option<String>,
-    /// Of the context.
+    /// The login session of the saved context.
     #[arg(skip)]
     session: Option<AccessToken>,
-    /// Folder with certificates: nodes are connected to, and connect, with TLS
+    /// Certificate directory; enables TLS for connections to and between nodes
     #[arg(long, global = true, env = "QUORATE_CERTS_DIR", value_name = "DIR")]
     certs_dir: Option<PathBuf>,
-    /// Whose certificate is used, where the folder has several
+    /// User whose certificate to use, if the directory contains several
     #[arg(long, global = true, env = "QUORATE_USER", value_name = "USER")]
     user: Option<String>,
-    /// File with an access token, which says who you are [env: QUORATE_ACCESS_TOKEN: the token]
+    /// Authenticate with the access token in this file [env: QUORATE_ACCESS_TOKEN: the token]
     #[arg(long, global = true, value_name = "FILE")]
     access_token_file: Option<PathBuf>,
-    /// Where the keys live
+    /// Keyspace to operate on
     #[arg(
         long,
         global = true,
@@ -67,19 +66,19 @@ pub(super) struct GlobalArgs {
         value_parser = parse_keyspace
     )]
     keyspace: String,
-    /// How long a request may take, retries included
+    /// Request timeout, including retries
     #[arg(
         long,
         global = true,
         env = "QUORATE_TIMEOUT",
         value_name = "DURATION",
         default_value = "5s",
-        // A negative one is refused as a duration, not as a flag that nobody knows.
+        // Reject a negative value as an invalid duration, not as an unknown flag.
         allow_negative_numbers = true,
         value_parser = parse_timeout
     )]
     timeout: Duration,
-    /// How results are written
+    /// Output format
     #[arg(
         long,
         short,
@@ -89,7 +88,7 @@ pub(super) struct GlobalArgs {
         default_value = "text"
     )]
     output: Format,
-    /// Tell what was really delivered: level, node, replicas, times
+    /// Report how the request was served: level, node, replicas and timings
     #[arg(
         long,
         global = true,
@@ -99,19 +98,18 @@ pub(super) struct GlobalArgs {
     receipt: bool,
 }
 
-/// What a command works with.
+/// The client and output that a command uses.
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) output: Output,
 }
 
 impl GlobalArgs {
-    /// The same with what a saved context says and no flag does. `may_be_new`: the one that is named need
-    /// not be there.
+    /// Fills in unset flags from the saved context. With `may_be_new`, the named context need not exist.
     ///
     /// # Errors
     ///
-    /// There is no such context, or what is saved cannot be read.
+    /// The context does not exist, or the saved contexts cannot be read.
     pub(super) fn in_context(mut self, may_be_new: bool) -> Result<GlobalArgs, CliError> {
         let is_named = self.context_name.is_some();
         if is_named || (self.endpoints.is_empty() && self.certs_dir.is_none()) {
@@ -119,14 +117,14 @@ impl GlobalArgs {
             let name = self.context_name.as_ref().or(saved.current.as_ref());
             let found = match name {
                 Some(name) if may_be_new => saved.contexts.get(name),
-                // The current one may have been taken out by hand.
+                // The current context may have been removed from the file by hand.
                 Some(name) if !is_named => saved.contexts.get(name),
                 Some(name) => Some(saved.get(name)?),
                 None => None,
             };
             if let Some(mut found) = found.cloned() {
                 if may_be_new && found.session.take().is_some() {
-                    // Whoever logs in again shows nothing of the last session, which may be over.
+                    // A new login must not use the previous session, which may have expired.
                     found.user = None;
                 }
                 self.take(found);
@@ -144,7 +142,7 @@ impl GlobalArgs {
             self.endpoints = saved.endpoints;
         }
         self.certs_dir = self.certs_dir.take().or(saved.certs_dir);
-        // Who has logged in with a password may have no certificate.
+        // A user who logged in with a password may have no certificate.
         match saved.session {
             Some(session) if !is_elsewhere => self.session = Some(AccessToken(session.secret)),
             Some(_) => {}
@@ -152,12 +150,12 @@ impl GlobalArgs {
         }
     }
 
-    /// The name that was typed for a context.
+    /// The context name given by the user.
     pub(super) fn context_name(&self) -> Option<&str> {
         self.context_name.as_deref()
     }
 
-    /// What is to be saved of how these flags connect.
+    /// The connection settings to save as a context.
     pub(super) fn to_save(&self) -> Result<SavedContext, CliError> {
         let absolute = |dir: PathBuf| std::path::absolute(&dir).unwrap_or(dir);
         Ok(SavedContext {
@@ -168,7 +166,7 @@ impl GlobalArgs {
         })
     }
 
-    /// How to connect.
+    /// Builds and validates the client options.
     fn client_options(&self) -> Result<ClientOptions, CliError> {
         let options = ClientOptions {
             endpoints: self.endpoints.clone(),
@@ -179,12 +177,12 @@ impl GlobalArgs {
         options
             .validate()
             .map_err(|error| CliError::usage(error.to_string(), ""))?;
-        // The client would say the same, without exit code and hint.
+        // The client would report the same error, but without an exit code and hint.
         self.credentials()?;
         Ok(options)
     }
 
-    /// With which certificates; none: without TLS.
+    /// The TLS options; `None` for plaintext.
     fn tls_options(&self) -> Result<Option<TlsOptions>, CliError> {
         let dir = self.certs_dir_of_client()?;
         Ok(dir.map(|certs_dir| TlsOptions {
@@ -193,7 +191,7 @@ impl GlobalArgs {
         }))
     }
 
-    /// The folder that was named, or the one in the user's home.
+    /// The given certificate directory, or the default in the user's home.
     pub(super) fn certs_dir_or_default(&self) -> Result<PathBuf, CliError> {
         if let Some(dir) = &self.certs_dir {
             return Ok(dir.clone());
@@ -202,25 +200,25 @@ impl GlobalArgs {
         let home = home.ok_or_else(|| {
             CliError::usage(
                 "$HOME is not set",
-                "--certs-dir names the folder of certificates",
+                "specify the certificate directory with --certs-dir",
             )
         })?;
         Ok(PathBuf::from(home).join(CERTS_DIR_DEFAULT))
     }
 
-    /// The folder that was named.
+    /// The certificate directory, if one was given.
     pub(super) fn certs_dir(&self) -> Option<PathBuf> {
         self.certs_dir.clone()
     }
 
-    /// What connections are made with; none: they are made without TLS.
+    /// The TLS credentials; `None` for plaintext.
     pub(super) fn credentials(&self) -> Result<Option<Arc<Credentials>>, CliError> {
         let holder = self.user.clone().map_or(Holder::AnyUser, Holder::User);
         let dir = self.certs_dir_of_client()?;
         Ok(dir.map(|dir| Credentials::open(&dir, holder)).transpose()?)
     }
 
-    /// None where no endpoint is connected to with TLS.
+    /// The client's certificate directory; `None` if no endpoint uses TLS.
     fn certs_dir_of_client(&self) -> Result<Option<PathBuf>, CliError> {
         let has = |is_so: fn(&str) -> bool| self.endpoints.iter().any(|it| is_so(it));
         let may_have_tls = has(|endpoint| !endpoint.starts_with("http://"));
@@ -233,7 +231,7 @@ impl GlobalArgs {
         }
     }
 
-    /// How to connect, and who to be.
+    /// The connection settings and credentials.
     pub(super) fn connection(&self) -> Result<Connection, CliError> {
         Ok(Connection {
             options: self.client_options()?,
@@ -242,7 +240,7 @@ impl GlobalArgs {
         })
     }
 
-    /// The token in the file that was named, or else in the environment.
+    /// The access token from the given file, the environment or the saved session, in that order.
     pub(super) fn access_token(&self) -> Result<Option<AccessToken>, CliError> {
         let text = match &self.access_token_file {
             Some(path) => {
@@ -250,7 +248,7 @@ impl GlobalArgs {
                 let text = quorate_documents::into_text(text).map_err(|error| {
                     CliError::usage(
                         format!("{}: {error}", path.display()),
-                        "it is to hold the token as text",
+                        "the file must contain the token as text",
                     )
                 })?;
                 Some(text.trim().to_owned())
@@ -262,7 +260,7 @@ impl GlobalArgs {
         Ok(text.map(AccessToken).or_else(|| self.session.clone()))
     }
 
-    /// For commands whose `--keyspace` means something of their own.
+    /// Resets the keyspace, for commands that define their own `--keyspace`.
     pub(super) fn without_keyspace(self) -> GlobalArgs {
         GlobalArgs {
             keyspace: ClientOptions::default().keyspace,
@@ -274,7 +272,7 @@ impl GlobalArgs {
         Output::stdout(self.output, self.receipt)
     }
 
-    /// A client and an output; nothing is connected before the first request.
+    /// Creates a client and an output. The client connects on its first request.
     pub(super) fn session(&self) -> Result<Session, CliError> {
         Ok(Session {
             client: self.connection()?.client()?,
@@ -288,7 +286,7 @@ fn parse_endpoint(text: &str) -> Result<String, String> {
     let address = address.or_else(|| text.strip_prefix("http://"));
     let address: HostPort = address.unwrap_or(text).parse()?;
     match address.port() {
-        0 => Err(format!("`{text}`: nobody listens on port 0")),
+        0 => Err(format!("`{text}`: port must not be 0")),
         _ => Ok(text.to_owned()),
     }
 }
@@ -302,7 +300,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text).map_err(|error| error.to_string())?;
     if timeout < Duration::from_millis(1) || timeout > Duration::from_secs(TIMEOUT_MAX_SECONDS) {
         return Err(format!(
-            "a timeout goes from 1ms to {}h",
+            "timeout must be between 1ms and {}h",
             TIMEOUT_MAX_SECONDS / 3600
         ));
     }

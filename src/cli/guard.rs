@@ -1,9 +1,9 @@
-//! The process between a command and the program that it runs: it sees to it that all that came of
-//! the program ends with it, also where the command itself is killed with SIGKILL.
+//! The guard process between a command and the program that it runs. It ensures that the program's
+//! descendants exit with it, even if the command is killed with SIGKILL.
 //!
-//! A `quorate` that was started under the name [`NAME`], by `job` alone. It reads from a pipe, a
-//! byte each, which signals the program is to get; the pipe's end is the command's end, and so is a
-//! silence where signs of life are due. It exits as the program does.
+//! The guard is the `quorate` binary, started by `job` under the name [`NAME`]. It reads the signals to
+//! forward from a pipe, one byte each. A closed pipe or an overdue heartbeat means that the command is gone.
+//! The guard exits with the program's exit code.
 
 use std::env::ArgsOs;
 use std::ffi::OsString;
@@ -23,33 +23,33 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::signal::{PassedSignals, asks_to_end, exit_code};
 
-/// What the process is called.
+/// The guard's process name (`argv[0]`).
 pub(super) const NAME: &str = "quorate-guard";
 
-/// In the place of a time: there is none.
+/// Argument that stands for an absent duration.
 const NONE: &str = "-";
-/// In the place of a signal: a sign of life.
+/// The heartbeat byte, sent instead of a signal number.
 pub(super) const ALIVE: u8 = 0;
-/// A terminal, `kill -TERM -GROUP` and service managers send a signal to every process, and the
-/// program has it then. They do so within this time.
+/// Terminals, `kill -TERM -GROUP` and service managers signal every process, including the program. All of
+/// those signals arrive within this window.
 const SAME_SIGNAL: Duration = Duration::from_millis(100);
-/// How long what was sent to every process is remembered: longer than the command takes to say so.
+/// How long to remember a signal sent to every process. Longer than the command takes to forward it.
 const HEARD_KEPT: Duration = Duration::from_secs(1);
 
-/// What `job` says to its guard.
+/// The arguments that `job` passes to its guard.
 pub(super) struct Orders {
-    /// The process that guards.
+    /// PID of the command that started the guard.
     pub(super) command: i32,
-    /// Its end of the pipe.
+    /// The pipe's file descriptor in that process.
     pub(super) pipe: i32,
-    /// How long what the program leaves behind has to end; none: it stays.
+    /// Grace period for the program's leftover processes; `None` leaves them running.
     pub(super) grace: Option<Duration>,
-    /// Without a sign of life for so long, the program is ended; none: it needs none.
+    /// The program is killed after this long without a heartbeat; `None` disables the check.
     pub(super) silence: Option<Duration>,
 }
 
 impl Orders {
-    /// As arguments, before the program and its own.
+    /// Encodes the settings as arguments, which precede the program and its arguments.
     pub(super) fn arguments(&self) -> [String; 4] {
         let millis = |time: Option<Duration>| {
             time.map_or_else(|| NONE.to_owned(), |time| time.as_millis().to_string())
@@ -84,7 +84,7 @@ pub(super) fn main() -> Option<ExitCode> {
         return None;
     }
     let ended = Orders::parse(&mut arguments)
-        .ok_or_else(|| CliError::usage(format!("`{NAME}` is started by `quorate` alone"), ""))
+        .ok_or_else(|| CliError::usage(format!("`{NAME}` can only be started by `quorate`"), ""))
         .and_then(|orders| guard(&orders, arguments.collect()));
     Some(match ended {
         Ok(code) => code.into(),
@@ -99,7 +99,7 @@ fn guard(orders: &Orders, command: Vec<OsString>) -> Result<Exit, CliError> {
     let failed = |error| CliError::file("start", NAME.as_ref(), error);
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(failed)?.block_on(async {
-        // By this way the program does not inherit it.
+        // Opening the pipe this way keeps the program from inheriting it.
         let pipe = format!("/proc/{}/fd/{}", orders.command, orders.pipe);
         let pipe = File::open(pipe).and_then(Receiver::from_file);
         let mut guard = Guard {
@@ -119,13 +119,13 @@ fn guard(orders: &Orders, command: Vec<OsString>) -> Result<Exit, CliError> {
 struct Guard {
     pipe: Receiver,
     signals: PassedSignals,
-    /// Signals that came to this process, so to every one.
+    /// Signals that the guard received directly, and so were sent to every process.
     heard: Vec<(Number, Instant)>,
     told_to_end: bool,
 }
 
 impl Guard {
-    /// Runs the program until it ends.
+    /// Runs the program until it exits.
     async fn run(
         &mut self,
         command: &[OsString],
@@ -148,7 +148,7 @@ impl Guard {
                 }
             };
             tokio::select! {
-                // What was said in time may be read late.
+                // A heartbeat that was sent in time may be read late.
                 biased;
                 _ = ends.recv() => {
                     let mut ended = None;
@@ -179,7 +179,7 @@ impl Guard {
         self.heard.push((number, Instant::now()));
     }
 
-    /// Passes a signal on that the command got, if it was for the command alone.
+    /// Forwards a signal that the command received, unless it was sent to every process.
     async fn pass_on(&mut self, program: Pid, number: Number) {
         let until = Instant::now() + SAME_SIGNAL;
         while let Ok(heard) = tokio::time::timeout_at(until, self.signals.next()).await {
@@ -191,15 +191,15 @@ impl Guard {
             return;
         }
         if asks_to_end(number) {
-            // As a terminal does: a shell waits for what it runs before it hears of a signal.
+            // Signal all descendants, as a terminal does: a shell handles signals only after its child exits.
             return descendants::signal(&descendants::all(), number);
         }
-        // It may have ended this moment.
+        // The process may have just exited.
         let _ = rustix::process::kill_process(program, number);
     }
 
-    /// Ends what the program has left behind. A daemon with a session of its own stays, unless the
-    /// program was told to end.
+    /// Terminates the program's leftover processes. A daemon in its own session keeps running, unless the
+    /// program received a termination signal.
     async fn clear(&mut self, grace: Duration) {
         let left = if self.told_to_end {
             descendants::all
@@ -214,15 +214,15 @@ impl Guard {
     }
 }
 
-/// What a guard is told.
+/// A message from the command to its guard.
 enum Order {
-    /// The command is there.
+    /// The command is still running.
     Alive,
-    /// It got this signal.
+    /// The command received this signal.
     PassOn(Number),
 }
 
-/// The next order; none: the command has ended, or wants an end.
+/// Reads the next message; `None` if the command has exited or closed the pipe to stop the program.
 async fn next(pipe: &mut Receiver) -> Option<Order> {
     let mut byte = [0];
     match pipe.read(&mut byte).await {

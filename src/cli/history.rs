@@ -16,12 +16,12 @@ use super::{get, input, json};
   quorate history greeting
   quorate history greeting --limit 5 --output json")]
 pub(super) struct HistoryArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// At most so many versions
+    /// Maximum number of versions to return
     #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
     limit: u32,
-    /// Show who wrote each version, before its value [default: on a terminal, where somebody is known]
+    /// Show each version's author before its value [default: on a terminal, if any author is known]
     #[arg(long)]
     authors: bool,
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub(super) async fn run(args: HistoryArgs, session: Session) -> Result<(), CliEr
     if history.entries.is_empty() {
         return Err(get::not_found(&key, client.keyspace_name(), None));
     }
-    // Scripts that know of no users find the value in the third column.
+    // Scripts that do not expect authors keep finding the value in the third column.
     let shows_authors = args.authors || output.is_terminal() && authors.iter().any(Option::is_some);
     for (version, author) in history.entries.iter().zip(&authors) {
         if output.is_json() {

@@ -14,15 +14,15 @@ use super::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum IndexCommand {
-    /// Build an index while clients go on writing
+    /// Build an index without blocking writes
     Create(CreateArgs),
-    /// List the indexes of a keyspace, and how far they are
+    /// List the indexes of a keyspace and their build progress
     #[command(after_help = "Example:\n  quorate index list --keyspace users")]
     List,
-    /// Drop an index; the keys stay
+    /// Drop an index; the keys are not affected
     #[command(after_help = "Example:\n  quorate index drop users-by-mail --keyspace users")]
     Drop {
-        /// Which one
+        /// Index name
         name: String,
     },
 }
@@ -32,21 +32,21 @@ pub(super) enum IndexCommand {
   quorate index create users-by-mail --keyspace users --on 'lower($.mail)' --unique
   quorate index create by-device --on \"split_part(key, '/', 2)\" --prefix reading/
 
-The work goes on if this command is stopped; run it again to wait for it.")]
+The build continues if this command is interrupted. Run the command again to wait for it.")]
 pub(super) struct CreateArgs {
-    /// 1 to 128 of a-z 0-9 . _ -
+    /// Index name: 1 to 128 characters from a-z 0-9 . _ -
     name: String,
-    /// What keys are found by: $.field, $.a.b[0], key, value, 'text', lower(X),
-    /// split_part(X, '/', N), substr(X, FROM, LENGTH), X || Y
+    /// Expression to index: $.field, $.a.b[0], key, value, 'text', lower(X), split_part(X, '/', N), substr(X,
+    /// FROM, LENGTH), X || Y
     #[arg(long, value_name = "EXPRESSION")]
     on: String,
-    /// Only keys that start with this
+    /// Index only keys with this prefix
     #[arg(long, default_value_t, hide_default_value = true)]
     prefix: String,
-    /// Refuse a write that would give two keys the same term; in keyspaces of mode strong
+    /// Reject writes that would give two keys the same term (strong keyspaces)
     #[arg(long)]
     unique: bool,
-    /// Begin, and do not wait for the end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     no_wait: bool,
 }
@@ -74,7 +74,7 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
     if !args.no_wait {
         let mut progress = Progress::of_units(output, 1, "nodes");
         let finished = admin.await_index(keyspace, &index, |now| {
-            // Most are built before they have anything to tell.
+            // Most indexes are complete before there is any progress to report.
             if now.rows_read > 0 && now.nodes_done < now.nodes {
                 progress.of(now.nodes.into());
                 progress.tell(
@@ -88,7 +88,7 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
         });
         let finished = finished.await?;
         progress.end();
-        let dropped = || format!("index {name} was dropped meanwhile");
+        let dropped = || format!("index {name} was dropped during the build");
         index = finished.ok_or_else(|| CliError::refused(Exit::NotFound, dropped(), ""))?;
     }
     if index.state() == State::Failed {

@@ -1,7 +1,6 @@
-//! What commands read: files and standard input within limits, and the exact bytes of
-//! arguments.
+//! Command input: files and standard input with size limits, and the raw bytes of arguments.
 //!
-//! What the bytes mean is the reader's business.
+//! Callers interpret the bytes.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -28,7 +27,7 @@ pub fn read_file(path: &Path, max_bytes: u64) -> Result<Vec<u8>, CliError> {
     read_to_limit(file, max_bytes, path)
 }
 
-/// Reads a file, or standard input where the path is `-`.
+/// Reads a file, or standard input if the path is `-`.
 ///
 /// # Errors
 ///
@@ -40,11 +39,11 @@ pub fn read_file_or_stdin(path: &Path, max_bytes: u64) -> Result<Vec<u8>, CliErr
     read_file(path, max_bytes)
 }
 
-/// Reads a file, or standard input where the path is `-`, as text in whatever way it was saved.
+/// Reads a file, or standard input if the path is `-`, as text in any supported encoding.
 ///
 /// # Errors
 ///
-/// As [`read_file`], and where it is no text.
+/// As [`read_file`], or if the content is not text.
 pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, CliError> {
     let text = quorate_documents::into_text(read_file_or_stdin(path, max_bytes)?);
     text.map_err(|error| CliError::usage(format!("{}: {error}", path.display()), ""))
@@ -59,7 +58,7 @@ fn read_to_limit(source: impl Read, max_bytes: u64, path: &Path) -> Result<Vec<u
     if bytes.len() as u64 > max_bytes {
         return Err(CliError::usage(
             format!("{} has more than {max_bytes} bytes", path.display()),
-            format!("{max_bytes} bytes is the most that is taken here"),
+            format!("the limit is {max_bytes} bytes"),
         ));
     }
     Ok(bytes)

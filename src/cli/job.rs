@@ -1,8 +1,8 @@
-//! A program that a command runs, with all that comes of it.
+//! Runs a child program and manages its descendants.
 //!
-//! The program stays in the command's process group, so a terminal treats both as one: it reads
-//! from it, Ctrl-C and Ctrl-Z reach it once, pipes go on. Who belongs to it is told by descent, not
-//! by group, and a `guard` between the two ends all of them, whatever becomes of the command.
+//! The program stays in the command's process group, so the terminal treats both as one job: the program can
+//! read from it, receives Ctrl-C and Ctrl-Z once, and works in pipelines. Its processes are tracked by
+//! ancestry, not by group, and an intermediate `guard` terminates them however the command exits.
 
 use std::ffi::OsString;
 use std::io::{PipeReader, PipeWriter, Write};
@@ -20,43 +20,43 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::guard::{self, Orders};
 
-/// As long as a program has to end before it is killed, unless it is said otherwise.
+/// Default grace period before a program is killed.
 pub(super) const KILL_AFTER: &str = "10s";
-/// How long the guard may take to end all; then this process does.
+/// Maximum time for the guard to kill all processes. After that, this process kills them itself.
 const GUARD_MAX: Duration = Duration::from_secs(5);
 
-/// How a program is run.
+/// Supervision options for a program.
 #[derive(Clone, Copy)]
 pub(super) struct Care {
-    /// What becomes of processes that it leaves behind.
+    /// What happens to its leftover processes.
     pub(super) left: Left,
-    /// How long it has to end before it is killed.
+    /// Grace period before it is killed.
     pub(super) grace: Duration,
-    /// It is killed where this process stands still for so long; none: never.
+    /// The program is killed if this process stalls for this long; `None` disables the check.
     pub(super) silence: Option<Duration>,
 }
 
-/// What becomes of processes that a program leaves behind when it ends by itself.
+/// What happens to leftover processes when a program exits on its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Left {
-    /// They are ended as well, but for daemons with a session of their own.
+    /// They are terminated, except for daemons in their own session.
     Ends,
-    /// They go on.
+    /// They keep running.
     Stays,
 }
 
-/// A program that runs.
+/// A running program.
 pub(super) struct Job {
     guard: Child,
-    /// What the guard reads from; without it, it ends all.
+    /// The pipe that the guard reads. Closing it makes the guard kill all processes.
     pipe: Option<(PipeReader, PipeWriter)>,
     grace: Duration,
     killed_at: Option<Instant>,
 }
 
 impl Job {
-    /// Starts a program, which `prepare` gives an environment. That it cannot be run is told by its
-    /// guard, and is then its exit code.
+    /// Starts a program, with its environment set up by `prepare`. If it cannot be run, the guard reports the
+    /// error and exits with the corresponding code.
     pub(super) fn start(
         command: &[OsString],
         care: Care,
@@ -65,7 +65,7 @@ impl Job {
         let failed = |error| CliError::file("start", guard::NAME.as_ref(), error);
         let ends = care.left == Left::Ends;
         if ends {
-            // Should the guard be killed, its orphans come here.
+            // If the guard is killed, its orphans are reparented to this process.
             descendants::adopt_orphans();
         }
         let (reader, writer) = std::io::pipe().map_err(failed)?;
@@ -75,7 +75,7 @@ impl Job {
             grace: ends.then_some(care.grace),
             silence: care.silence,
         };
-        // This very program, also where its file was replaced since.
+        // Runs the current binary, even if its file has since been replaced.
         let mut guard = Command::new("/proc/self/exe");
         guard.arg0(guard::NAME);
         guard.args(orders.arguments()).args(command);
@@ -87,8 +87,8 @@ impl Job {
             killed_at: None,
         })
     }
-    /// Waits until the program and all that came of it have ended. As shells tell it: the
-    /// program's code, or 128 and the signal.
+    /// Waits until the program and its descendants have exited. Returns the program's exit code, or 128 plus
+    /// the signal number, as shells do.
     pub(super) async fn ended(&mut self) -> Result<Exit, CliError> {
         loop {
             let killed_at = self.killed_at;
@@ -105,7 +105,7 @@ impl Job {
                     if status.signal().is_some() {
                         descendants::kill_all().await;
                     }
-                    // Orphans of the guard that ended with it.
+                    // Reap the guard's orphans that exited with it.
                     descendants::reap(|_, _| ());
                     return Ok(exit(status));
                 }
@@ -117,32 +117,31 @@ impl Job {
         }
     }
 
-    /// Passes a signal on, unless the program has got it as well: from a terminal, or a service
-    /// manager.
+    /// Forwards a signal, unless the program also received it from a terminal or service manager.
     pub(super) fn pass_on(&mut self, signal: Signal) {
         if let Ok(byte) = u8::try_from(signal.as_raw()) {
             self.say(byte);
         }
     }
 
-    /// Says that this process does not stand still.
+    /// Sends a heartbeat to show that this process has not stalled.
     pub(super) fn is_cared_for(&mut self) {
         self.say(guard::ALIVE);
     }
 
     fn say(&mut self, byte: u8) {
         if let Some((_, writer)) = &mut self.pipe {
-            // A guard that is gone is noticed by who waits for it.
+            // If the guard has exited, waiting for it detects that.
             let _ = writer.write_all(&[byte]);
         }
     }
 
-    /// From now on the program has its time to end in, and is killed then.
+    /// Starts the grace period, after which the program is killed.
     pub(super) fn kill_in_time(&mut self) {
         self.killed_at.get_or_insert(Instant::now() + self.grace);
     }
 
-    /// Ends all of it, with no time to end in.
+    /// Kills the program and its descendants without a grace period.
     pub(super) async fn kill(&mut self) {
         self.pipe = None;
         if tokio::time::timeout(GUARD_MAX, self.guard.wait())

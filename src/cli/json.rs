@@ -1,6 +1,6 @@
-//! The JSON that programs rely on: entries, receipts, and bytes that may not be UTF-8.
+//! Stable JSON output: entries, receipts, and bytes that may not be UTF-8.
 //!
-//! Pure functions from answers to values. Names stay once given.
+//! Pure functions from responses to JSON values. Field names must not change.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::typed;
 
-/// Puts bytes into an object: as `name` where they are UTF-8, else as `name_base64`.
+/// Inserts bytes into an object: as `name` if they are UTF-8, otherwise as `name_base64`.
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
@@ -43,7 +43,7 @@ pub fn entry(entry: &Entry, keys_only: bool) -> Map<String, Value> {
     object
 }
 
-/// A key as `get` writes it: what `entry` has, and the eventual store's part.
+/// A key as `get` writes it: the fields of `entry` plus those of the eventual store.
 pub fn got(found: &Entry, got: &Got) -> Map<String, Value> {
     let mut object = match &got.typed {
         Some(value) => {
@@ -62,7 +62,7 @@ pub fn got(found: &Entry, got: &Got) -> Map<String, Value> {
     object
 }
 
-/// Puts in how a write is named: by its dot at eventual levels, else by its revision.
+/// Inserts a write's ID: its dot at eventual levels, otherwise its revision.
 pub fn put_name(object: &mut Map<String, Value>, revision: Revision, dot: &str) {
     match dot {
         "" => object.insert("revision".to_owned(), json!(revision.0)),
@@ -107,7 +107,7 @@ pub fn event(event: &WatchEvent) -> Map<String, Value> {
     if let Some(value) = &event.typed {
         typed::put_typed(&mut object, value);
     }
-    // Always there: null names a write of the log, which its revision names.
+    // Always present: null means a write through the log, which is identified by its revision.
     object.entry("dot").or_insert(Value::Null);
     object.insert("state".to_owned(), json!(state));
     if event.state == WatchState::Tentative {
@@ -128,7 +128,7 @@ pub fn event(event: &WatchEvent) -> Map<String, Value> {
     object
 }
 
-/// What one operation of a transaction came to.
+/// The result of one operation in a transaction.
 pub fn operation(done: &OperationDone) -> Value {
     let mut object = match &done.entry {
         Some(found) => entry(found, false),
@@ -152,7 +152,7 @@ pub const fn role(role: Role) -> &'static str {
     }
 }
 
-/// What was delivered.
+/// A receipt as JSON.
 pub fn receipt(receipt: &Receipt) -> Value {
     let mut value = json!({
         "level": level(receipt),
@@ -199,7 +199,7 @@ fn level(receipt: &Receipt) -> Option<String> {
     }
 }
 
-/// What was delivered, in one line for people.
+/// A receipt as one human-readable line.
 pub fn receipt_line(receipt: &Receipt) -> String {
     if let Some(age) = receipt.cached_age {
         return format!(
@@ -247,7 +247,7 @@ pub fn receipt_line(receipt: &Receipt) -> String {
         ));
     }
     if receipt.replayed {
-        line.push_str(", answer of an earlier attempt");
+        line.push_str(", response of an earlier attempt");
     }
     let micros = receipt.micros;
     line.push_str(&format!(

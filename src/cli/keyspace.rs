@@ -21,7 +21,7 @@ use super::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KeyspaceCommand {
-    /// Make a keyspace
+    /// Create a keyspace
     Create(CreateArgs),
     /// Change a keyspace's history, expiry and limits
     Alter(AlterArgs),
@@ -31,16 +31,16 @@ pub(super) enum KeyspaceCommand {
     /// Show one keyspace's options
     #[command(after_help = "Example:\n  quorate keyspace show default")]
     Show {
-        /// Which one
+        /// Keyspace name
         name: String,
     },
-    /// Drop a keyspace with all that is in it
+    /// Drop a keyspace and all its data
     #[command(after_help = "Example:
   quorate keyspace drop orders
 
-On a terminal it asks first, unless --yes is given.")]
+On a terminal, asks for confirmation unless --yes is given.")]
     Drop {
-        /// Which one
+        /// Keyspace name
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -51,21 +51,21 @@ On a terminal it asks first, unless --yes is given.")]
 #[command(after_help = "Example:
   quorate keyspace create orders --mode strong --partitioning 'hash(16)' --history 1h")]
 pub(super) struct CreateArgs {
-    /// 1 to 128 of a-z 0-9 . _ -
+    /// Keyspace name: 1 to 128 characters from a-z 0-9 . _ -
     name: String,
-    /// strong, mixed or eventual: which levels it serves [default: mixed; strong for etcd's API]
+    /// strong, mixed or eventual; determines the supported levels [default: mixed; strong for the etcd API]
     #[arg(long)]
     mode: Option<Mode>,
-    /// quorate, or etcd: which clients it serves
+    /// Client API to serve: quorate or etcd
     #[arg(long, default_value_t)]
     api: Api,
-    /// siblings, last_write_wins, counter, set or map: what concurrent writes become
+    /// Conflict policy for concurrent writes: siblings, last_write_wins, counter, set or map
     #[arg(long)]
     conflict: Option<ConflictPolicy>,
-    /// ordered, or hash(N)
+    /// Partitioning scheme: ordered or hash(N)
     #[arg(long)]
     partitioning: Option<Partitioning>,
-    /// Copies of each key [default: 3, or as many as there are nodes; 5 to survive a region]
+    /// Replicas per key [default: 3, or the number of nodes if fewer; 5 to survive a region]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
     #[command(flatten)]
@@ -76,49 +76,50 @@ pub(super) struct CreateArgs {
 #[command(after_help = "Example:
   quorate keyspace alter orders --history 1h --value-max-bytes 4194304
 
-What is not named stays as it is.")]
+Options that are not specified keep their current values.")]
 pub(super) struct AlterArgs {
-    /// Which one
+    /// Keyspace name
     name: String,
     #[command(flatten)]
     limits: LimitArgs,
 }
 
-/// What can be changed later.
+/// Options that can be altered after creation.
 #[derive(Args, Debug)]
 struct LimitArgs {
-    /// How long superseded versions can be read [new keyspaces: 5m]
+    /// How long superseded versions remain readable [new keyspaces: 5m]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     history: Option<Duration>,
-    /// Keys expire after this time, unless their put has a TTL or a lease; 0: they stay [new keyspaces: 0]
+    /// Default TTL for keys written without a TTL or lease; 0 disables expiry [new keyspaces: 0]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// Longest key [new keyspaces: 4096]
+    /// Maximum key size [new keyspaces: 4096]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
     key_max_bytes: Option<u32>,
-    /// Longest value, up to 16 MiB [new keyspaces: 1 MiB]
+    /// Maximum value size, up to 16 MiB [new keyspaces: 1 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
     value_max_bytes: Option<u32>,
-    /// by-hand, auto or never: who cuts its ranges in two; auto: also the cluster, where one has grown
-    /// large [new keyspaces: by-hand]
-    #[arg(long, value_name = "WHO")]
+    /// Range split policy: by-hand, auto (the cluster also splits large ranges) or never [new keyspaces:
+    /// by-hand]
+    #[arg(long, value_name = "POLICY")]
     split: Option<Splitting>,
-    /// Keys that are the same up to the first such separator stay in one range; '': cuts go anywhere
+    /// Keep keys in one range if they are equal up to the first SEPARATOR; '' allows splits anywhere
     #[arg(long, value_name = "SEPARATOR")]
     together: Option<String>,
-    /// Most bytes that its keys and values may take; 0: no quota [new keyspaces: 0]
+    /// Maximum total size of keys and values; 0 means no quota [new keyspaces: 0]
     #[arg(long = "quota", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     quota_bytes: Option<u64>,
-    /// A cache, of mode eventual: above so many bytes the keys written longest ago are deleted; 0: none are
+    /// Evict the least recently written keys above this size (eventual keyspaces); 0 disables eviction
     #[arg(long = "evict-above", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     evict_above_bytes: Option<u64>,
-    /// zone or region: what may be lost as a whole, and the keyspace goes on; none: no promise
-    #[arg(long, value_name = "WHAT", value_parser = ["zone", "region", "none"])]
+    /// Failure domain whose loss the keyspace must survive; none gives no guarantee
+    #[arg(long, value_name = "DOMAIN", value_parser = ["zone", "region", "none"])]
     survive: Option<String>,
-    /// The region of its leaders; auto: where the writes come from [new keyspaces: auto]
+    /// Region for range leaders; auto places them near the writers [new keyspaces: auto]
     #[arg(long, value_name = "REGION")]
     leaders: Option<String>,
-    /// Linearizable reads without a round trip, right while no two clocks are farther apart than this; 0: off
+    /// Serve linearizable reads without a round trip; correct only while clocks differ by at most this much;
+    /// 0 disables
     #[arg(long, value_name = "CLOCK_BOUND", value_parser = parse_duration)]
     lease_reads: Option<Duration>,
 }
@@ -212,13 +213,13 @@ pub(super) async fn run(command: KeyspaceCommand, session: Session) -> Result<()
                 return Err(CliError::refused(
                     Exit::NotFound,
                     format!("no keyspace {name}"),
-                    "`quorate keyspace list` shows what is there",
+                    "`quorate keyspace list` shows the existing keyspaces",
                 ));
             };
             print_one(&mut output, &found, "")?;
         }
         KeyspaceCommand::Drop { name, confirm } => {
-            let question = format!("Drop the keyspace {name} with all its keys, for good?");
+            let question = format!("Permanently drop keyspace {name} and all its keys?");
             if !confirm.agreed(&output, &question)? {
                 return Ok(());
             }
@@ -237,7 +238,7 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
     if change != KeyspaceChange::default() {
         altered = Some(admin.alter_keyspace(name, change).await?);
     }
-    // Before the cluster may begin to cut.
+    // Set this before the cluster is allowed to split ranges.
     if let Some(separator) = &args.limits.together {
         altered = Some(admin.set_together(name, separator).await?);
     }
@@ -251,7 +252,7 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
         altered = Some(admin.set_geography(name, geography).await?);
     }
     let Some(altered) = altered else {
-        let hint = "what can be changed: --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
+        let hint = "specify at least one of --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
                     --split, --together, --evict-above, --survive, --leaders, --lease-reads";
         return Err(CliError::usage("nothing to change", hint));
     };
@@ -334,7 +335,7 @@ fn api_of(options: &v1::KeyspaceOptions) -> &str {
     }
 }
 
-/// One keyspace, line by line for people; `what` happened to it, if anything.
+/// Prints a keyspace's options, or only the action performed on it if there was one.
 fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result<(), CliError> {
     let value = as_json(keyspace);
     if output.is_json() {

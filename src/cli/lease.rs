@@ -18,13 +18,13 @@ use crate::transfer::shown;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LeaseCommand {
-    /// Make a lease, and print its id
+    /// Grant a lease and print its ID
     Grant(GrantArgs),
-    /// Keep leases alive until this command is stopped
+    /// Keep a lease alive until this command is stopped
     KeepAlive(KeepAliveArgs),
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke(RevokeArgs),
-    /// Show what is left of a lease
+    /// Show the remaining time of a lease
     Show(ShowArgs),
 }
 
@@ -35,22 +35,24 @@ pub(super) enum LeaseCommand {
   quorate put workers/7 here --lease $(quorate lease grant --ttl 30s)
   quorate lease grant --ttl 30s --id 7
 
-Keys that are put with a lease are deleted once it is revoked, or once nobody has kept it alive for
-its time: never earlier, whatever happens to leaders and clocks. A put of such a key without a lease
-detaches it. Only in keyspaces of mode strong or mixed; in mixed ones it is a put at level
-linearizable that takes a lease, and what others have written beside it at an eventual level stays.")]
+Keys attached to a lease are deleted when it is revoked, or when it is not renewed within its TTL.
+They are never deleted earlier, regardless of leader changes and clock errors. A put without a
+lease detaches the key.
+
+Leases require a strong or mixed keyspace. In mixed keyspaces, only a linearizable put can attach a
+lease, and concurrent values written at an eventual level are not deleted.")]
 pub(super) struct GrantArgs {
-    /// How long it lives after each keep-alive, in seconds
+    /// Time to live after each keep-alive, in seconds
     #[arg(
         value_name = "SECONDS",
         conflicts_with = "ttl",
         required_unless_present = "ttl"
     )]
     seconds: Option<u64>,
-    /// The same with a unit: 1s to 30d
+    /// Time to live as a duration, from 1s to 30d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// 1 to 16 hexadecimal digits [default: one that is free]
+    /// Lease ID: 1 to 16 hexadecimal digits [default: an unused ID]
     #[arg(long, value_name = "ID")]
     id: Option<LeaseId>,
 }
@@ -60,11 +62,12 @@ pub(super) struct GrantArgs {
   quorate lease keep-alive 00000000000000c7
   quorate lease keep-alive --once 00000000000000c7
 
-Ends with 3 once the lease is over. Ctrl-C ends this command, and leaves the lease to its time.")]
+Exits with 3 if the lease expires or is revoked. Ctrl-C stops renewing the lease but does not
+revoke it.")]
 pub(super) struct KeepAliveArgs {
-    /// As `quorate lease grant` printed it
+    /// Lease ID, as printed by `quorate lease grant`
     id: LeaseId,
-    /// Give it its whole time again, and end
+    /// Renew the lease once and exit
     #[arg(long)]
     once: bool,
 }
@@ -73,10 +76,10 @@ pub(super) struct KeepAliveArgs {
 #[command(after_help = "Example:
   quorate lease revoke 00000000000000c7
 
-Prints how many keys went with it; keys in other ranges than the lease's follow within a second or
-two.")]
+Prints the number of keys deleted. Keys outside the lease's own range are deleted within a second
+or two.")]
 pub(super) struct RevokeArgs {
-    /// As `quorate lease grant` printed it
+    /// Lease ID, as printed by `quorate lease grant`
     id: LeaseId,
 }
 
@@ -85,9 +88,9 @@ pub(super) struct RevokeArgs {
   quorate lease show 00000000000000c7
   quorate lease show --keys 00000000000000c7")]
 pub(super) struct ShowArgs {
-    /// As `quorate lease grant` printed it
+    /// Lease ID, as printed by `quorate lease grant`
     id: LeaseId,
-    /// List the attached keys as well
+    /// Also list the attached keys
     #[arg(long)]
     keys: bool,
 }
@@ -130,8 +133,8 @@ async fn renew(client: &Client, id: LeaseId) -> Result<Duration, CliError> {
 fn over(id: LeaseId) -> CliError {
     CliError::refused(
         Exit::NotFound,
-        format!("no lease {id}: it was not granted, is revoked, or nobody kept it alive in time"),
-        "`quorate lease grant` makes one; its keys are gone",
+        format!("no lease {id}: it was never granted, was revoked, or has expired"),
+        "its keys are deleted; `quorate lease grant` creates a new lease",
     )
 }
 
@@ -169,7 +172,7 @@ async fn keep_alive(
     }
 }
 
-/// A keeper's end as the command's.
+/// Converts the loss of a lease into a command error.
 pub(super) fn lost(id: LeaseId, why: LeaseLost) -> CliError {
     match why {
         LeaseLost::Over => over(id),

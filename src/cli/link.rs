@@ -1,4 +1,4 @@
-//! `quorate link`: keyspaces that follow those of other clusters.
+//! `quorate link`: replicates keyspaces between clusters.
 
 use std::time::Duration;
 
@@ -15,51 +15,51 @@ use super::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LinkCommand {
-    /// Link a keyspace with the one of its name in another cluster
+    /// Link a keyspace to the keyspace of the same name in another cluster
     #[command(after_help = "Example:
   quorate link create east east-1:7450,east-2:7450 --keyspace carts
 
-A keyspace of mode mixed or eventual goes both ways. Of a strong one this cluster gets a copy to
-read. Where the keyspace is not here yet it is made like the other one.
+Mixed and eventual keyspaces replicate in both directions. For a strong keyspace, this cluster gets
+a read-only copy. If the keyspace does not exist here, it is created with the remote options.
 
-The nodes of this cluster do the work. What the other cluster wants to be shown lies on each of
-them, in DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in `token`.")]
+This cluster's nodes run the replication. Each needs the credentials for the other cluster in
+DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in `token`.")]
     Create {
-        /// 1 to 64 of a-z 0-9 . _ -
+        /// Link name: 1 to 64 characters from a-z 0-9 . _ -
         name: String,
-        /// Nodes of the other cluster, as this one's nodes reach them
+        /// Endpoints of the other cluster, as reachable from this cluster's nodes
         #[arg(value_name = "ENDPOINTS")]
         there: String,
-        /// Make a copy of a strong keyspace that is here already: keys that the other cluster lacks go
+        /// Turn an existing strong keyspace into a copy; keys that the other cluster lacks are deleted
         #[arg(long)]
         overwrite: bool,
     },
-    /// List all links, and how far behind each one is
+    /// List all links and their replication lag
     #[command(after_help = "Example:\n  quorate link list")]
     List,
-    /// Have a copy take writes, when its source is gone
+    /// Make a read-only copy writable after its source is lost
     #[command(after_help = "Example:
   quorate link promote east
 
-The link ends. What the source has taken since the copy's last moment is not here, and nothing
-keeps the source from taking more: keep its clients away from it. To go back, make the former
-source a copy of this one, with `link create --overwrite` there.")]
+Removes the link. Writes that were not yet replicated are missing from the copy. The source is not
+prevented from accepting more writes, so keep clients away from it. To fail back, run `link create
+--overwrite` on the former source to make it a copy of this cluster.")]
     Promote {
-        /// Which one
+        /// Link name
         name: String,
-        /// Also a copy that is still being filled or mended
+        /// Promote even if the copy is still being filled or repaired
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// End a link that goes both ways; the keys stay in both clusters
+    /// Remove a two-way link; both clusters keep their keys
     #[command(after_help = "Example:
   quorate link drop east
 
-A later link does not know what was deleted or replaced in between: those values come back.")]
+If you link the keyspaces again, values that were deleted or replaced in between reappear.")]
     Drop {
-        /// Which one
+        /// Link name
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -83,12 +83,12 @@ pub(super) async fn run(command: LinkCommand, session: Session) -> Result<(), Cl
             };
             let link = admin.create_link(request).await?;
             let what = if link.kind() == Kind::Copy {
-                "is a copy to read"
+                "is a read-only copy"
             } else {
-                "goes both ways"
+                "replicates both ways"
             };
             let text = format!(
-                "created {}: {} {what}; `quorate link list` shows how far it is",
+                "created {}: {} {what}; `quorate link list` shows its progress",
                 link.name, link.keyspace
             );
             let status = v1::LinkStatus {
@@ -123,7 +123,7 @@ pub(super) async fn run(command: LinkCommand, session: Session) -> Result<(), Cl
         } => {
             if confirm.agreed(
                 &output,
-                &format!("End the link {name}, and have its copy take writes?"),
+                &format!("Remove link {name} and make its copy writable?"),
             )? {
                 let dropped = admin
                     .drop_link(v1::DropLinkRequest {
@@ -135,14 +135,14 @@ pub(super) async fn run(command: LinkCommand, session: Session) -> Result<(), Cl
                 let status = dropped.status.unwrap_or_default();
                 let keyspace = status.link.as_ref().map_or("", |link| &link.keyspace);
                 let text = format!(
-                    "promoted: {keyspace} takes writes; its lag was {}",
+                    "promoted: {keyspace} accepts writes; its lag was {}",
                     lag(&status)
                 );
                 output.either(format_args!("{text}"), &as_json(&status))?;
             }
         }
         LinkCommand::Drop { name, confirm } => {
-            if confirm.agreed(&output, &format!("End the link {name}?"))? {
+            if confirm.agreed(&output, &format!("Remove link {name}?"))? {
                 let request = v1::DropLinkRequest {
                     name: name.clone(),
                     ..Default::default()

@@ -1,5 +1,5 @@
-//! `quorate lock` and `quorate elect`: one holder at a time, with a fencing token; and what writes
-//! say that demand one.
+//! `quorate lock` and `quorate elect`: mutual exclusion with fencing tokens, and the `--lock` flag for fenced
+//! writes.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use super::signal::{PassedSignals, exit_code};
 use super::{input, lease};
 use crate::transfer::shown;
 
-/// As long as a holder that is gone keeps others out, unless it says otherwise.
+/// Default lease TTL: how long a crashed holder blocks others.
 const TTL_DEFAULT: &str = "10s";
-/// So often within its lease's time this process says that it does not stand still.
+/// Number of heartbeats sent to the guard per lease TTL.
 const CARE_PARTS: u32 = 4;
-/// How long a process that stood still waits to hear that its lease is lost.
+/// How long a process that stalled waits to learn whether its lease was lost.
 const LOST_WAIT: Duration = Duration::from_secs(1);
-/// Waits for ever, as good as.
+/// Default wait for a lock; effectively unlimited.
 const WAIT_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args, Debug)]
@@ -38,31 +38,32 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
   quorate lock backup --wait 0s -- ./backup.sh
   quorate lock job -- sh -c 'quorate put job/state done --lock \"$QUORATE_LOCK\"'
 
-The lock is the key NAME; it goes with a lease that this command keeps alive while COMMAND runs, and
-ends with it. Exits as COMMAND does (128 and the signal, where one ended it); with 4 where the lock
-was not to be had, or was lost: its lease is over, or somebody deleted NAME. Then COMMAND is killed.
+The lock is the key NAME, attached to a lease that is renewed while COMMAND runs and revoked when
+it exits. Exits with COMMAND's exit code (128 plus the signal number if a signal ended it), or with
+4 if the lock could not be acquired or was lost. The lock is lost if its lease expires or NAME is
+deleted; COMMAND is then killed.
 
-What COMMAND has started ends with it, and the lock is free after that; only a daemon with a session
-of its own (`setsid`) stays where COMMAND ended by itself. Signals are passed on.
+Processes started by COMMAND are terminated before the lock is released. Only a daemon in its own
+session (`setsid`) survives, and only if COMMAND exited on its own. Signals are forwarded.
 
-A lock by itself keeps nobody out for certain. A holder that is held up past its lease, by a slow
-disk or a paused machine, wakes up, does not know, and writes over what the next holder has written.
-Only the place that is written can refuse it. $QUORATE_LOCK is NAME=TOKEN, where the token rises
-with each holder: `quorate put --lock \"$QUORATE_LOCK\"` is done only while the lock has not moved
-on. Any other place must do the same: keep the highest token it has seen, and refuse lower ones.")]
+A lock alone cannot guarantee mutual exclusion. A holder that stalls past its lease, because of a
+slow disk or a paused machine, can resume and overwrite the next holder's writes. Only the system
+being written to can prevent this. $QUORATE_LOCK is NAME=TOKEN, where the fencing token increases
+with each holder. `quorate put --lock \"$QUORATE_LOCK\"` succeeds only while that token is current.
+Other systems must do the same: record the highest token seen and reject lower ones.")]
 pub(super) struct LockArgs {
-    /// The lock's key
+    /// Key of the lock
     name: OsString,
-    /// How long others wait if this holder is gone
+    /// Lease TTL: how long others must wait if this holder fails
     #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
     ttl: Duration,
-    /// Give up after so long [default: never]
+    /// Maximum time to wait for the lock [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// How long COMMAND has to end after SIGTERM before it is killed
+    /// Grace period for COMMAND to exit after SIGTERM before it is killed
     #[arg(long, value_name = "DURATION", default_value = KILL_AFTER, value_parser = parse_duration)]
     kill_after: Duration,
-    /// What is run while the lock is held
+    /// Command to run while holding the lock
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -71,28 +72,28 @@ pub(super) struct LockArgs {
 #[command(after_help = "Example:
   quorate keyspace create jobs --mode strong; export QUORATE_KEYSPACE=jobs
   quorate elect scheduler host-7
-  quorate get scheduler            # who leads, from anywhere
+  quorate get scheduler            # show the current leader
 
-Waits until it is elected, prints NAME=TOKEN, and leads until it is stopped (Ctrl-C: it resigns at
-once) or has lost the election (exit code 4). What a leader writes should demand its token, as with
-`quorate lock`: `quorate put KEY VALUE --lock NAME=TOKEN`.")]
+Waits until elected, prints NAME=TOKEN, and stays leader until it is stopped (Ctrl-C resigns
+immediately) or loses leadership (exit code 4). As with `quorate lock`, a leader should fence its
+writes with the token: `quorate put KEY VALUE --lock NAME=TOKEN`.")]
 pub(super) struct ElectArgs {
-    /// The election's key
+    /// Key of the election
     name: OsString,
-    /// Who this is, for those who ask
+    /// Value that identifies this candidate
     value: OsString,
-    /// How long others wait if this leader is gone
+    /// Lease TTL: how long others must wait if this leader fails
     #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
     ttl: Duration,
-    /// Give up after so long [default: never]
+    /// Maximum time to wait to be elected [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
 }
 
-/// The lock that a write demands.
+/// The lock that a write is conditional on.
 #[derive(Args, Debug)]
 pub(super) struct FenceArgs {
-    /// Only while this lock has not moved on: `quorate lock` and `quorate elect` give NAME=TOKEN
+    /// Write only if this fencing token, from `quorate lock` or `quorate elect`, is still current
     #[arg(long = "lock", value_name = "NAME=TOKEN", value_parser = parse_fence)]
     demanded: Option<Fence>,
 }
@@ -104,7 +105,7 @@ impl FenceArgs {
 }
 
 fn parse_fence(text: &str) -> Result<Fence, String> {
-    const WANTED: &str = "wanted: NAME=TOKEN, as `quorate lock` gives it in $QUORATE_LOCK";
+    const WANTED: &str = "expected NAME=TOKEN, as set by `quorate lock` in $QUORATE_LOCK";
     let (name, token) = text.rsplit_once('=').ok_or(WANTED)?;
     let token: u64 = token.parse().map_err(|_| WANTED)?;
     if name.is_empty() || token == 0 {
@@ -116,7 +117,7 @@ fn parse_fence(text: &str) -> Result<Fence, String> {
     })
 }
 
-/// A write that demanded a lock, if that had not moved on.
+/// Returns the result of a fenced write, or an error if its token was stale.
 pub(super) fn done(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
     let token = match fenced {
         Fenced::Done { revision, receipt } => {
@@ -130,16 +131,16 @@ pub(super) fn done(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
     };
     let now = match token {
         Some(token) => format!("its token is {token} now"),
-        None => "nobody holds it".to_owned(),
+        None => "it is not held".to_owned(),
     };
     Err(CliError::refused(
         Exit::Condition,
         format!(
-            "lock {:?} has moved on from token {}: {now}",
+            "lock {:?} no longer has token {}: {now}",
             shown(&fence.name),
             fence.token
         ),
-        "stop: another holder may be at work",
+        "stop: another holder may be active",
     ))
 }
 
@@ -148,7 +149,7 @@ fn named(fence: &Fence) -> OsString {
     std::os::unix::ffi::OsStringExt::from_vec(text)
 }
 
-/// Takes the lock, or says that it was not to be had.
+/// Acquires the lock, or fails if the wait times out.
 async fn take(
     client: &Client,
     (name, value): (Bytes, Bytes),
@@ -160,8 +161,8 @@ async fn take(
     taken.ok_or_else(|| {
         CliError::refused(
             Exit::Condition,
-            format!("lock {:?} is held by others", shown(&name)),
-            "`quorate get NAME` shows by whom; `--wait 1m` waits longer",
+            format!("lock {:?} is held by another client", shown(&name)),
+            "`quorate get NAME` shows the holder; `--wait 1m` waits longer",
         )
     })
 }
@@ -174,14 +175,14 @@ pub(super) async fn lock(args: LockArgs, session: Session) -> Result<(), CliErro
     let taking = take(&client, (name, value), args.ttl, args.wait);
     let mut held = tokio::select! {
         held = taking => held?,
-        // What was taken meanwhile goes with its lease.
+        // If the lock was just acquired, it is released when its lease expires.
         signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
     };
     let fence = named(&held.fence);
     let care = Care {
         left: Left::Ends,
         grace: args.kill_after,
-        // Nobody keeps the lease then.
+        // A stalled process does not renew the lease.
         silence: Some(held.lease.ttl),
     };
     let job = Job::start(&args.command, care, |command| {
@@ -196,7 +197,7 @@ pub(super) async fn lock(args: LockArgs, session: Session) -> Result<(), CliErro
         Ended::LockLost(why) => return Err(lost(&output, &held, why)),
     };
     if let Err(error) = held.unlock().await {
-        output.remark(&format!("the lock is free once its lease is over: {error}"));
+        output.remark(&format!("the lock will be released when its lease expires: {error}"));
     }
     match ended? {
         Exit::Command(0) => Ok(()),
@@ -204,7 +205,7 @@ pub(super) async fn lock(args: LockArgs, session: Session) -> Result<(), CliErro
     }
 }
 
-/// How a command that needs a lock came to its end.
+/// How a command that ran under a lock ended.
 enum Ended {
     ByItself(Result<Exit, CliError>),
     LockLost(LeaseLost),
@@ -218,7 +219,7 @@ async fn supervise(mut job: Job, held: &mut HeldLock, signals: &mut PassedSignal
     loop {
         tokio::select! {
             ended = job.ended() => {
-                // It was ended because this process stood still, unless the lease is well after all.
+                // If this process stalled, the guard killed the job. Check whether the lease was lost.
                 stood_still |= cared_at.elapsed() >= held.lease.ttl;
                 if stood_still
                     && let Ok(why) = tokio::time::timeout(LOST_WAIT, held.lost()).await
@@ -233,13 +234,13 @@ async fn supervise(mut job: Job, held: &mut HeldLock, signals: &mut PassedSignal
                 cared_at = Instant::now();
             }
             why = held.lost() => {
-                // It may be at work beside the next holder: it gets no time to end in.
+                // The job may be running concurrently with the next holder, so there is no grace period.
                 job.kill().await;
                 return Ended::LockLost(why);
             }
             signal = signals.next() => {
                 job.pass_on(signal);
-                // To others it may mean something else: Ctrl-C ends a query of `psql`.
+                // Other signals need not mean exit: in `psql`, Ctrl-C cancels a query.
                 if signal == Signal::TERM {
                     job.kill_in_time();
                 }
@@ -251,15 +252,15 @@ async fn supervise(mut job: Job, held: &mut HeldLock, signals: &mut PassedSignal
 fn lost(output: &Output, held: &HeldLock, why: LeaseLost) -> CliError {
     let name = shown(&held.fence.name);
     let reason = if held.has_moved_on() {
-        "its key was deleted or written by somebody else".to_owned()
+        "its key was deleted or overwritten by another client".to_owned()
     } else {
         lease::lost(held.lease.id, why).to_string()
     };
     output.remark(&reason);
     CliError::refused(
         Exit::Condition,
-        format!("lock {name:?} is lost: another may hold it"),
-        "what was written with `--lock` is safe; look after what was not",
+        format!("lock {name:?} is lost: another client may hold it"),
+        "writes made with `--lock` are safe; check any made without it",
     )
 }
 

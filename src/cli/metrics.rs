@@ -1,4 +1,4 @@
-//! `quorate metrics`: what nodes count, fetched from their HTTP ports.
+//! `quorate metrics`: fetches a node's metrics from its HTTP port.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::exit::Exit;
 use super::global::Session;
 use crate::connection::AccessToken;
 
-/// Largest answer that is read, bytes.
+/// Maximum response size, in bytes.
 const METRICS_MAX_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
@@ -26,7 +26,7 @@ const METRICS_MAX_BYTES: u64 = 64 << 20;
   quorate metrics | grep fsync
   quorate metrics --node 2 --output json")]
 pub(super) struct MetricsArgs {
-    /// Of this node [default: the one that answers]
+    /// Node to fetch metrics from [default: the node that serves the request]
     #[arg(long, value_name = "ID")]
     node: Option<u64>,
 }
@@ -52,7 +52,7 @@ pub(super) async fn run(
             CliError::refused(
                 Exit::Unavailable,
                 format!("node {wanted} at {scheme}://{}/metrics: {error}", node.http),
-                "`quorate status` shows which nodes answer",
+                "`quorate status` shows which nodes are reachable",
             )
         })?;
     if output.is_json() {
@@ -76,13 +76,13 @@ fn find(nodes: &[NodeStatus], id: u64) -> Result<&NodeStatus, CliError> {
 fn timed_out(after: Duration) -> io::Error {
     io::Error::new(
         io::ErrorKind::TimedOut,
-        format!("no answer within {after:?}"),
+        format!("no response within {after:?}"),
     )
 }
 
-/// The metrics of the node whose HTTP port is there.
+/// Fetches the metrics from a node's HTTP address.
 ///
-/// HTTP/1.0: the answer is not in chunks, and ends with the connection.
+/// Uses HTTP/1.0, so the response is not chunked and ends when the connection closes.
 pub(super) async fn fetch(
     address: &str,
     credentials: Option<Arc<Credentials>>,
@@ -122,15 +122,15 @@ async fn exchange(
 fn body(answer: &str) -> io::Result<String> {
     let (head, body) = answer
         .split_once("\r\n\r\n")
-        .ok_or_else(|| io::Error::other("the answer is not HTTP"))?;
+        .ok_or_else(|| io::Error::other("invalid HTTP response"))?;
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) != Some("200") {
-        return Err(io::Error::other(format!("it answered `{status}`")));
+        return Err(io::Error::other(format!("unexpected status `{status}`")));
     }
     Ok(body.to_owned())
 }
 
-/// Samples by their name with labels.
+/// Parses the samples, keyed by metric name and labels.
 fn samples(text: &str) -> Map<String, Value> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines

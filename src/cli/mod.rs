@@ -1,8 +1,8 @@
-//! The command line: what can be typed, and which part does it.
+//! Command-line interface: command definitions and dispatch.
 //!
-//! One file a command. Each takes its parsed arguments, talks to the cluster through the client
-//! library, writes results to [`output::Output`], and ends with `Ok` or a [`CliError`], which
-//! `exit` turns into the process's exit code.
+//! Each command has its own file. It takes its parsed arguments, calls the cluster through the client
+//! library, writes results to [`output::Output`], and returns `Ok` or a [`CliError`], which `exit` maps to
+//! the process's exit code.
 
 mod access;
 mod advise;
@@ -84,7 +84,7 @@ pub use error::CliError;
 use exit::Exit;
 use global::GlobalArgs;
 
-/// A key-value store in which every request picks its own consistency
+/// A distributed key-value store with per-request consistency levels
 #[derive(Debug, Parser)]
 #[command(
     name = "quorate",
@@ -93,12 +93,12 @@ use global::GlobalArgs;
     subcommand_required = true,
     arg_required_else_help = true,
     after_help = "Example:
-  quorate dev                      # a cluster on this machine, in another terminal
+  quorate dev                      # run a local cluster (in another terminal)
   quorate put greeting hello
   quorate get greeting
 
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 not there, 4 a condition did not hold,
-5 cannot be served now, 6 outcome unknown, 7 data loss. Only 6 may have had an effect."
+Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 condition not met, 5 unavailable,
+6 outcome unknown, 7 data loss. Of the errors, only 6 may have had an effect."
 )]
 pub struct Cli {
     #[command(flatten)]
@@ -107,156 +107,156 @@ pub struct Cli {
     command: Command,
 }
 
-/// What can be done.
+/// Top-level subcommands.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a local cluster, one process a node, and stay in front
+    /// Run a local cluster in the foreground, one process per node
     Dev(dev::DevArgs),
-    /// Run one node in front
+    /// Run a single node in the foreground
     #[command(after_help = server::EXAMPLE)]
     Server(Box<server::ServerArgs>),
     /// Write a key
     Put(put::PutArgs),
     /// Read a key
     Get(get::GetArgs),
-    /// Remove keys, or all keys of a prefix
+    /// Delete keys, or all keys with a prefix
     #[command(alias = "del")]
     Delete(delete::DeleteArgs),
-    /// List keys and values of a prefix, in order
+    /// List keys and values with a prefix, in key order
     Scan(scan::ScanArgs),
-    /// Find keys by an index
+    /// Look up keys by a secondary index
     Query(query::QueryArgs),
-    /// Ask questions in SQL: one query, a shell, or a port for Postgres' clients
+    /// Run a SQL query, open a SQL shell, or serve PostgreSQL clients
     Sql(sql::SqlArgs),
     /// List the committed versions of a key, newest first
     History(history::HistoryArgs),
-    /// Show each put and delete of a prefix as it is committed
+    /// Stream committed puts and deletes for a prefix
     Watch(watch::WatchArgs),
-    /// Pass each change on to a file, a pipe or an HTTP endpoint, and go on after a restart
+    /// Deliver changes to a file, pipe or HTTP endpoint, resuming after restarts
     Feed(feed::FeedArgs),
-    /// Write a key if it is as expected
+    /// Write a key if its current state matches (compare-and-set)
     Cas(cas::CasArgs),
-    /// Compare, then write, atomically
+    /// Run an atomic transaction: compare, then write
     Txn(txn::TxnArgs),
-    /// Add to a counter
+    /// Increment or decrement a counter
     Incr(update::IncrArgs),
     /// Add elements to a set
     SetAdd(update::SetAddArgs),
     /// Remove elements from a set
     SetRemove(update::SetRemoveArgs),
-    /// Put a value into a field of a map
+    /// Set a field of a map
     MapPut(update::MapPutArgs),
-    /// Remove fields of a map
+    /// Remove fields from a map
     MapRemove(update::MapRemoveArgs),
-    /// Show the concurrent values of a key, and put one in their place
+    /// Show the concurrent values of a key, or replace them with one value
     Resolve(resolve::ResolveArgs),
-    /// Ask what became of a write whose answer was lost
+    /// Look up the outcome of a write whose response was lost
     Outcome(outcome::OutcomeArgs),
-    /// Create, change, list, show and drop keyspaces
+    /// Create, alter, list, show and drop keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
     /// Create, list and drop secondary indexes
     #[command(subcommand)]
     Index(index::IndexCommand),
-    /// Link keyspaces with those of other clusters: both ways, or as a copy to read
+    /// Replicate keyspaces between clusters, both ways or to a read-only copy
     #[command(subcommand)]
     Link(link::LinkCommand),
-    /// Make, keep, end and show leases: keys that go when nobody keeps them
+    /// Grant, renew, revoke and inspect leases
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
-    /// Run a command while a lock is held
+    /// Run a command while holding a lock
     Lock(lock::LockArgs),
-    /// Be elected, and lead until stopped
+    /// Campaign in an election and stay leader until stopped
     Elect(lock::ElectArgs),
-    /// Keep configuration: bundles of keys that change in one step, and the way back
+    /// Manage configuration: apply bundles of keys atomically and roll them back
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Run a command with configuration as its environment
+    /// Run a command with configuration keys as environment variables
     Exec(exec::ExecArgs),
-    /// Fill a template with configuration, once or whenever that changes
+    /// Render a template from configuration keys, once or on every change
     Render(render::RenderArgs),
-    /// Feature flags: set them, and say which value they have for somebody
+    /// Set and evaluate feature flags
     #[command(subcommand)]
     Flag(flag::FlagCommand),
-    /// Store a folder's files, or lines of JSON, as keys
+    /// Import keys from a directory or a JSON Lines file
     Import(transfer::ImportArgs),
-    /// Write keys as a folder's files, or as lines of JSON
+    /// Export keys to a directory or a JSON Lines file
     Export(transfer::ExportArgs),
-    /// Back up keyspaces, check backups, and bring keyspaces back
+    /// Create, verify and restore backups of keyspaces
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Build a new cluster from the folders of one that has lost its majority for good
+    /// Rebuild a cluster from its data directories after permanent loss of quorum
     Salvage(backup::salvage::SalvageArgs),
-    /// Show the nodes
+    /// Show the status of all nodes
     Status(status::StatusArgs),
-    /// Say whether nodes should be added or removed, and what else there is to do
+    /// Recommend adding or removing nodes, and other maintenance
     Advise(advise::AdviseArgs),
     /// Show ranges and their replicas
     Ranges(ranges::RangesArgs),
     /// Show each node's share of the ring
     Ring(ring::RingArgs),
-    /// Say which levels could be met now, at what cost, and what would have to fail
+    /// Show which levels are available now, their cost and their fault tolerance
     Explain(explain::ExplainArgs),
     /// Print a node's metrics
     Metrics(metrics::MetricsArgs),
-    /// Watch what the nodes do: requests, latencies, memory
+    /// Monitor node activity: requests, latency and memory
     Top(top::TopArgs),
-    /// Move replicas of ranges; cut ranges in two, and join them
+    /// Split and merge ranges, and move their replicas
     #[command(subcommand)]
     Range(range::RangeCommand),
-    /// Replace a node that is lost; empty one, and take it out
+    /// Replace, drain, remove and list nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// After all nodes run a new program: see what is open, and finish the upgrade
+    /// Show the status of a rolling upgrade, or finish it
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Compare replicas of the eventual store now, and mend what differs
+    /// Compare and repair the replicas of the eventual store now
     Repair(repair::RepairArgs),
-    /// Wait until all primaries hold what a session or a reader has seen
+    /// Wait until all primaries have the writes that a session or reader has seen
     Await(converge::AwaitArgs),
-    /// Put load on a cluster and measure it
+    /// Benchmark a cluster
     Bench(bench::BenchArgs),
-    /// Make certificates for nodes and clients, and show until when they are valid
+    /// Create and list TLS certificates for nodes and clients
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Check rights, or let everybody do everything
+    /// Enable or disable access control
     #[command(subcommand)]
     Auth(access::auth::AuthCommand),
-    /// Make, show and remove users, and give them roles
+    /// Manage users and their roles
     #[command(subcommand)]
     User(access::user::UserCommand),
-    /// Say what users of a role may do
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(access::role::RoleCommand),
-    /// Make, list and end access tokens, for programs
+    /// Create, list and revoke access tokens for applications
     #[command(subcommand)]
     Token(access::token::TokenCommand),
-    /// Save where a cluster is and who you are there, so that later commands need no flags
+    /// Save a cluster's endpoints and your credentials for later commands
     Login(access::login::LoginArgs),
-    /// List saved contexts, and pick the one that commands use
+    /// List saved contexts and select the current one
     #[command(subcommand)]
     Context(saved_context::ContextCommand),
-    /// Look into a stopped node's folder
+    /// Inspect the data directory of a stopped node
     #[command(subcommand)]
     Storage(storage::StorageCommand),
-    /// Look at a node's audit log
+    /// Verify a node's audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Put a cluster through faults and check what it did; check recorded histories
+    /// Run fault-injection tests against a cluster, or check recorded histories
     #[command(subcommand)]
     Jepsen(jepsen::JepsenCommand),
-    /// Play whole clusters through faults in one thread, by seed, and replay what fails
+    /// Run seeded, deterministic cluster simulations and replay failures
     Simulate(simulate::SimulateArgs),
-    /// Print completions for a shell
+    /// Generate shell completions
     Completions(completions::CompletionsArgs),
 }
 
-/// Runs the command line of this process.
+/// Parses this process's arguments and runs the command.
 pub fn main() -> ExitCode {
     if let Some(ended) = guard::main() {
         return ended;
     }
-    // Wrong usage ends here: clap says what is wrong, and exits with 2.
+    // On a usage error, clap prints the message and exits with code 2.
     let cli = Cli::try_parse().unwrap_or_else(|error| usage::with_tip(error).exit());
     match run(cli) {
         Ok(()) => Exit::Done.into(),
@@ -269,12 +269,12 @@ pub fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<(), CliError> {
     let runtime = LeftBehind(Some(runtime(&cli.command)?));
-    let entered = runtime.0.as_ref().expect("it is taken when dropped");
+    let entered = runtime.0.as_ref().expect("the runtime is only taken on drop");
     entered.block_on(dispatch(cli))
 }
 
-/// A runtime whose threads may still wait for standard input or a disk: nobody waits for them, after
-/// a panic neither.
+/// A runtime that shuts down without joining its threads, even after a panic. They may still be blocked on
+/// standard input or disk I/O.
 struct LeftBehind(Option<Runtime>);
 
 impl Drop for LeftBehind {
@@ -285,9 +285,9 @@ impl Drop for LeftBehind {
     }
 }
 
-/// A node's tasks run in the order in which they were woken. Tokio would run the one that was woken last
-/// first, and so take each request by itself through all of the code. In order, those that wait pass each
-/// step together, in less processor time. The switch needs `.cargo/config.toml`.
+/// Builds the server runtime, which runs tasks in wake-up order. By default Tokio runs the most recently
+/// woken task first, which takes each request through the whole code path alone. In FIFO order, waiting
+/// requests pass each stage together, using less CPU time. Requires the flag in `.cargo/config.toml`.
 fn node_threads() -> Builder {
     #[cfg_attr(not(tokio_unstable), allow(unused_mut))]
     let mut builder = Builder::new_multi_thread();
@@ -296,7 +296,7 @@ fn node_threads() -> Builder {
     builder
 }
 
-/// One thread is enough, and starts faster, where one request is sent.
+/// Builds the runtime. Commands that send a single request use one thread, which starts faster.
 fn runtime(command: &Command) -> Result<Runtime, CliError> {
     let mut builder = match command {
         Command::Server(_) => node_threads(),
@@ -321,7 +321,7 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
 
 async fn dispatch(cli: Cli) -> Result<(), CliError> {
     let global = match &cli.command {
-        // They ask no node of a cluster that is there.
+        // These commands do not connect to an existing cluster.
         Command::Dev(_)
         | Command::Server(_)
         | Command::Cert(_)
@@ -342,7 +342,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
     if is_for_tables && !matches!(cli.command, Command::Sql(_)) {
         return Err(CliError::usage(
             "only `quorate sql` writes CSV and Parquet",
-            "--output is text or json here",
+            "use --output text or --output json",
         ));
     }
     match cli.command {
@@ -449,7 +449,7 @@ mod tests {
                     "`{path} --help` shows no example"
                 );
                 let long = help.lines().find(|line| line.chars().count() > 100);
-                assert_eq!(long, None, "`{path} --help` breaks this line again");
+                assert_eq!(long, None, "`{path} --help` would wrap this line");
             }
         }
         check(&Cli::command(), "quorate");

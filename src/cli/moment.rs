@@ -1,12 +1,12 @@
-//! A moment as people type it after `--at`: a time, a revision, or so long ago.
+//! Parses the argument of `--at`: a timestamp, a revision, or a relative time.
 
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_types::{Timestamp, parse_duration};
 
-/// A number below it counts seconds, as `date +%s` does; revisions are far above.
+/// Smaller numbers are Unix seconds, as printed by `date +%s`. Revisions are far larger.
 const SECONDS_MAX: u64 = 1 << 36;
 
-/// A time without a zone is refused: a guess would take another hour.
+/// Rejects a time without a time zone, because a guess could select the wrong hour.
 pub(super) fn parse_moment(text: &str) -> Result<Timestamp, String> {
     if let Some(Ok(ago)) = text.strip_prefix('-').map(parse_duration) {
         return Ok(SystemClock.now().saturating_sub(ago));
@@ -21,7 +21,7 @@ pub(super) fn parse_moment(text: &str) -> Result<Timestamp, String> {
     let time = chrono::DateTime::parse_from_rfc3339(text).ok();
     let micros = time.and_then(|time| u64::try_from(time.timestamp_micros()).ok());
     micros.map(Timestamp).ok_or_else(|| {
-        "wanted: 2026-12-24T12:15:00Z, 2026-12-24T13:15:00+01:00, a revision, or -10m".to_owned()
+        "expected 2026-12-24T12:15:00Z, 2026-12-24T13:15:00+01:00, a revision, or -10m".to_owned()
     })
 }
 

@@ -1,4 +1,4 @@
-//! `quorate node`: a new node in the place of a lost one, and nodes that are emptied and taken out.
+//! `quorate node`: replaces, drains and removes nodes.
 
 use std::time::{Duration, Instant};
 
@@ -13,18 +13,18 @@ use super::exit::Exit;
 use super::global::Session;
 use super::progress::Progress;
 
-/// How often it is looked how far a node is.
+/// Interval between progress polls.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCommand {
-    /// Put a new node in the place of one that lost its data, range by range
+    /// Replace a node that lost its data with a new node, range by range
     Replace(ReplaceArgs),
-    /// Move all ranges of a node to others, so that it can be stopped
+    /// Move all ranges off a node so that it can be stopped
     Drain(DrainArgs),
-    /// Take a node that holds nothing out of the cluster, for ever
+    /// Permanently remove a drained node from the cluster
     Remove(RemoveArgs),
-    /// List the nodes, as `quorate status` does
+    /// List the nodes (same as `quorate status`)
     #[command(after_help = "Example:\n  quorate node list")]
     List,
 }
@@ -34,15 +34,15 @@ pub(super) enum NodeCommand {
   quorate node drain 3
   quorate node remove 3
 
-Clients notice nothing but speed. The work goes on if this command is stopped: the same command
-shows how far it is, and --cancel ends it.")]
+Clients are unaffected except for performance. The drain continues if this command is interrupted:
+run it again to see the progress, or with --cancel to stop the drain.")]
 pub(super) struct DrainArgs {
-    /// The node to empty
+    /// ID of the node to drain
     id: u64,
-    /// Let the node keep what it still has, and get ranges again
+    /// Stop the drain; the node keeps its remaining ranges and can receive new ones
     #[arg(long)]
     cancel: bool,
-    /// Begin, and do not wait for the end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
 }
@@ -52,11 +52,11 @@ pub(super) struct DrainArgs {
   quorate node drain 3
   quorate node remove 3
 
-Its id can never be used again. For a node that has lost its data: `quorate node replace`.")]
+The node's ID can never be reused. If the node has lost its data, use `quorate node replace`.")]
 pub(super) struct RemoveArgs {
-    /// The node to take out
+    /// ID of the node to remove
     id: u64,
-    /// It does not answer, and never will: writes that it kept for other nodes are lost
+    /// Remove a permanently unreachable node; hinted writes it holds for other nodes are lost
     #[arg(long)]
     force: bool,
 }
@@ -66,12 +66,12 @@ pub(super) struct RemoveArgs {
   quorate server --id 4 --dir node-4 --listen 127.0.0.1:7470 --join --peer 1=127.0.0.1:7450
   quorate node replace 3
 
-The new node must be running. The command ends once that has all data, and votes. If it breaks off,
-the same command takes it up again.")]
+The new node must be running. The command returns once that node has all the data and is a voter.
+If it is interrupted, run it again to resume.")]
 pub(super) struct ReplaceArgs {
-    /// The node that is lost
+    /// ID of the lost node
     id: u64,
-    /// The node that takes its place [default: the one without ranges]
+    /// ID of the replacement node [default: the node that has no ranges]
     #[arg(long, value_name = "ID")]
     with: Option<u64>,
 }
@@ -85,7 +85,7 @@ pub(super) async fn run(command: NodeCommand, session: Session) -> Result<(), Cl
     }
 }
 
-/// It is the cluster's state that forbids a drain or a removal, not what was typed.
+/// A rejected drain or removal is due to the cluster's state, so it is not a usage error.
 fn refused(error: ClientError) -> CliError {
     if error.reason() == Some(Reason::FieldInvalid) {
         return CliError::refused(Exit::Condition, error.to_string(), "");
@@ -104,7 +104,7 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
         output.json(&json!({"node": args.id, "removed": true}))?;
     } else {
         output.line(format_args!(
-            "node {} is out of the cluster: stop it",
+            "node {} was removed from the cluster: you can stop it",
             args.id
         ))?;
     }
@@ -140,12 +140,12 @@ async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
         }))?;
     } else if args.cancel {
         output.line(format_args!(
-            "node {id} keeps its {} range(s), and gets new ones again",
+            "node {id} keeps its {} range(s), and can receive new ones",
             now.ranges_left
         ))?;
     } else if now.done {
         output.line(format_args!(
-            "node {id} holds nothing: stop it, or take it out with `quorate node remove {id}`"
+            "node {id} is drained: stop it, or remove it with `quorate node remove {id}`"
         ))?;
     } else {
         output.line(format_args!(
@@ -156,16 +156,16 @@ async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
     output.flush()
 }
 
-/// How far a drain is, with the time that the rest will take at this pace.
+/// Describes a drain's progress, with the estimated time remaining at the current rate.
 fn drain_step(now: &v1::DrainNodeResponse, done: u64, elapsed: Duration) -> String {
-    let mut step = format!("{} left, {} on the way", now.ranges_left, now.moving);
+    let mut step = format!("{} left, {} moving", now.ranges_left, now.moving);
     if done > 0 && now.ranges_left > 0 {
         let each = elapsed.as_secs_f64() / done as f64;
         let seconds = each * f64::from(now.ranges_left);
         step += &format!(", about {seconds:.0} s");
     }
     if now.ranges_left == 0 && now.hints > 0 {
-        step = format!("{} write(s) wait for nodes that are away", now.hints);
+        step = format!("{} write(s) waiting for unreachable nodes", now.hints);
     }
     if let Some(blocked) = now.blocked.first() {
         step += &format!("; blocked: {blocked}");

@@ -1,4 +1,4 @@
-//! `quorate outcome`: what became of a write whose answer was lost.
+//! `quorate outcome`: looks up the outcome of a write whose response was lost.
 
 use clap::Args;
 use quorate_client::OutcomeState;
@@ -13,9 +13,9 @@ use super::global::Session;
 #[command(after_help = "Example:
   quorate outcome r7-00c0ffee00000001-42
 
-A write that was not applied will never be, once this has said so.")]
+Once a write is reported as not applied, it will never be applied.")]
 pub(super) struct OutcomeArgs {
-    /// As printed with the error
+    /// Request ID, as printed with the error
     #[arg(value_name = "REQUEST_ID")]
     handle: RequestHandle,
 }

@@ -1,7 +1,7 @@
-//! Standard output of a command: text for people, JSON for programs, bytes as they are.
+//! A command's standard output: text, JSON or raw bytes.
 //!
-//! Results only. Errors, hints and remarks go to standard error (see `error`), so that a
-//! pipe carries nothing but the answer.
+//! Only results go here. Errors, hints and notices go to standard error (see `error`), so that a pipe carries
+//! nothing else.
 
 use std::fmt::Display;
 use std::io::{BufWriter, IsTerminal, Stdout, Write};
@@ -16,50 +16,50 @@ use serde_json::{Map, Value};
 use super::error::CliError;
 use super::json;
 
-/// Bytes of output that are gathered before they are written.
+/// Size of the output buffer, in bytes.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
-/// A node that has not heard of the catalog for so long may have missed changes.
+/// A node whose catalog is older than this may have missed changes.
 const CATALOG_AGE_MAX_MILLISECONDS: u64 = 5_000;
 
-/// Puts `bytes` in the place of a file, as a whole.
+/// Atomically replaces a file's contents with `bytes`.
 ///
 /// # Errors
 ///
-/// [`CliError::File`] where the disk refuses; the old file is there as it was.
+/// [`CliError::File`] if the write fails. The old file is left unchanged.
 pub(super) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let written = atomic_file::replace(path, bytes, None);
     written.map_err(|error| CliError::file("write", path, error))
 }
 
-/// How results are written.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For programs: one JSON value a line.
+    /// One JSON value per line.
     Json,
-    /// For spreadsheets, of `quorate sql`.
+    /// CSV, for spreadsheets (`quorate sql` only).
     Csv,
-    /// For DuckDB, Spark and others, of `quorate sql`.
+    /// Parquet, for DuckDB, Spark and others (`quorate sql` only).
     Parquet,
 }
 
-/// Where a command's results go.
+/// The destination of a command's results.
 pub struct Output {
-    /// How results are written.
+    /// The output format.
     pub format: Format,
-    /// Receipts are wanted.
+    /// Whether to print receipts.
     pub receipt: bool,
     writer: BufWriter<Box<dyn Write + Send>>,
     terminal: bool,
-    /// Goes with the next JSON object.
+    /// Attached to the next JSON object.
     admin_receipt: Option<Value>,
 }
 
 impl Output {
-    /// Results go to standard output.
+    /// Creates an output that writes to standard output.
     pub fn stdout(format: Format, receipt: bool) -> Self {
         let stdout: Stdout = std::io::stdout();
         let terminal = stdout.is_terminal();
@@ -76,12 +76,12 @@ impl Output {
         }
     }
 
-    /// Whether results are wanted as JSON.
+    /// Whether the output format is JSON.
     pub fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
-    /// Whether a person looks at the results as they come.
+    /// Whether the output is a terminal.
     pub fn is_terminal(&self) -> bool {
         self.terminal
     }
@@ -90,7 +90,7 @@ impl Output {
     ///
     /// # Errors
     ///
-    /// [`CliError::Output`] when nobody takes the output.
+    /// [`CliError::Output`] if the write fails.
     pub fn line(&mut self, text: impl Display) -> Result<(), CliError> {
         writeln!(self.writer, "{text}").map_err(CliError::Output)
     }
@@ -109,7 +109,7 @@ impl Output {
         self.line(object)
     }
 
-    /// Writes a result: the object for programs, or the text for people.
+    /// Writes `object` in JSON format, and `text` otherwise.
     ///
     /// # Errors
     ///
@@ -122,7 +122,7 @@ impl Output {
         }
     }
 
-    /// Writes a JSON object, with the receipt if receipts are wanted.
+    /// Writes a JSON object, including the receipt if receipts are enabled.
     ///
     /// # Errors
     ///
@@ -138,14 +138,14 @@ impl Output {
         self.line(Value::Object(object))
     }
 
-    /// Tells people what was delivered, beside the results, if they want to know.
+    /// Prints the receipt to standard error, if receipts are enabled and the format is not JSON.
     pub fn remark_receipt(&self, receipt: &Receipt) {
         if self.receipt && !self.is_json() {
             self.remark(&json::receipt_line(receipt));
         }
     }
 
-    /// Shows by which catalog the next result is: where receipts are wanted, or the catalog is old.
+    /// Reports the catalog version behind the next result, if receipts are enabled or the catalog is stale.
     pub fn admin_receipt(&mut self, receipt: Option<AdminReceipt>) {
         let Some(AdminReceipt {
             node,
@@ -168,14 +168,14 @@ impl Output {
         } else if catalog_age_ms > CATALOG_AGE_MAX_MILLISECONDS {
             let seconds = catalog_age_ms / 1000;
             self.remark(&format!(
-                "warning: node {node} has heard no majority for {seconds} s: this may be outdated"
+                "warning: node {node} has not reached a majority for {seconds} s: this may be outdated"
             ));
         }
     }
 
-    /// Says something beside the results, on standard error.
+    /// Prints a notice to standard error.
     pub fn remark(&self, text: &str) {
-        // Without a standard error there is nobody left to tell.
+        // A failure to write to standard error cannot be reported.
         let _ = writeln!(std::io::stderr().lock(), "{text}");
     }
 
@@ -188,7 +188,7 @@ impl Output {
         self.writer.write_all(bytes).map_err(CliError::Output)
     }
 
-    /// Hands over what was gathered.
+    /// Flushes buffered output.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! How far long work on ranges is: a bar on a terminal, else a line from time to time.
+//! Progress of long-running range operations: a bar on a terminal, periodic lines otherwise.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::output::Output;
 
-/// How often the same step is told again where no bar can be drawn.
+/// Interval at which an unchanged step is printed again when there is no bar.
 const TELL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Progress over a number of ranges.
@@ -18,12 +18,12 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// `all`: how many ranges there are to do.
+    /// Creates a progress indicator for the given total number of ranges.
     pub(super) fn new(output: &Output, all: u64) -> Self {
         Self::of_units(output, all, "ranges")
     }
 
-    /// The same where others than ranges are counted.
+    /// Like [`Progress::new`], for units other than ranges.
     pub(super) fn of_units(output: &Output, all: u64, units: &'static str) -> Self {
         let bar = if output.is_terminal() && !output.is_json() {
             ProgressBar::new(all)
@@ -43,17 +43,17 @@ impl Progress {
         }
     }
 
-    /// There are so many to do.
+    /// Sets the total.
     pub(super) fn of(&mut self, all: u64) {
         self.all = all;
         self.bar.set_length(all);
     }
 
-    /// So many are done, and this is being done now.
+    /// Reports the completed count and the current step.
     pub(super) fn tell(&mut self, output: &Output, done: u64, step: &str) {
         self.bar.set_position(done);
         self.bar.set_message(step.to_owned());
-        // In a log one line a range is enough, and one from time to time while it is filled.
+        // In a log, print one line per range, plus a periodic line while a range is in progress.
         let is_new = self
             .told
             .is_none_or(|(ranges, at)| ranges != done || at.elapsed() >= TELL_INTERVAL);
@@ -63,13 +63,13 @@ impl Progress {
         }
     }
 
-    /// All are done, and this is left; said only on the bar.
+    /// Marks all units as done and shows a final step, on the bar only.
     pub(super) fn step(&self, step: &'static str) {
         self.bar.set_position(self.all);
         self.bar.set_message(step);
     }
 
-    /// Takes the bar away.
+    /// Clears the bar.
     pub(super) fn end(&self) {
         self.bar.finish_and_clear();
     }

@@ -32,40 +32,40 @@ use super::output::Output;
   quorate put title draft --level eventual:one --context title.seen
   quorate put title draft --level eventual:one --await committed
 
-Prints the revision; at eventual levels the dot, the name of the write.")]
+Prints the revision, or the dot (the write's unique ID) at eventual levels.")]
 pub(super) struct PutArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
     #[command(flatten)]
     value: ValueArgs,
-    /// The key goes after this time [default: the keyspace's]
+    /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
-    /// The key goes with this lease [default: with none]
+    /// Attach the key to this lease [default: no lease]
     #[arg(long, value_name = "ID")]
     lease: Option<LeaseId>,
     #[command(flatten)]
     fence: FenceArgs,
-    /// End only once the write has come that far
-    #[arg(long = "await", value_name = "HOW_FAR")]
+    /// Wait until the write reaches this state
+    #[arg(long = "await", value_name = "STATE")]
     await_level: Option<AwaitLevel>,
     #[command(flatten)]
     plane: KeyArgs,
 }
 
-/// Where a value comes from. Not a required group: usage would show it in front of the key.
+/// The source of a value. Not a required group, because the usage line would show it before the key.
 #[derive(Args, Debug)]
 pub(super) struct ValueArgs {
-    /// The value, where no --file has it; `-`: standard input
+    /// Value, unless --file is given; `-` for standard input
     #[arg(allow_negative_numbers = true, required_unless_present = "file")]
     value: Option<OsString>,
-    /// The value is what this file holds
+    /// Read the value from this file
     #[arg(short, long, value_name = "FILE", conflicts_with = "value")]
     file: Option<PathBuf>,
 }
 
 impl ValueArgs {
-    /// The value's bytes, at most as many as any keyspace takes.
+    /// Reads the value, up to the largest size that any keyspace accepts.
     pub(super) fn read(&self) -> Result<Bytes, CliError> {
         let path = match (&self.value, &self.file) {
             (_, Some(file)) => file.as_path(),
@@ -86,7 +86,7 @@ pub(super) async fn run(args: PutArgs, session: Session) -> Result<(), CliError>
         ..args.plane.write()?
     };
     if args.await_level.is_some() && options.token.is_empty() {
-        // What is waited for is what a session has written: this write alone.
+        // Awaiting needs a session token, so start a session that contains only this write.
         options.token = Bytes::from_static(SESSION_BEGIN);
     }
     if let Some(fence) = args.fence.fence() {
@@ -106,18 +106,18 @@ pub(super) async fn run(args: PutArgs, session: Session) -> Result<(), CliError>
     print(&mut output, &key, &written)
 }
 
-/// What demands a lock is decided by the log alone.
+/// Rejects eventual-store options on a fenced write, which only the log can commit.
 fn fence_fits(args: &PutArgs) -> Result<(), CliError> {
     if args.await_level.is_some() || args.plane.has_context() {
         return Err(CliError::usage(
-            "--lock goes with neither --await nor --context: only the log knows of locks",
-            "put without them, in a keyspace of mode strong",
+            "--lock cannot be used with --await or --context: locks exist only in the log",
+            "omit them, and use a keyspace of mode strong",
         ));
     }
     Ok(())
 }
 
-/// What a write says when it is done.
+/// Prints the result of a successful write.
 pub(super) fn print(output: &mut Output, key: &[u8], written: &Written) -> Result<(), CliError> {
     if output.is_json() {
         let mut object = Map::new();

@@ -1,4 +1,4 @@
-//! `quorate query`: keys by an index.
+//! `quorate query`: looks up keys by a secondary index.
 
 use std::ffi::OsString;
 
@@ -17,37 +17,38 @@ use super::{input, scan};
   quorate query --index users-by-mail --equals ada@example.com --keyspace users
   quorate query --index by-age --from 30 --to 39 --keyspace users --level stale --receipt
 
-42 is the number and also the text; '\"42\"' is the text alone. Keys come by term, numbers first.")]
+42 matches both the number and the string; '\"42\"' matches only the string. Keys are sorted by
+term, numbers first.")]
 pub(super) struct QueryArgs {
-    /// Which one: see `quorate index list`
+    /// Index name (see `quorate index list`)
     #[arg(long, value_name = "NAME")]
     index: String,
-    /// Keys with this term; several times: with any of them
+    /// Match this term; repeat to match any of several
     #[arg(long, value_name = "TERM", allow_negative_numbers = true, conflicts_with_all = ["from", "to"])]
     equals: Vec<OsString>,
-    /// Keys with this term or a higher one
+    /// Match terms greater than or equal to this one
     #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
     from: Option<OsString>,
-    /// Keys with this term or a lower one
+    /// Match terms less than or equal to this one
     #[arg(long, value_name = "TERM", allow_negative_numbers = true)]
     to: Option<OsString>,
-    /// Only keys that start with this
+    /// Return only keys with this prefix
     #[arg(long)]
     prefix: Option<OsString>,
-    /// At most so many keys
+    /// Maximum number of keys to return
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Leave the values away
+    /// Print keys only, without values
     #[arg(long)]
     keys_only: bool,
-    /// As of this revision, not the newest
+    /// Read at this revision instead of the latest
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
     #[command(flatten)]
     level: LevelArgs,
 }
 
-/// What an argument is as a number, if it can be one, and as a text.
+/// Interprets an argument as a number, if possible, and as a string.
 fn readings(argument: &OsString) -> (Option<Term>, Term) {
     let bytes = input::argument(argument);
     let number = match str::from_utf8(&bytes) {
@@ -59,7 +60,7 @@ fn readings(argument: &OsString) -> (Option<Term>, Term) {
     (number, unquoted.map_or(Term::Text(bytes), Term::text))
 }
 
-/// The texts between two arguments, and the numbers where both can be numbers.
+/// The span of strings between two arguments, plus the span of numbers if both are numeric.
 fn spans(from: Option<&OsString>, to: Option<&OsString>) -> Vec<TermSpan> {
     let ends = [from, to].map(|end| end.map(readings));
     let [from, to] = ends.clone().map(|end| end.map(|(_, text)| text));

@@ -1,4 +1,4 @@
-//! `quorate range`: a replica of a range moves to another node, a range is cut in two, or two are joined.
+//! `quorate range`: moves replicas, and splits and merges ranges.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use super::input;
 use super::output::Output;
 use super::progress::Progress;
 
-/// How often it is looked how far a replica is.
+/// Interval between progress polls.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum RangeCommand {
     /// Move a replica of a range from one node to another
     Move(MoveArgs),
-    /// Cut a range in two at a key
+    /// Split a range at a key
     Split(SplitArgs),
-    /// Join the two ranges that meet at a key
+    /// Merge the two ranges that meet at a key
     Merge(MergeArgs),
 }
 
@@ -32,12 +32,12 @@ pub(super) enum RangeCommand {
   quorate range split m --keyspace orders
   quorate ranges --keyspace orders
 
-Keys from this one on are served by a range of their own. Clients go on meanwhile. The work goes on
-if this command is stopped. `range merge` undoes it.")]
+Keys from KEY onwards move to a separate range. Clients are served during the split, which
+continues if this command is interrupted. `range merge` undoes it.")]
 pub(super) struct SplitArgs {
-    /// The first key of the right half, byte for byte
+    /// First key of the right half (used as raw bytes)
     key: OsString,
-    /// Begin, and do not wait for the end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     no_wait: bool,
 }
@@ -47,13 +47,14 @@ pub(super) struct SplitArgs {
   quorate range split m --keyspace orders
   quorate range merge m --keyspace orders
 
-The opposite of `range split`: one range serves the keys on both sides. If the two are on different
-nodes, the right one moves first. Clients go on meanwhile. The work goes on if this command is
-stopped, and is given up if a replica is away; in mode mixed, if any node is.")]
+Reverses `range split`: one range serves the keys on both sides. If the two ranges are on different
+nodes, the right one is moved first. Clients are served during the merge, which continues if this
+command is interrupted. The merge is aborted if a replica is unreachable or, in a mixed keyspace,
+if any node is.")]
 pub(super) struct MergeArgs {
-    /// The first key of the right range, byte for byte
+    /// First key of the right range (used as raw bytes)
     key: OsString,
-    /// Begin, and do not wait for the end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     no_wait: bool,
 }
@@ -63,17 +64,17 @@ pub(super) struct MergeArgs {
   quorate ranges
   quorate range move 2 --from 1 --to 4
 
-The work goes on if this command is stopped. To empty a node: `quorate node drain`.")]
+The move continues if this command is interrupted. To empty a node, use `quorate node drain`.")]
 pub(super) struct MoveArgs {
-    /// The range, by its number in `quorate ranges`
+    /// Range ID, as shown by `quorate ranges`
     range: u64,
-    /// The node that holds a replica now
+    /// Node to move the replica from
     #[arg(long, value_name = "ID")]
     from: u64,
-    /// The node that is to hold it [default: the one that holds least]
+    /// Node to move the replica to [default: the node that holds the least]
     #[arg(long, value_name = "ID")]
     to: Option<u64>,
-    /// Begin, and do not wait for the end
+    /// Start the operation and return without waiting for it to finish
     #[arg(long)]
     no_wait: bool,
 }
@@ -86,7 +87,7 @@ pub(super) async fn run(command: RangeCommand, session: Session) -> Result<(), C
     }
 }
 
-/// Asks until a change is done, and shows how far it is: `told` has both from an answer.
+/// Polls until a change is done, showing its progress. The last closure extracts both from a response.
 async fn followed<A>(
     output: &Output,
     no_wait: bool,

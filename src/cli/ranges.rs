@@ -1,4 +1,4 @@
-//! `quorate ranges`: ranges and their replicas, asked of the nodes that hold them.
+//! `quorate ranges`: lists ranges and their replicas, as reported by the nodes that hold them.
 
 use clap::Args;
 use quorate_proto::v1;
@@ -15,16 +15,16 @@ use crate::transfer::shown;
   quorate ranges
   quorate ranges --of default --output json
 
-JSON has each replica's hash of its logical state: two replicas with the same hash_applied have
-the same hash.")]
+JSON output includes a hash of each replica's logical state. Replicas with the same hash_applied
+have the same hash.")]
 pub(super) struct RangesArgs {
-    /// Only those of this keyspace
+    /// Show only the ranges of this keyspace
     #[arg(long, value_name = "KEYSPACE")]
     of: Option<String>,
-    /// Hash each replica's state, which reads all of it [default: with JSON only]
+    /// Hash each replica's state, which reads all its data [default: only with JSON output]
     #[arg(long)]
     hash: bool,
-    /// Do not hash
+    /// Do not compute hashes
     #[arg(long, conflicts_with = "hash")]
     no_hash: bool,
 }
@@ -59,10 +59,10 @@ pub(super) async fn run(args: RangesArgs, session: Session) -> Result<(), CliErr
     output.flush()
 }
 
-/// A line on a key that its range is busy with.
+/// Describes a hot key in one line.
 pub(super) fn hot_key_text(hot: &v1::HotKey) -> String {
     format!(
-        "hot key {:?} of keyspace {}: {} of the {} requests a second of range {}",
+        "hot key {:?} of keyspace {}: {} of the {} requests per second of range {}",
         shown(&hot.key),
         hot.keyspace,
         percent(hot.share),
@@ -71,12 +71,12 @@ pub(super) fn hot_key_text(hot: &v1::HotKey) -> String {
     )
 }
 
-/// A part of one, for people.
+/// Formats a fraction as a percentage.
 pub(super) fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
 }
 
-/// Which of the keyspace's keys it holds; `only`: it is the keyspace's one range.
+/// Describes which keys a range holds. `only` means that it is the keyspace's only range.
 fn part(range: &v1::RangeStatus, only: bool) -> String {
     if only {
         return "all".to_owned();

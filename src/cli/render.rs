@@ -1,4 +1,4 @@
-//! `quorate render`: a template filled with configuration, as a file that is replaced as a whole.
+//! `quorate render`: renders a template from configuration keys and atomically replaces the output file.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,9 +18,9 @@ use super::output::{Output, write_file};
 use super::signal::{PassedSignals, asks_to_end};
 use crate::config::render;
 
-/// Largest template, bytes.
+/// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;
-/// The command of a change may start servers that stay, and ends with this process.
+/// The --on-change command exits with this process, but servers that it starts keep running.
 const CARE: Care = Care {
     left: Left::Stays,
     grace: Duration::from_secs(10),
@@ -32,22 +32,22 @@ const CARE: Care = Care {
   quorate render nginx.conf.j2 nginx.conf --prefix app/
   quorate render nginx.conf.j2 nginx.conf --prefix app/ --on-change 'nginx -s reload'
 
-A template is Jinja2's: {{ get('app/db/host') }}, {{ get('app/db/port', '5432') }},
+Templates use Jinja2 syntax: {{ get('app/db/host') }}, {{ get('app/db/port', '5432') }},
 {% for one in keys('app/backends/') %}{{ one.name }} {{ one.value }}{% endfor %}, and
-get('app/list')|fromjson. Keys are whole keys, all values are of one snapshot.
+get('app/list')|fromjson. Keys must include the prefix. All values come from one snapshot.
 
-OUT is replaced as a whole, and only if it differs; a template that fails, also half way, leaves it
-as it was. With --on-change it goes on, fills the template again whenever a key of the prefix
-changes, and runs COMMAND by `sh -c` after each replacement.")]
+OUT is replaced atomically, and only if its content changes. If rendering fails, OUT is left
+unchanged. With --on-change, the command keeps running, renders again whenever a key with the
+prefix changes, and runs COMMAND with `sh -c` after each replacement.")]
 pub(super) struct RenderArgs {
-    /// The template
+    /// Template file
     template: PathBuf,
-    /// The file that is made of it
+    /// Output file
     out: PathBuf,
-    /// Keys that the template may name start with it; none: all
+    /// Prefix of the keys available to the template [default: all keys]
     #[arg(long, value_name = "P", default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// Go on, and run this after each replacement
+    /// Keep running, and run this command after each replacement
     #[arg(long, value_name = "COMMAND")]
     on_change: Option<OsString>,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub(super) async fn run(args: RenderArgs, session: Session) -> Result<(), CliErr
     let mut signals = PassedSignals::for_command()?;
     copy.follow();
     let mut changes = copy.changes();
-    // The first one must succeed: there is nothing to go on with otherwise.
+    // The first render must succeed, since there is no earlier result to keep.
     let mut filled = fill(&args, &copy, &ladder, &output).await;
     tell(&mut output, &args.out, *filled.as_ref().unwrap_or(&false))?;
     if filled.is_err() {
@@ -79,7 +79,7 @@ pub(super) async fn run(args: RenderArgs, session: Session) -> Result<(), CliErr
                 }
             }
             Ok(false) => {}
-            Err(error) => output.remark(&format!("{} stays: {error}", args.out.display())),
+            Err(error) => output.remark(&format!("{} is unchanged: {error}", args.out.display())),
         }
         tokio::select! {
             _ = changes.changed() => {}
@@ -89,7 +89,7 @@ pub(super) async fn run(args: RenderArgs, session: Session) -> Result<(), CliErr
     }
 }
 
-/// Fills the template; whether the file was replaced.
+/// Renders the template. Returns whether the file was replaced.
 async fn fill(
     args: &RenderArgs,
     copy: &Cached,
@@ -104,7 +104,7 @@ async fn fill(
     let values = state.entries.into_iter();
     let values = values.map(|(key, entry)| (key, entry.value)).collect();
     let text = render(&name, &template, values).map_err(|error| {
-        let hint = format!("{} is as it was", args.out.display());
+        let hint = format!("{} is unchanged", args.out.display());
         CliError::refused(Exit::Failed, error.to_string(), hint)
     })?;
     let old = std::fs::read(&args.out).ok();
@@ -123,13 +123,13 @@ fn tell(output: &mut Output, out: &Path, replaced: bool) -> Result<(), CliError>
             output.json(&serde_json::json!({"path": path, "replaced": replaced}))?;
         }
         (false, true) => output.line(format_args!("{path}: replaced"))?,
-        (false, false) => output.line(format_args!("{path}: as it should be"))?,
+        (false, false) => output.line(format_args!("{path}: up to date"))?,
     }
     output.flush()
 }
 
-/// Its failure is told, and ends nothing: the next change may help. Says whether this process is
-/// told to end; then the command was as well.
+/// Runs the --on-change command. A failure is reported but not fatal, since the next change may fix it.
+/// Returns whether this process received a termination signal, which is also forwarded.
 async fn run_command(
     command: &OsString,
     signals: &mut PassedSignals,

@@ -1,4 +1,4 @@
-//! `quorate repair`: replicas of the eventual store are compared now, and mended.
+//! `quorate repair`: compares and repairs the replicas of the eventual store on demand.
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -14,10 +14,10 @@ use super::table::bytes;
   quorate repair
   quorate repair carts --output json
 
-Replicas are compared by themselves all the time; this does it now, range by range, and says what
-differed.")]
+Replicas are compared continuously in the background. This command compares them now, range by
+range, and reports the differences.")]
 pub(super) struct RepairArgs {
-    /// Only this keyspace [default: all with an eventual store]
+    /// Keyspace to repair [default: all keyspaces with an eventual store]
     keyspace: Option<String>,
 }
 
@@ -69,6 +69,6 @@ pub(super) async fn run(args: RepairArgs, session: Session) -> Result<(), CliErr
     Err(CliError::refused(
         Exit::Unavailable,
         problems.join("; "),
-        "`quorate status` shows which nodes answer; repeat it when they do",
+        "`quorate status` shows which nodes are reachable; retry once all are",
     ))
 }

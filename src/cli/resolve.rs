@@ -1,7 +1,7 @@
-//! `quorate resolve`: shows the concurrent values of a key, and puts one in their place.
+//! `quorate resolve`: shows the concurrent values of a key and replaces them with one value.
 //!
-//! It writes with the context of its own read, so what was written meanwhile stays beside.
-//! Editing in a text editor is in `edit`.
+//! The write uses the context of the command's own read, so concurrent writes are kept as siblings. Editor
+//! support is in `edit`.
 
 use std::borrow::Cow;
 use std::ffi::OsString;
@@ -29,50 +29,50 @@ use crate::transfer::shown;
 #[command(after_help = "Example:
   quorate resolve title                    # shows the values, numbered
   quorate resolve title --pick 2           # keeps the second one
-  quorate resolve title --value 'A and B'  # puts this in their place
+  quorate resolve title --value 'A and B'  # replaces them with this value
   quorate resolve title --edit             # opens them all in $EDITOR
-  quorate resolve app.json --merge         # joins maps, name by name
+  quorate resolve app.json --merge         # merges maps field by field
   quorate resolve app.json --merge --base 1762000000000000
 
---merge takes values as JSON, those of keys that end in .yaml, .yml or .toml as that, and writes
-the same; remarks in them are lost, but for those in YAML beside what nobody has changed. It
-compares with what all of them were made from, if --base gives its revision: what only one has
-changed is taken. Placements that two have changed otherwise are listed, nothing is written, and the
-exit code is 4.
+--merge parses values as JSON, or as YAML or TOML if the key ends in .yaml, .yml or .toml, and
+writes the same format. Comments are lost, except for YAML comments on unchanged fields. With
+--base, values are compared with their common ancestor, and a change made by only one of them is
+accepted. If two values change a field differently, the conflicts are listed, nothing is written,
+and the exit code is 4.
 
-Where there is nothing to resolve it says so, and the exit code is 0.")]
+If there is nothing to resolve, the command reports that and exits with 0.")]
 pub(super) struct ResolveArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
     #[command(flatten)]
     choice: ChoiceArgs,
-    /// With --merge: the revision of the value that they were made from
+    /// Revision of the common ancestor, for --merge
     #[arg(long, value_name = "REVISION", requires = "merge")]
     base: Option<u64>,
     #[command(flatten)]
     level: LevelArgs,
 }
 
-/// What comes in the place of the siblings; nothing: they are shown.
+/// The replacement for the siblings. If none is given, they are only printed.
 #[derive(Args, Debug)]
 #[group(required = false, multiple = false)]
 struct ChoiceArgs {
-    /// This one of them: by its number, or by its dot
+    /// Keep this value, identified by its number or dot
     #[arg(long, value_name = "N")]
     pick: Option<String>,
-    /// This value
+    /// Replace the values with this one
     #[arg(long, value_name = "VALUE")]
     value: Option<OsString>,
-    /// What this file holds; `-`: standard input
+    /// Replace the values with this file's contents; `-` for standard input
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// What $VISUAL or $EDITOR makes of them, between conflict markers
+    /// Merge the values in $VISUAL or $EDITOR, using conflict markers
     #[arg(long)]
     edit: bool,
-    /// Nothing: the key goes
+    /// Delete the key
     #[arg(long)]
     delete: bool,
-    /// What all of them have in common and what each has changed, as maps
+    /// Merge the values as maps, combining their changes
     #[arg(long)]
     merge: bool,
 }
@@ -84,7 +84,7 @@ enum Choice {
 }
 
 impl ChoiceArgs {
-    /// None: only show.
+    /// Returns the chosen resolution; `None` to only print the siblings.
     fn of(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
         Ok(Some(if let Some(wanted) = &self.pick {
             Choice::Value(picked(siblings, wanted)?)
@@ -113,7 +113,7 @@ fn picked(siblings: &[&Entry], wanted: &str) -> Result<Bytes, CliError> {
         Some(one) => Ok(one.value.clone()),
         None => Err(CliError::usage(
             format!(
-                "--pick {wanted}: there are values 1 to {}, and none of that dot",
+                "--pick {wanted}: expected a number from 1 to {} or the dot of a value",
                 siblings.len()
             ),
             "`quorate resolve KEY` shows them",
@@ -144,7 +144,7 @@ pub(super) async fn run(args: ResolveArgs, session: Session) -> Result<(), CliEr
         output.flush()?;
         if !output.is_json() {
             output.remark(
-                "hint: --pick N, --value V, --merge, --edit or --delete puts one in their place",
+                "hint: resolve them with --pick N, --value V, --merge, --edit or --delete",
             );
         }
         return Ok(());
@@ -156,7 +156,7 @@ pub(super) async fn run(args: ResolveArgs, session: Session) -> Result<(), CliEr
     settle(&client, &mut output, key, choice, &args.level, write).await
 }
 
-/// All siblings as one value, or a list of what conflicts.
+/// Merges all siblings into one value, or prints the conflicts and fails.
 async fn merged(
     client: &Client,
     args: &ResolveArgs,
@@ -212,24 +212,24 @@ async fn merged(
     output.flush()?;
     Err(CliError::refused(
         Exit::Condition,
-        format!("{} place(s) were changed by more than one", conflicts.len()),
-        "nothing was written; `--edit` or `--value` decides",
+        format!("{} field(s) have conflicting changes", conflicts.len()),
+        "nothing was written; resolve them with `--edit` or `--value`",
     ))
 }
 
-/// How the values of a key are written: as its name ends, else as JSON.
+/// The format of a key's values, by its file extension. Defaults to JSON.
 fn form_of(key: &OsString) -> Form {
     Form::of_name(key.as_encoded_bytes()).unwrap_or(Form::Json)
 }
 
 fn parsed(what: &str, form: Form, value: &Bytes) -> Result<Node, CliError> {
-    let no_text = |error| unresolved(format!("{what} is no text, and cannot be merged: {error}"));
+    let no_text = |error| unresolved(format!("{what} is not text and cannot be merged: {error}"));
     let text = text_of(value).map_err(no_text)?;
     let no_document = |error| unresolved(format!("{what} cannot be merged: {error}"));
     parse(&text, form).map_err(no_document)
 }
 
-/// The merged value, as its siblings were written; JSON on one line.
+/// Serializes the merged value in the style of its siblings. JSON is written on one line.
 fn written(
     form: Form,
     merged: Option<&Node>,
@@ -275,7 +275,7 @@ async fn settle(
     output.line(&dot)?;
     if receipt.siblings > 0 {
         output.remark(&format!(
-            "{} more value(s) were written meanwhile: resolve again",
+            "{} more value(s) were written concurrently: resolve again",
             receipt.siblings
         ));
     }
@@ -293,7 +293,7 @@ fn nothing_to_do(output: &mut Output, key: &[u8], got: &Got) -> Result<(), CliEr
         return output.flush();
     }
     let why = match &got.typed {
-        Some(_) => "counters, sets and maps merge by themselves",
+        Some(_) => "counters, sets and maps merge automatically",
         None => "it has one value",
     };
     output.line(format_args!(
@@ -303,12 +303,12 @@ fn nothing_to_do(output: &mut Output, key: &[u8], got: &Got) -> Result<(), CliEr
     output.flush()
 }
 
-/// An editor that failed, or left its work undone. Nothing was written.
+/// The error for a failed or incomplete edit or merge. Nothing was written.
 pub(super) fn unresolved(message: impl Into<String>) -> CliError {
     CliError::refused(
         Exit::Failed,
         message,
-        "nothing was written; `--value` or `-f FILE` takes the merged value as well",
+        "nothing was written; you can also pass the merged value with `--value` or `-f FILE`",
     )
 }
 

@@ -1,4 +1,4 @@
-//! `quorate ring`: each node's share of the ring, and where ranges lie on it.
+//! `quorate ring`: shows each node's share of the ring and the placement of ranges.
 
 use clap::Args;
 use quorate_proto::v1;
@@ -16,13 +16,13 @@ use super::table::table;
   quorate ring
   quorate ring --ranges --of default
 
-A range's primaries hold it; its stand-ins, in this order, take writes for primaries that are
-away.")]
+Primaries store a range. Stand-ins are fallback nodes that accept writes for unreachable primaries,
+in the order listed.")]
 pub(super) struct RingArgs {
-    /// Each range with its primaries and stand-ins instead
+    /// List each range with its primaries and stand-ins instead
     #[arg(long)]
     ranges: bool,
-    /// Only ranges of this keyspace
+    /// Show only the ranges of this keyspace
     #[arg(long, value_name = "KEYSPACE", requires = "ranges")]
     of: Option<String>,
 }
@@ -111,7 +111,7 @@ fn primaries(range: &v1::RangeStatus) -> Vec<NodeId> {
     nodes.collect()
 }
 
-/// The catalog says who holds a range; all others stand in, in the order of its walk.
+/// The catalog defines the primaries. All other nodes are stand-ins, in ring order.
 fn stand_ins(ring: &Ring, range: &v1::RangeStatus) -> Vec<NodeId> {
     let primaries = primaries(range);
     let count = u8::try_from(primaries.len()).unwrap_or(u8::MAX);

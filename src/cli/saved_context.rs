@@ -1,5 +1,5 @@
-//! Saved contexts: which cluster commands ask, and as whom, where no flag says it. `quorate login` saves
-//! them, in one file of the user's home.
+//! Saved contexts: the default cluster and credentials for commands. `quorate login` saves them to a file in
+//! the user's home directory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -18,37 +18,37 @@ use super::input::read_file;
 use super::output::Output;
 use super::table::table;
 
-/// The file, below the user's home.
+/// Path of the file, relative to the user's home.
 const FILE: &str = ".quorate/contexts.json";
 const FILE_MAX_BYTES: u64 = 1 << 20;
-/// Who may read the file, and its folder: a session is as good as a password.
+/// Owner-only modes for the file and its directory: a session is as sensitive as a password.
 const FILE_MODE: u32 = 0o600;
 const FOLDER_MODE: u32 = 0o700;
 
-/// How one cluster is connected to.
+/// Connection settings for one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SavedContext {
-    /// As `--endpoints` takes them.
+    /// Endpoints, in the format of `--endpoints`.
     pub(super) endpoints: Vec<String>,
-    /// None: without TLS, or from the usual folder.
+    /// `None` means plaintext, or the default directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) certs_dir: Option<PathBuf>,
-    /// Whose certificate is used, or who has logged in.
+    /// The user whose certificate is used, or who logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) user: Option<String>,
-    /// What a log-in by password has given.
+    /// The session from a password login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) session: Option<SavedSession>,
 }
 
-/// A session that a password has begun.
+/// A session created by a password login.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SavedSession {
-    /// Shown with each request, as an access token is.
+    /// Sent with each request, like an access token.
     pub(super) secret: String,
-    /// In RFC 3339.
+    /// Expiry time, in RFC 3339 format.
     pub(super) ends: String,
 }
 
@@ -58,11 +58,11 @@ impl std::fmt::Debug for SavedSession {
     }
 }
 
-/// All that is saved.
+/// The contents of the contexts file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SavedContexts {
-    /// The one that is used where none is named.
+    /// The context to use when none is specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) current: Option<String>,
     #[serde(default)]
@@ -70,11 +70,11 @@ pub(super) struct SavedContexts {
 }
 
 impl SavedContexts {
-    /// What the user's file has; nothing where there is none.
+    /// Loads the user's contexts file. Returns no contexts if it does not exist.
     ///
     /// # Errors
     ///
-    /// The file cannot be read, or is not what was written.
+    /// The file cannot be read or parsed.
     pub(super) fn load() -> Result<SavedContexts, CliError> {
         let Some(path) = file() else {
             return Ok(SavedContexts::default());
@@ -86,16 +86,16 @@ impl SavedContexts {
         read_json(&bytes).map_err(|error| {
             CliError::usage(
                 format!("{}: {error}", path.display()),
-                "mend the file, or remove it and log in again",
+                "fix the file, or remove it and log in again",
             )
         })
     }
 
-    /// Writes the user's file anew.
+    /// Rewrites the user's contexts file.
     ///
     /// # Errors
     ///
-    /// There is no home, or no room in it.
+    /// `$HOME` is not set, or the file cannot be written.
     pub(super) fn save(&self) -> Result<(), CliError> {
         let path = file().ok_or_else(|| {
             let hint = "set it, or use --endpoints and --access-token-file instead";
@@ -105,7 +105,7 @@ impl SavedContexts {
             let mut made = fs::DirBuilder::new();
             made.recursive(true).mode(FOLDER_MODE);
             let made = made.create(folder);
-            made.map_err(|error| CliError::file("make", folder, error))?;
+            made.map_err(|error| CliError::file("create", folder, error))?;
         }
         let mut text = serde_json::to_vec_pretty(self).unwrap_or_default();
         text.push(b'\n');
@@ -114,18 +114,18 @@ impl SavedContexts {
         written.map_err(|error| CliError::file("write", &path, error))
     }
 
-    /// One by its name.
+    /// Looks up a context by name.
     ///
     /// # Errors
     ///
-    /// There is none.
+    /// The context does not exist.
     pub(super) fn get(&self, name: &str) -> Result<&SavedContext, CliError> {
         self.contexts.get(name).ok_or_else(|| {
             let names: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
             let hint = if names.is_empty() {
-                "`quorate login --context-name NAME --endpoints …` makes one".to_owned()
+                "`quorate login --context-name NAME --endpoints …` creates one".to_owned()
             } else {
-                format!("there are {}", names.join(", "))
+                format!("available contexts: {}", names.join(", "))
             };
             let message = format!("no context `{name}`");
             CliError::refused(Exit::NotFound, message, hint)
@@ -140,24 +140,24 @@ fn file() -> Option<PathBuf> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ContextCommand {
-    /// List saved contexts; `*` marks the one that is used
+    /// List saved contexts; `*` marks the current one
     #[command(after_help = "Example:\n  quorate context list")]
     List,
-    /// Use one where no command names another
+    /// Set the current context
     #[command(after_help = "Example:\n  quorate context use production")]
     Use {
-        /// Which one
+        /// Context name
         name: String,
     },
-    /// Forget one, and the session in it
+    /// Remove a context and its saved session
     #[command(after_help = "Example:\n  quorate context remove production")]
     Remove {
-        /// Which one
+        /// Context name
         name: String,
     },
 }
 
-/// Runs `quorate context`. It asks no node.
+/// Runs `quorate context`, without contacting any node.
 pub(super) fn run(command: ContextCommand, mut output: Output) -> Result<(), CliError> {
     let mut saved = SavedContexts::load()?;
     match command {
@@ -166,7 +166,7 @@ pub(super) fn run(command: ContextCommand, mut output: Output) -> Result<(), Cli
             saved.get(&name)?;
             saved.current = Some(name.clone());
             saved.save()?;
-            let done = format!("commands use {name}");
+            let done = format!("switched to context {name}");
             output.either(done, &json!({"current": name}))?;
         }
         ContextCommand::Remove { name } => {

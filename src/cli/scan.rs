@@ -21,24 +21,24 @@ use super::{input, json};
   quorate scan --keys-only
   quorate scan config/ --at 1762000000000000 --output json")]
 pub(super) struct ScanArgs {
-    /// Keys that start with this; none: all
+    /// Key prefix [default: all keys]
     prefix: Option<OsString>,
-    /// From this key on
+    /// Start of the key range (inclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     start: Option<OsString>,
-    /// Up to this key, without it
+    /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     end: Option<OsString>,
-    /// At most so many keys
+    /// Maximum number of keys to return
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Leave the values away
+    /// Print keys only, without values
     #[arg(long)]
     keys_only: bool,
-    /// The last key first
+    /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
-    /// As of this revision, not the newest
+    /// Read at this revision instead of the latest
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
     #[command(flatten)]
@@ -77,7 +77,7 @@ pub(super) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError
     output.flush()
 }
 
-/// The rows of a page, where so many are wanted in all.
+/// The page size for the given total number of rows.
 pub(super) fn page_rows(wanted: u64) -> u32 {
     wanted.min(SCAN_ROWS_MAX as u64) as u32
 }

@@ -1,5 +1,4 @@
-//! Signals as futures that long commands wait for beside their work: those that ask to stop, and
-//! those that are meant for a program that runs here.
+//! Signals as futures for long-running commands: stop signals, and signals to forward to a child program.
 
 use std::future::poll_fn;
 use std::io;
@@ -11,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::error::CliError;
 use super::exit::Exit;
 
-/// What is passed on to a program that runs here.
+/// Signals that are forwarded to a child program.
 const PASSED_ON: [Number; 6] = [
     Number::TERM,
     Number::INT,
@@ -21,7 +20,7 @@ const PASSED_ON: [Number; 6] = [
     Number::USR2,
 ];
 
-/// Signals that ask to stop. From its making on they do not end the process by themselves.
+/// Listens for stop signals. Once it is created, they no longer terminate the process.
 pub(super) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
@@ -35,7 +34,7 @@ impl StopSignals {
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -44,12 +43,12 @@ impl StopSignals {
     }
 }
 
-/// Signals that are meant for a program that runs here, each told by its number. From its making
-/// on they do not end the process by themselves.
+/// Listens for signals to forward to a child program. Once it is created, they no longer terminate the
+/// process.
 pub(super) struct PassedSignals(Vec<(Number, Signal)>);
 
 impl PassedSignals {
-    /// SIGHUP stays ignored where it was (`nohup`).
+    /// Starts listening. SIGHUP stays ignored if it already was (`nohup`).
     pub(super) fn listen() -> io::Result<Self> {
         let hangup_is_ignored = is_ignored(Number::HUP);
         let listened = PASSED_ON
@@ -59,12 +58,12 @@ impl PassedSignals {
         listened.collect::<io::Result<_>>().map(Self)
     }
 
-    /// The same for a command.
+    /// Like [`PassedSignals::listen`], but returns a [`CliError`].
     pub(super) fn for_command() -> Result<Self, CliError> {
         Self::listen().map_err(refused)
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> Number {
         poll_fn(|context| {
             for (number, signal) in &mut self.0 {
@@ -78,12 +77,12 @@ impl PassedSignals {
     }
 }
 
-/// Whether who gets it is to end.
+/// Whether the signal requests termination.
 pub(super) fn asks_to_end(number: Number) -> bool {
     matches!(number, Number::TERM | Number::INT | Number::QUIT)
 }
 
-/// The exit code of who was ended by a signal, as shells tell it.
+/// The shell exit code of a process terminated by this signal.
 pub(super) fn exit_code(number: Number) -> Exit {
     Exit::Command(u8::try_from(128 + number.as_raw()).unwrap_or(u8::MAX))
 }
@@ -97,7 +96,7 @@ fn refused(error: io::Error) -> CliError {
     CliError::refused(Exit::Failed, message, "")
 }
 
-/// Whether this process was started with the signal ignored. False where the system does not say.
+/// Whether this process was started with the signal ignored. False if that cannot be determined.
 fn is_ignored(number: Number) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,7 +1,6 @@
-//! `quorate simulate`: seeds, their progress, and what is told of one that fails.
+//! `quorate simulate`: runs seeds, shows progress and reports failures.
 //!
-//! Not here: what a seed decides and how it is played, which is `quorate-simulate`; what may be
-//! asked for (`arguments`), and how what fails is made smaller (`smaller`).
+//! The simulation itself is in `quorate-simulate`. Submodules define the arguments and shrink failing runs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,19 +23,19 @@ mod smaller;
 pub(super) use arguments::SimulateArgs;
 use arguments::Traced;
 
-/// A seed that is not over after so much real time hangs.
+/// A seed that runs longer than this in real time is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(180);
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// The last lines of a trace that are shown.
+/// Number of trailing trace lines to show.
 const LINES_SHOWN_MAX: usize = 60;
 
-/// A seed that has been played, or hangs.
+/// The result of a seed that finished or hung.
 struct Played {
     seed: u64,
     outcome: Outcome,
 }
 
-/// What the threads that play share.
+/// State shared by the worker threads.
 struct Shared {
     next: AtomicU64,
     end: u64,
@@ -44,7 +43,7 @@ struct Shared {
     twice: bool,
     run: fn(&Plan, &Running) -> Outcome,
     hangs_after: Duration,
-    /// Of each seed that is being played, since when, and its trace so far.
+    /// The start time and current trace of each running seed.
     running: Mutex<BTreeMap<u64, (Instant, Running)>>,
 }
 
@@ -62,11 +61,11 @@ fn play_all(shared: &Shared, played: &mpsc::Sender<Played>) {
         if shared.twice {
             let again = (shared.run)(&plan, &Running::new(false));
             if again.hash != outcome.hash {
-                let what = "a second run of the same seed took another course";
+                let what = "a second run of the same seed diverged";
                 outcome.problems.push(what.to_owned());
             }
         }
-        // Whoever has been given up is not waited for.
+        // A seed that was reported as hung is no longer awaited.
         let given_up = shared.running.lock().remove(&seed).is_none();
         if given_up || played.send(Played { seed, outcome }).is_err() {
             return;
@@ -74,7 +73,7 @@ fn play_all(shared: &Shared, played: &mpsc::Sender<Played>) {
     }
 }
 
-/// A seed that has been played for too long: it is told as it stands, and its thread left alone.
+/// Returns a seed that has timed out, with its trace so far. Its thread is abandoned.
 fn hanging(shared: &Shared) -> Option<Played> {
     let mut running = shared.running.lock();
     let late = running
@@ -82,7 +81,7 @@ fn hanging(shared: &Shared) -> Option<Played> {
         .find(|(_, (since, _))| since.elapsed() > shared.hangs_after);
     let seed = *late?.0;
     let (_, run) = running.remove(&seed)?;
-    let mut problems = vec![format!("it hangs: not over after {:?}", shared.hangs_after)];
+    let mut problems = vec![format!("hung: not finished after {:?}", shared.hangs_after)];
     problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
     let outcome = Outcome {
         problems,
@@ -112,7 +111,7 @@ impl Sum {
         self.spent.merges += spent.merges;
         self.spent.messages += spent.messages;
         self.spent.calls += spent.calls;
-        // In whatever order seeds end.
+        // Independent of the order in which seeds finish.
         let own = played.outcome.hash.wrapping_mul(played.seed | 1);
         self.hash = self.hash.wrapping_add(own);
         if !played.outcome.problems.is_empty() {
@@ -125,20 +124,20 @@ pub(super) async fn run(args: &SimulateArgs, output: Output) -> Result<(), CliEr
     let seeds = args.seeds.end - args.seeds.start;
     if args.trace.is_some() && seeds > 1 {
         return Err(CliError::usage(
-            "--trace is of one seed".to_owned(),
-            "such as --seeds 17 --trace",
+            "--trace requires a single seed".to_owned(),
+            "for example --seeds 17 --trace",
         ));
     }
     if let Some((number, count)) = args.missing_fault() {
         let seed = args.seeds.start;
         return Err(CliError::usage(
             format!(
-                "there is no fault {number}: seed {seed} has {count} in this scenario, from 0 on"
+                "there is no fault {number}: seed {seed} has {count} in this scenario, numbered from 0"
             ),
             format!("`quorate simulate --seeds {seed} --trace` shows them with their numbers"),
         ));
     }
-    // It works on threads of its own, and none of it waits for anything else.
+    // The simulation runs on its own threads, and no other task needs this one.
     tokio::task::block_in_place(|| simulate(args, output))
 }
 
@@ -179,7 +178,7 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             calls,
         } = sum.spent;
         output.line(format!(
-            "{} seeds in {:.1} s: {} failed; {:.0} s simulated, {speed:.1} a second; \
+            "{} seeds in {:.1} s: {} failed; {:.0} s simulated, {speed:.1} per second; \
              {faults} faults, {moves} moves, {splits} splits, {merges} merges, {messages} messages, \
              {calls} calls; hash {:016x}",
             sum.seeds,
@@ -227,7 +226,7 @@ fn play(args: &SimulateArgs, output: &Output) -> Sum {
     sum
 }
 
-/// Plays all seeds on so many threads; `told` hears of each what is wrong with it, and the sum then.
+/// Runs all seeds on `jobs` threads. The callback receives each seed's first problem and the totals.
 fn add_up(
     shared: &Arc<Shared>,
     jobs: usize,
@@ -246,7 +245,7 @@ fn add_up(
             Ok(one) => Some(one),
             Err(RecvTimeoutError::Timeout) => {
                 let given_up = hanging(shared);
-                // Its thread plays no other seed any more.
+                // The hung thread will not run any more seeds, so replace it.
                 given_up.iter().for_each(|_| start_thread());
                 given_up
             }
@@ -269,7 +268,7 @@ fn bar(seeds: u64, output: &Output) -> ProgressBar {
     }
     let bar = ProgressBar::new(seeds);
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {eta} left; {msg}");
-    bar.with_style(style.expect("it is a template"))
+    bar.with_style(style.expect("the template is valid"))
 }
 
 fn trace(args: &SimulateArgs, which: Traced, mut output: Output) -> Result<(), CliError> {
@@ -331,6 +330,6 @@ mod tests {
         assert_eq!(sum.seeds, 5);
         let failed: Vec<u64> = sum.failed.iter().map(|played| played.seed).collect();
         assert_eq!(failed, [1]);
-        assert!(sum.failed[0].outcome.problems[0].starts_with("it hangs"));
+        assert!(sum.failed[0].outcome.problems[0].starts_with("hung: "));
     }
 }

@@ -1,11 +1,11 @@
-//! Sizes as people type them.
+//! Parses human-readable sizes.
 
-/// Bytes, from a whole number with or without a unit: `KiB` to `TiB`, or as for kubectl `Ki` to `Ti`; `kB` to `TB`
-/// are powers of 1,000.
+/// Parses a byte count from an integer with an optional unit: `KiB` to `TiB`, or `Ki` to `Ti` as in kubectl.
+/// `kB` to `TB` are powers of 1,000.
 ///
 /// # Errors
 ///
-/// Anything else, or more than `T` holds.
+/// The text is malformed, or the value does not fit in `T`.
 pub(super) fn parse<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let unit = text[number.len()..].to_ascii_lowercase();
@@ -17,21 +17,21 @@ pub(super) fn parse<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let mut powers = (0..).zip(["", "k", "m", "g", "t"]);
     let power = powers.find(|(_, known)| Some(*known) == prefix);
     let (Ok(number), Some((power, _))) = (number.trim_end().parse::<u64>(), power) else {
-        return Err("wanted: bytes, or a whole number with a unit, as in 512MiB or 2GB".to_owned());
+        return Err("expected bytes, or an integer with a unit, such as 512MiB or 2GB".to_owned());
     };
     let bytes = number.checked_mul(base.pow(power));
     let bytes = bytes.and_then(|bytes| T::try_from(bytes).ok());
-    bytes.ok_or_else(|| "it is too large".to_owned())
+    bytes.ok_or_else(|| "size is too large".to_owned())
 }
 
-/// The same, where it must be at least `MIN_BYTES`.
+/// Like [`parse`], with a minimum of `MIN_BYTES`.
 ///
 /// # Errors
 ///
-/// As [`parse`]; or it is less.
+/// As [`parse`], or if the value is below the minimum.
 pub(super) fn parse_from<const MIN_BYTES: u64>(text: &str) -> Result<u64, String> {
     let bytes = Some(parse(text)?).filter(|bytes| *bytes >= MIN_BYTES);
-    bytes.ok_or_else(|| format!("it is less than {}", super::table::bytes(MIN_BYTES)))
+    bytes.ok_or_else(|| format!("size is less than {}", super::table::bytes(MIN_BYTES)))
 }
 
 #[cfg(test)]

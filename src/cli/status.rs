@@ -1,4 +1,4 @@
-//! `quorate status`: the nodes, as one of them sees the others.
+//! `quorate status`: the status of all nodes, as seen by one of them.
 
 use std::collections::HashMap;
 
@@ -48,14 +48,14 @@ pub(super) async fn run(session: Session) -> Result<(), CliError> {
     output.flush()
 }
 
-/// How the node that answered sees the others.
+/// The responding node's view of its peers.
 fn views_of(status: &v1::StatusResponse) -> HashMap<u64, v1::PeerView> {
     let answered = (status.nodes.iter()).find(|node| node.id == status.answered_by);
     let views = answered.map_or(&[][..], |node| &node.peers);
     views.iter().map(|view| (view.node, *view)).collect()
 }
 
-/// How suspicious a node is, and whether it comes and goes.
+/// Formats a node's failure-detector suspicion level (phi), and whether it is flapping.
 fn phi(view: Option<&v1::PeerView>) -> String {
     match view {
         None => "-".to_owned(),

@@ -1,4 +1,4 @@
-//! `quorate storage inspect`: what is in a stopped node's folder, without changing it.
+//! `quorate storage inspect`: read-only inspection of a stopped node's data directory.
 
 use std::fs;
 use std::io;
@@ -25,9 +25,9 @@ pub(super) enum StorageCommand {
 #[command(after_help = "Example:
   quorate storage inspect quorate-dev/node-1
 
-The node must be stopped. Exit code 7: the log is damaged, and could not be opened.")]
+The node must be stopped. Exits with 7 if the log is corrupt and cannot be opened.")]
 pub(super) struct InspectArgs {
-    /// The node's folder
+    /// The node's data directory
     dir: PathBuf,
 }
 
@@ -51,7 +51,7 @@ pub(super) fn run(command: StorageCommand, mut output: Output) -> Result<(), Cli
     }
 }
 
-/// What a running node writes reads like damage: it must be stopped, and stay so.
+/// Locks the directory so that no node runs in it. Concurrent writes would look like corruption.
 fn lock(dir: &Path) -> Result<Box<dyn FolderLock>, CliError> {
     RealDisk::shared()
         .lock_folder(dir)
@@ -69,11 +69,11 @@ fn refused(error: &LogError) -> CliError {
     CliError::refused(
         Exit::DataLoss,
         format!("the log cannot be opened: {}", chain(error)),
-        "`quorate node replace ID` puts a new node in the place of one whose log is damaged",
+        "`quorate node replace ID` replaces a node whose log is corrupt",
     )
 }
 
-/// Names and sizes of the engine's files; none if there are none yet.
+/// Names and sizes of the engine's files; empty if there are none yet.
 fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
     let listing = match fs::read_dir(dir) {
         Ok(listing) => listing,
@@ -85,7 +85,7 @@ fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
         let entry = entry.map_err(|error| CliError::file("list", dir, error))?;
         let metadata = entry
             .metadata()
-            .map_err(|error| CliError::file("look at", &entry.path(), error))?;
+            .map_err(|error| CliError::file("stat", &entry.path(), error))?;
         files.push((entry.file_name().display().to_string(), metadata.len()));
     }
     files.sort();
@@ -102,7 +102,7 @@ fn print(
     engine: &[(String, u64)],
 ) -> Result<(), CliError> {
     let owner = report.identity.as_ref().map_or_else(
-        || "no owner: no segment reads well".to_owned(),
+        || "an unknown node (no readable segment)".to_owned(),
         |identity| format!("node {}", identity.node),
     );
     output.line(format_args!(

@@ -1,10 +1,10 @@
-//! Tables for people: plain columns, no frames, so that `awk` can read them too.
+//! Plain-text tables without borders, so that `awk` can parse them too.
 
 use std::fmt::Display;
 
 use comfy_table::{Table, presets};
 
-/// Builds a table's text from its heads and rows.
+/// Formats a table from its headers and rows.
 pub(super) fn table<R, C>(heads: &[&str], rows: impl IntoIterator<Item = R>) -> String
 where
     R: IntoIterator<Item = C>,
@@ -24,7 +24,7 @@ where
     lines.join("\n")
 }
 
-/// A number of bytes for people.
+/// Formats a byte count with a binary unit.
 pub(super) fn bytes(count: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     let mut amount = count as f64;

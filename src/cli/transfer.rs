@@ -26,9 +26,9 @@ use crate::transfer::{
     TransferError,
 };
 
-/// How often a progress bar is drawn anew.
+/// Interval between redraws of a progress bar.
 pub(super) const DRAW_PAUSE: Duration = Duration::from_millis(100);
-/// Names of each kind that are passed over and told; the others are counted.
+/// Maximum number of skipped items to list by name, per kind. The rest are only counted.
 const SKIPPED_NAMED_MAX: u64 = 5;
 
 #[derive(Args, Debug)]
@@ -38,19 +38,19 @@ const SKIPPED_NAMED_MAX: u64 = 5;
   quorate import snapshot.db
   quorate import --from-etcd 10.0.0.5:2379
 
-One key a file, named by its path in the folder; or one key a line: {\"key\":…,\"value\":…}, with
-key_base64 and value_base64 where bytes are not UTF-8. Lines of `quorate export`, and of `scan` and
-`get` with --output json, are read with all that they say: expires_at (microseconds since 1970),
-siblings, counter, set, map. Other fields are refused by name. What is stored already is not
-written again, so it can be stopped and repeated.")]
+A directory is imported as one key per file, named by its relative path. A JSON Lines file has one
+key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for bytes that are not
+UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
+all its fields: expires_at (microseconds since 1970), siblings, counter, set, map. Unknown fields
+are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run again.")]
 pub(super) struct ImportArgs {
-    /// A folder, a file whose name ends in .jsonl, or a snapshot of etcd's
+    /// Directory, .jsonl file or etcd snapshot to import
     #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
     path: Option<PathBuf>,
-    /// Goes in front of each key
+    /// Prefix to prepend to each key
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
-    /// Import what symbolic links point to, instead of passing them over
+    /// Follow symbolic links instead of skipping them
     #[arg(long)]
     follow_links: bool,
     #[command(flatten)]
@@ -64,28 +64,29 @@ pub(super) struct ImportArgs {
   quorate export etc/ --to etc-copy
   quorate export --to keys.jsonl
 
-A folder's files are named by what follows the prefix. All keys are of one revision (where the
-keyspace has any: not in mode eventual). Nothing has the final name before all of it is there.
+In a directory, each file is named after its key without the prefix. All keys are read at one
+revision, except in eventual keyspaces, which have no revisions. The export gets its final name
+only once it is complete.
 
-Lines hold times to live, concurrent values, counters, sets and maps, and `quorate import` brings
-them back. A file holds one value, and what it leaves out is named. Neither has the keyspace's
-options, its history, or leases: a key that goes with a lease comes back as one that stays.")]
+JSON Lines preserves TTLs, concurrent values, counters, sets and maps, and `quorate import`
+restores them. In a directory, each file holds one value, and anything omitted is reported. Neither
+format includes keyspace options, history or leases: leased keys are imported as permanent keys.")]
 pub(super) struct ExportArgs {
-    /// Keys that start with this; none: all
+    /// Key prefix [default: all keys]
     prefix: Option<OsString>,
-    /// A folder, or a file whose name ends in .jsonl; neither is there yet
+    /// Directory or .jsonl file to create; must not exist
     #[arg(long, value_name = "PATH")]
     to: PathBuf,
-    /// As of this revision, not the newest
+    /// Read at this revision instead of the latest
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
     #[command(flatten)]
     level: LevelArgs,
 }
 
-/// The cluster as an import sees it.
+/// Creates the store that an import writes to.
 async fn store(client: &Client, level: &LevelArgs) -> Result<Pipelined, CliError> {
-    // Where there is none, the first write says so.
+    // If the keyspace does not exist, the first write reports it.
     let keyspace = options_of(client).await?.unwrap_or_default();
     let levels = Levels {
         merged: level.resolve()?,
@@ -96,7 +97,7 @@ async fn store(client: &Client, level: &LevelArgs) -> Result<Pipelined, CliError
     Ok(Pipelined::new(client, &keyspace, levels))
 }
 
-/// None: there is no such keyspace.
+/// The keyspace's options; `None` if it does not exist.
 async fn options_of(client: &Client) -> Result<Option<KeyspaceOptions>, CliError> {
     let keyspace = client.admin().keyspace(client.keyspace_name()).await;
     let wire = match keyspace {
@@ -104,7 +105,7 @@ async fn options_of(client: &Client) -> Result<Option<KeyspaceOptions>, CliError
         Err(error) if error.reason() == Some(Reason::KeyspaceNotFound) => None,
         Err(error) => return Err(error.into()),
     };
-    // An option of a later version: what is read and written is plain.
+    // Options from a newer version fall back to the defaults, so values are treated as plain bytes.
     Ok(wire.map(|wire| from_wire(&wire, KeyspaceOptions::default()).unwrap_or_default()))
 }
 
@@ -113,8 +114,8 @@ pub(super) async fn import(args: ImportArgs, session: Session) -> Result<(), Cli
         Some(path) if !quorate_backup::etcd::is_snapshot(&path) => path,
         _ if args.prefix.is_some() => {
             return Err(CliError::usage(
-                "etcd's keys keep their names",
-                "leave out --prefix",
+                "keys imported from etcd cannot be prefixed",
+                "omit --prefix",
             ));
         }
         snapshot => return from_etcd::run(snapshot, args.etcd, session).await,
@@ -139,7 +140,7 @@ pub(super) async fn import(args: ImportArgs, session: Session) -> Result<(), Cli
     let (summary, result) = transfer::import(&store, options, &mut progress, signals.next()).await;
     progress.finish();
     if let Err(TransferError::File { .. } | TransferError::NotImportable { .. }) = result {
-        // Nothing was begun.
+        // The import did not start, so there is no summary.
         return Ok(result?);
     }
     if output.is_json() {
@@ -192,7 +193,7 @@ fn summary_json(summary: &ImportSummary) -> Value {
     })
 }
 
-/// Counters, sets and maps have a form as lines alone.
+/// Counters, sets and maps can only be exported as JSON Lines.
 fn check_form(client: &Client, keyspace: &KeyspaceOptions, to: &Path) -> Result<(), CliError> {
     match keyspace.conflict {
         ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map
@@ -200,7 +201,7 @@ fn check_form(client: &Client, keyspace: &KeyspaceOptions, to: &Path) -> Result<
         {
             Err(CliError::usage(
                 format!(
-                    "keyspace {} is of policy {}, and a file holds a value",
+                    "keyspace {} has conflict policy {}, but a file can only hold a plain value",
                     client.keyspace_name(),
                     keyspace.conflict
                 ),
@@ -225,7 +226,7 @@ pub(super) async fn export(args: ExportArgs, session: Session) -> Result<(), Cli
         },
         ..ScanOptions::prefix(prefix.clone())
     };
-    // Where there is none, the scan says so.
+    // If the keyspace does not exist, the scan reports it.
     let keyspace = options_of(&client).await?.unwrap_or_default();
     check_form(&client, &keyspace, &args.to)?;
     let mut signals = StopSignals::listen()?;
@@ -247,7 +248,7 @@ pub(super) async fn export(args: ExportArgs, session: Session) -> Result<(), Cli
     let (summary, ()) = exported?;
     if summary.left_out > 0 {
         output.remark(&format!(
-            "of {} key(s) a file does not hold all; `--to NAME.jsonl` does",
+            "{} key(s) were exported incompletely; use `--to NAME.jsonl` to keep everything",
             summary.left_out
         ));
     }
@@ -268,13 +269,13 @@ pub(super) async fn export(args: ExportArgs, session: Session) -> Result<(), Cli
     output.flush()
 }
 
-/// A count that moves, on a terminal.
+/// A spinner with a running count, shown only on a terminal.
 pub(super) struct Spinner(ProgressBar);
 
 impl Spinner {
     pub(super) fn show(what: &'static str) -> Self {
         let style = ProgressStyle::with_template("{spinner} {human_pos} {msg} ({elapsed})")
-            .expect("the template is written as one");
+            .expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
             .with_style(style)
             .with_message(what);
@@ -297,7 +298,7 @@ impl Drop for Spinner {
     }
 }
 
-/// What a transfer says while it goes on. Draws only on a terminal.
+/// Reports the progress of a transfer. The bar is drawn only on a terminal.
 pub(super) struct Progress {
     bar: ProgressBar,
     bytes: u64,
@@ -311,7 +312,7 @@ impl Progress {
             Some(_) => "{bar:40} {human_pos}/{human_len} keys, {per_sec}, {msg}, {eta} left",
             None => "{spinner} {human_pos} keys, {per_sec}, {msg}",
         };
-        let style = ProgressStyle::with_template(template).expect("the template is written as one");
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar =
             ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr()).with_style(style);
         bar.enable_steady_tick(DRAW_PAUSE);
@@ -325,7 +326,7 @@ impl Progress {
 
     fn say(&self, text: &str) {
         self.bar.suspend(|| {
-            // Without a standard error there is nobody left to tell.
+            // A failure to write to standard error cannot be reported.
             let _ = writeln!(std::io::stderr().lock(), "{text}");
         });
     }

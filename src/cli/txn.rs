@@ -1,7 +1,6 @@
-//! `quorate txn`: a transaction from a file.
+//! `quorate txn`: runs a transaction from a file.
 //!
-//! The file's form is checked here, field by field; what the transaction does is the cluster's
-//! part.
+//! This module validates the file's format. The cluster executes the transaction.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,7 +21,7 @@ use super::output::Output;
 use super::{input, json};
 use crate::transfer::{field, shown};
 
-/// Largest file that is read, bytes: what fits one request, in base64.
+/// Maximum file size in bytes: the largest request, encoded in base64.
 const TXN_FILE_MAX_BYTES: u64 = 48 << 20;
 
 #[derive(Args, Debug)]
@@ -33,11 +32,11 @@ with move.json:
    "then":    [{"delete": {"key": "a"}}, {"put": {"key": "b", "value": "1"}}],
    "else":    [{"get": {"key": "a"}}]}
 
-A compare has one of "revision", "value", "absent": true, "present": true. Bytes that are not
-UTF-8 stand as key_base64 and value_base64. Exit code 4: the compares did not hold, and "else"
-was done."#)]
+Each comparison has one of "revision", "value", "absent": true or "present": true. Use key_base64
+and value_base64 for bytes that are not UTF-8. Exits with 4 if a comparison failed and the "else"
+branch was executed."#)]
 pub(super) struct TxnArgs {
-    /// The transaction as JSON; `-`: standard input
+    /// JSON file with the transaction; `-` for standard input
     file: PathBuf,
     #[command(flatten)]
     level: LevelArgs,
@@ -92,7 +91,7 @@ struct KeyLine {
     key_base64: Option<String>,
 }
 
-/// Parses a transaction. The error says where and what.
+/// Parses a transaction. Errors include the location of the problem.
 fn parse(text: &[u8]) -> Result<Txn, String> {
     let file: TxnFile = read_json(text).map_err(|error| error.to_string())?;
     let all = |lines: Vec<OperationLine>, name: &str| {
@@ -126,11 +125,11 @@ fn compare(line: CompareLine) -> Result<Compare, String> {
     let (absent, present) = (line.absent.is_some(), line.present.is_some());
     let states = [line.revision.is_some(), by_value, absent, present];
     if states.into_iter().filter(|given| *given).count() != 1 {
-        return Err(format!("wanted: {WANTED}"));
+        return Err(format!("expected {WANTED}"));
     }
     let expect = match (line.revision, line.absent, line.present) {
         (Some(revision), ..) => Expect::Revision(Revision(revision)),
-        // "absent": false says the same as "present": true.
+        // "absent": false is equivalent to "present": true.
         (_, Some(absent), _) if absent => Expect::Absent,
         (_, _, Some(present)) if !present => Expect::Absent,
         (_, Some(_), _) | (_, _, Some(_)) => Expect::Present,
@@ -170,7 +169,7 @@ pub(super) async fn run(args: TxnArgs, session: Session) -> Result<(), CliError>
     let txn = parse(&text).map_err(|problem| {
         CliError::usage(
             format!("{}: {problem}", args.file.display()),
-            "`quorate txn --help` shows the form",
+            "`quorate txn --help` shows the format",
         )
     })?;
     let outcome = client.txn(txn, args.level.write()?).await?;
@@ -182,7 +181,7 @@ pub(super) async fn run(args: TxnArgs, session: Session) -> Result<(), CliError>
     }
     Err(CliError::refused(
         Exit::Condition,
-        "the compares did not all hold, so \"else\" was done",
+        "a comparison failed, so the \"else\" branch was executed",
         "",
     ))
 }
@@ -239,10 +238,10 @@ mod tests {
     #[test]
     fn wrong_files_say_where() {
         for (text, expected) in [
-            (r#"{"compare":[{"key":"a"}]}"#, "compare[0]: wanted: one of"),
+            (r#"{"compare":[{"key":"a"}]}"#, "compare[0]: expected one of"),
             (
                 r#"{"compare":[{"key":"a","absent":true,"revision":1}]}"#,
-                "compare[0]: wanted: one of",
+                "compare[0]: expected one of",
             ),
             (r#"{"then":[{"get":{}}]}"#, "then[0]: neither `key`"),
             (

@@ -1,6 +1,6 @@
-//! Counters, sets and maps as commands show them: text for people, JSON for programs.
+//! Formats counters, sets and maps as text and JSON.
 //!
-//! How they are changed is in `update`.
+//! The commands that modify them are in `update`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,11 +10,11 @@ use serde_json::{Map, Value, json};
 
 use super::json::put_bytes;
 
-/// What a field within a map is set in by, in text.
+/// Indentation of a nested map field in text output.
 const INDENT: &[u8] = b"  ";
 
-/// Puts what a key has come to into an object, as `counter`, `set` or `map`. Elements and
-/// fields that are not UTF-8 stand in `set_base64` and `map_base64`.
+/// Inserts a typed value into an object as `counter`, `set` or `map`. Elements and fields that are not UTF-8
+/// go in `set_base64` and `map_base64`.
 pub(crate) fn put_typed(object: &mut Map<String, Value>, typed: &TypedValue) {
     match typed {
         TypedValue::Counter(sum) => {
@@ -82,8 +82,8 @@ fn field(field: &FieldValue) -> Map<String, Value> {
     object
 }
 
-/// A counter as its number, a set one element a line, a map as an indented tree: the bytes as
-/// they are, each line with its newline.
+/// Formats a counter as a number, a set as one element per line, and a map as an indented tree. Bytes are not
+/// escaped, and every line ends with a newline.
 pub(super) fn text(typed: &TypedValue) -> Vec<u8> {
     let mut text = Vec::new();
     match typed {

@@ -1,7 +1,7 @@
-//! `quorate incr`, `set-add`, `set-remove`, `map-put`, `map-remove`: changes of counters, sets
-//! and maps, in keyspaces of that conflict policy.
+//! `quorate incr`, `set-add`, `set-remove`, `map-put`, `map-remove`: update counters, sets and maps in
+//! keyspaces with the matching conflict policy.
 //!
-//! What concurrent changes come to is the server's part; how it is shown is in `typed`.
+//! The server merges concurrent updates. Output formatting is in `typed`.
 
 use std::ffi::OsString;
 
@@ -22,12 +22,12 @@ use super::{input, json, typed};
   quorate incr front-page --keyspace visits
   quorate incr front-page -5 --keyspace visits
 
-Prints the sum as the node that took it knows it. An increment is never sent twice: where its
-answer is lost, the exit code is 6.")]
+Prints the counter's value as seen by the node that served the request. An increment is never sent
+twice: if the response is lost, the exit code is 6.")]
 pub(super) struct IncrArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// Added to the counter; below zero: subtracted
+    /// Amount to add; negative to subtract
     #[arg(value_name = "N", default_value = "1", allow_negative_numbers = true)]
     amount: i64,
     #[command(flatten)]
@@ -39,12 +39,12 @@ pub(super) struct IncrArgs {
   quorate keyspace create tags --conflict set --mode eventual
   quorate set-add article-7 red green --keyspace tags
 
-Prints the name of the write. Of an addition and a removal at the same time the addition stays.")]
+Prints the write's dot (its unique ID). An add wins over a concurrent remove.")]
 pub(super) struct SetAddArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// Added to the set
-    #[arg(value_name = "V", required = true)]
+    /// Elements to add
+    #[arg(value_name = "ELEMENT", required = true)]
     elements: Vec<OsString>,
     #[command(flatten)]
     plane: KeyArgs,
@@ -54,12 +54,12 @@ pub(super) struct SetAddArgs {
 #[command(after_help = "Example:
   quorate set-remove article-7 red --keyspace tags
 
-Removes what was seen: an addition that neither --context nor the node knew of stays.")]
+Only observed adds are removed: an add unknown to both --context and the node is kept.")]
 pub(super) struct SetRemoveArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// Removed from the set; one that is not there is no error
-    #[arg(value_name = "V", required = true)]
+    /// Elements to remove; missing elements are ignored
+    #[arg(value_name = "ELEMENT", required = true)]
     elements: Vec<OsString>,
     #[command(flatten)]
     plane: KeyArgs,
@@ -71,11 +71,11 @@ pub(super) struct SetRemoveArgs {
   quorate map-put ada email ada@example.org --keyspace people
   quorate map-put ada picture -f ada.png --keyspace people
 
-Other fields stay as they are. Prints the name of the write.")]
+Other fields are unchanged. Prints the write's dot (its unique ID).")]
 pub(super) struct MapPutArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// The field, byte for byte
+    /// Field name (used as raw bytes)
     field: OsString,
     #[command(flatten)]
     value: ValueArgs,
@@ -87,23 +87,23 @@ pub(super) struct MapPutArgs {
 #[command(after_help = "Example:
   quorate map-remove ada picture --keyspace people
 
-Removes what was seen of each field: what was written to it at the same time stays.")]
+Only the observed state of each field is removed: concurrent writes to it are kept.")]
 pub(super) struct MapRemoveArgs {
-    /// The key, byte for byte
+    /// Key (used as raw bytes)
     key: OsString,
-    /// Fields; one that is not there is no error
+    /// Fields to remove; missing fields are ignored
     #[arg(value_name = "FIELD", required = true)]
     fields: Vec<OsString>,
     #[command(flatten)]
     plane: KeyArgs,
 }
 
-/// What people get to see of a change.
+/// What to print after an update in text format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shown {
-    /// What the key has come to.
+    /// The key's new value.
     Value,
-    /// The write's name.
+    /// The write's dot.
     Dot,
 }
 

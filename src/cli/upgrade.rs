@@ -1,5 +1,4 @@
-//! `quorate upgrade`: whether a cluster can still go back to the program that it ran before, and the end
-//! of that.
+//! `quorate upgrade`: shows whether a rolling upgrade can still be rolled back, and finishes it.
 
 use clap::Subcommand;
 use quorate_proto::v1;
@@ -11,16 +10,16 @@ use super::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UpgradeCommand {
-    /// Show which program each node runs, and whether the way back is open
+    /// Show each node's version and whether a rollback is still possible
     #[command(after_help = "Example:
   quorate upgrade status")]
     Status,
-    /// Have the cluster use what the new program brings; no node can go back after that
+    /// Enable the new version's features; nodes cannot be rolled back afterwards
     #[command(after_help = "Example:
   quorate upgrade status
   quorate upgrade finish
 
-All nodes must run the new program, and answer. New clusters need no such step.")]
+All nodes must be reachable and run the new version. New clusters do not need this step.")]
     Finish,
 }
 
@@ -31,14 +30,14 @@ pub(super) async fn run(command: UpgradeCommand, session: Session) -> Result<(),
     }
 }
 
-/// How far an upgrade is.
+/// The stage of a rolling upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The cluster uses all that its nodes know.
+    /// The cluster version is the highest that its nodes support.
     Finished,
-    /// Some nodes run an older program than others, or do not answer.
+    /// Some nodes run an older version than others, or are unreachable.
     UnderWay,
-    /// All nodes know more than the cluster uses.
+    /// All nodes support a higher version than the cluster uses.
     CanFinish,
 }
 
@@ -64,20 +63,20 @@ impl Stage {
 
     const fn words(self) -> &'static str {
         match self {
-            Stage::Finished => "Nothing to do: the cluster uses all that its nodes know.",
+            Stage::Finished => "Nothing to do: the cluster uses the latest version its nodes support.",
             Stage::UnderWay => {
-                "Under way: not all nodes run the same program, or one does not answer. Each can still go \
-                 back to the older one."
+                "In progress: nodes run different versions, or one is unreachable. Each can still be rolled \
+                 back to the older version."
             }
             Stage::CanFinish => {
-                "All nodes run the new program. Each can still go back to the older one, until \
+                "All nodes run the new version. Each can still be rolled back until you run \
                  `quorate upgrade finish`."
             }
         }
     }
 }
 
-/// What is to be done to end an upgrade that all nodes have made.
+/// Returns a reminder to finish the upgrade, if all nodes have been upgraded.
 pub(super) fn hint(status: &v1::StatusResponse) -> Option<&'static str> {
     let stage = Stage::of(status);
     (stage == Stage::CanFinish).then_some(stage.words())
@@ -122,7 +121,7 @@ async fn finish(session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let version = client.admin().finish_upgrade().await?;
     output.either(
-        format_args!("the cluster is at version {version}, and uses all that its nodes know"),
+        format_args!("the cluster is at version {version}, the latest that its nodes support"),
         &json!({"cluster_version": version}),
     )?;
     output.flush()

@@ -1,8 +1,8 @@
-//! Tips for command lines that other tools would take, and that clap refuses without naming the way.
+//! Tips for command lines that other tools accept, but that clap rejects without a useful suggestion.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// The error, with what to type instead where that is known.
+/// Adds a suggestion to the error, if one is known.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
     if let Some(tip) = tip(&error) {
         let tips = ContextValue::StyledStrs(vec![tip.into()]);
@@ -24,7 +24,7 @@ fn tip(error: &clap::Error) -> Option<&'static str> {
             "`quorate scan PREFIX` lists the keys of a prefix"
         }
         (ErrorKind::UnknownArgument, "--at") if usage.contains(" range split ") => {
-            "the key stands by itself: `quorate range split KEY`"
+            "the key is a positional argument: `quorate range split KEY`"
         }
         (ErrorKind::InvalidSubcommand, "member" | "endpoint") => {
             "`quorate status` lists the nodes, and `quorate node` drains and removes them"

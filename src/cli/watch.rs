@@ -15,19 +15,19 @@ use super::{input, json, typed};
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Each event is one line. It goes on over lost leaders and nodes, and no event
-is lost or comes twice. Ctrl-C ends it.
+    after_help = "Prints one line per event. The watch survives leader and node failures: no event
+is lost or duplicated. Press Ctrl-C to stop.
 
-A revision is what `put` and `get --output json` print. With --from what has
-happened since then comes first, as long as the keyspace keeps its history.
+Revisions are printed by `put` and `get --output json`. With --from, past events
+are delivered first, provided that the keyspace still has that history.
 
-With --tentative a write of the eventual store is told twice: `tentative` when
-it is visible at the node that serves the watch, and when the log has decided
-it, with the same name (`decided 1.2:34`; `decided` alone for a delete, or what
-another write has replaced before). Tentative lines come at best: from now on
-only, each once, never behind the decided one; a slow reader is told how many
-were skipped. In keyspaces of mode eventual, which have no log, nothing else
-comes.
+With --tentative, an eventual write is reported twice: as `tentative` when it
+becomes visible on the node that serves the watch, and again with the same dot
+when the log commits it (`decided 1.2:34`; a separate `decided` line for a delete
+or a write that was already replaced). Tentative events are best effort: they
+start now, appear at most once, and never follow the committed event. A slow
+reader is told how many were skipped. Eventual keyspaces have no log, so they
+produce only tentative events.
 
 Example:
   quorate watch config/
@@ -37,36 +37,36 @@ Example:
   quorate watch config/ --tentative"
 )]
 pub(super) struct WatchArgs {
-    /// Keys that start with this; none: all
+    /// Key prefix [default: all keys]
     prefix: Option<OsString>,
-    /// One key
+    /// Watch a single key
     #[arg(long, value_name = "KEY", conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<OsString>,
-    /// From this key on
+    /// Start of the key range (inclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     start: Option<OsString>,
-    /// Up to this key, without it
+    /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
     end: Option<OsString>,
-    /// From this revision on, not from now
+    /// Start at this revision instead of now
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
-    /// Leave out puts
+    /// Omit put events
     #[arg(long, conflicts_with = "no_deletes")]
     no_puts: bool,
-    /// Leave out deletes
+    /// Omit delete events
     #[arg(long)]
     no_deletes: bool,
-    /// With each event the value that it replaced
+    /// Include the previous value in each event
     #[arg(long)]
     previous: bool,
-    /// Also what is visible before the log has committed it
+    /// Also show writes that are visible but not yet committed to the log
     #[arg(long)]
     tentative: bool,
-    /// End after so many events
+    /// Exit after this many events
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Say after each such time up to which revision all events have come
+    /// At this interval, report the revision up to which all events have been delivered
     #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
     progress: Option<Duration>,
 }
@@ -77,7 +77,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn run(args: WatchArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    // From here on Ctrl-C ends the watch, and the command well.
+    // From here on, Ctrl-C stops the watch and the command exits successfully.
     let mut signals = StopSignals::listen()?;
     let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
     let options = WatchOptions {
@@ -98,7 +98,7 @@ pub(super) async fn run(args: WatchArgs, session: Session) -> Result<(), CliErro
         () = signals.next() => return Ok(()),
     };
     if output.is_terminal() {
-        output.remark("watching; Ctrl-C ends it");
+        output.remark("watching; press Ctrl-C to stop");
     }
     tokio::select! {
         ended = follow(&args, &mut watch, &mut output) => ended?,
@@ -121,7 +121,7 @@ async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Res
         if args.progress.is_some() && batch.events.is_empty() {
             print_progress(output, &batch)?;
         }
-        // Whoever reads along has each event when it comes.
+        // Flush so that readers get each event immediately.
         output.flush()?;
     }
     Ok(())
@@ -135,7 +135,7 @@ fn print_progress(output: &mut Output, batch: &WatchBatch) -> Result<(), CliErro
     output.line(format_args!("{revision}\tcomplete"))
 }
 
-/// What became of tentative events, and how many there would have been.
+/// Prints which tentative events were committed, and how many were skipped.
 fn print_beside(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {
     let (settled, skipped) = (&batch.settled, batch.skipped);
     if output.is_json() {
@@ -175,7 +175,7 @@ fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
     if event.kind == WatchKind::Put {
         output.bytes(b"\t")?;
         match &event.typed {
-            // Its text has a line for each part.
+            // Use JSON, because the text format spans several lines.
             Some(value) => {
                 let mut object = serde_json::Map::new();
                 typed::put_typed(&mut object, value);

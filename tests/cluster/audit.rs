@@ -64,7 +64,7 @@ async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
     assert!(!format!("{:?}", lines(&dir)).contains("secret value"));
     let (code, said) = verify(&dir).await;
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("all as they were written"), "{said}");
+    assert!(said.contains("all intact"), "{said}");
 
     let file = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
     let text = fs::read_to_string(&file).unwrap();

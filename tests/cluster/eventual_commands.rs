@@ -295,7 +295,7 @@ async fn maps(cluster: &Cluster) {
     let got = run(&["get", "ada", "-o", "json"]).await.json();
     assert_eq!(got["map"], json!({"name": {"value": "Ada"}}), "{got}");
     let resolved = run(&["resolve", "ada"]).await.text();
-    assert!(resolved.contains("merge by themselves"), "{resolved}");
+    assert!(resolved.contains("merge automatically"), "{resolved}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

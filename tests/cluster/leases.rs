@@ -197,7 +197,7 @@ async fn locks(cluster: &Cluster) {
     assert!(token.starts_with("job="), "{token}");
     assert_eq!(expect(cluster, 0, &["get", "state"]).await.text(), "new");
     let stale = expect(cluster, 4, &["put", "state", "old", "--lock", &token]).await;
-    assert!(stale.stderr.contains("has moved on"), "{stale:?}");
+    assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
     expect(cluster, 4, &["delete", "state", "--lock", &token]).await;
     assert_eq!(expect(cluster, 0, &["get", "state"]).await.text(), "new");
     locked(cluster, 7, "exit 7").await;
@@ -237,7 +237,7 @@ async fn locks_apart(cluster: &Cluster) {
         for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
             let old = [&put[..], &[keyspace, key, "old"]].concat();
             let stale = cluster.expect(4, &old).await;
-            assert!(stale.stderr.contains("has moved on"), "{stale:?}");
+            assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
             let get = ["get", key, "--keyspace", keyspace];
             assert_eq!(cluster.expect(0, &get).await.text(), "new");
         }
@@ -266,7 +266,7 @@ async fn elections(cluster: &Cluster) {
     expect(cluster, 0, &["put", "plan", "1", "--lock", &token]).await;
     let other = ["elect", "chief", "other", "--wait", "0s"];
     let other = expect(cluster, 4, &other).await;
-    assert!(other.stderr.contains("held by others"), "{other:?}");
+    assert!(other.stderr.contains("held by another"), "{other:?}");
     // It is killed, so nobody gives the lease back: its time must come.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;

@@ -26,7 +26,7 @@ async fn a_node_is_drained_under_load_and_taken_out() {
     assert!(early.stderr.contains("node drain"), "{early:?}");
 
     let drained = cluster.expect(0, &["node", "drain", &id]).await;
-    assert!(drained.text().contains("holds nothing"), "{drained:?}");
+    assert!(drained.text().contains("is drained"), "{drained:?}");
     let status = cluster.expect(0, &["status"]).await;
     assert!(status.text().contains("is being drained"), "{status:?}");
     let ledger = load.end().await;

@@ -128,7 +128,7 @@ async fn a_log_in_is_saved(dev: &Dev) {
     );
     let unknown = run("get app/k --context-name there", "").await;
     assert_eq!(unknown.code, 3, "{unknown:?}");
-    assert!(unknown.stderr.contains("there are here"), "{unknown:?}");
+    assert!(unknown.stderr.contains("available contexts: here"), "{unknown:?}");
     // With the name alone the log-in is made again, whatever became of the last one.
     let again = "login bob --context-name here --password-file -";
     assert_eq!(run(again, "secret\n").await.code, 0);
