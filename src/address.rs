@@ -1,6 +1,6 @@
-//! Addresses as people write them: the name or the IP address of a host, and a port.
+//! Network addresses: a host name or IP address, and a port.
 //!
-//! A name stays a name: whoever dials it, or listens on it, asks what it stands for each time.
+//! Host names are stored unresolved, and are looked up on every dial or bind.
 
 use std::fmt;
 use std::io;
@@ -9,9 +9,9 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-/// Longest name of a host, bytes (RFC 1035).
+/// Maximum length of a host name (RFC 1035).
 const NAME_MAX_BYTES: usize = 253;
-const WANTED: &str = "wanted: HOST:PORT, as in 127.0.0.1:7450, [::1]:7450 or node-1.example:7450";
+const WANTED: &str = "expected HOST:PORT, such as 127.0.0.1:7450, [::1]:7450 or node-1.example:7450";
 
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -28,12 +28,12 @@ enum Host {
 }
 
 impl HostPort {
-    /// The port.
+    /// The TCP port number.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The host alone; an IPv6 address without brackets.
+    /// The host without the port. IPv6 addresses have no brackets.
     pub fn host(&self) -> String {
         match &self.host {
             Host::Ip(ip) => ip.to_string(),
@@ -41,7 +41,7 @@ impl HostPort {
         }
     }
 
-    /// The same host at another port.
+    /// Returns the same host with a different port.
     #[must_use]
     pub fn at_port(&self, port: u16) -> HostPort {
         HostPort {
@@ -50,21 +50,21 @@ impl HostPort {
         }
     }
 
-    /// Whether it stands for all addresses of a machine: one can listen there, and not be found.
+    /// Whether this is a wildcard address, which can be bound but not dialed.
     pub fn is_wildcard(&self) -> bool {
         matches!(self.host, Host::Ip(ip) if ip.to_canonical().is_unspecified())
     }
 
-    /// Whether it is an IP address that others can reach. What a name stands for is not asked.
+    /// Whether this is a non-loopback IP address. Host names are not resolved and return `false`.
     pub fn is_outside_loopback(&self) -> bool {
         matches!(self.host, Host::Ip(ip) if is_outside_loopback(ip))
     }
 
-    /// What it stands for now, IPv4 first: `localhost` is where clients look by default.
+    /// Resolves the address. IPv4 results come first, because clients connect to IPv4 loopback by default.
     ///
     /// # Errors
     ///
-    /// The name is not known.
+    /// Fails if the host name does not resolve.
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         let name = match &self.host {
             Host::Ip(ip) => return Ok(vec![SocketAddr::new(*ip, self.port)]),
@@ -75,7 +75,7 @@ impl HostPort {
         if found.is_empty() {
             Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                "no address has this name",
+                "the host name resolves to no address",
             ))
         } else {
             Ok(found)
@@ -83,7 +83,7 @@ impl HostPort {
     }
 }
 
-/// Whether others than this machine can reach an address.
+/// Whether other machines could reach an IP address.
 pub fn is_outside_loopback(ip: IpAddr) -> bool {
     !ip.to_canonical().is_loopback()
 }
@@ -115,13 +115,13 @@ impl FromStr for HostPort {
         };
         if text.parse::<Ipv6Addr>().is_ok() || host.contains(':') && !host.starts_with('[') {
             return Err(format!(
-                "`{text}`: an IPv6 address stands in brackets; {WANTED}"
+                "`{text}`: an IPv6 address must be in brackets; {WANTED}"
             ));
         }
-        let host = host_of(host).ok_or_else(|| format!("`{host}` is no host; {WANTED}"))?;
+        let host = host_of(host).ok_or_else(|| format!("invalid host `{host}`; {WANTED}"))?;
         let port = port
             .parse()
-            .map_err(|_| format!("`{port}` is no port; {WANTED}"))?;
+            .map_err(|_| format!("invalid port `{port}`; {WANTED}"))?;
         Ok(HostPort { host, port })
     }
 }
@@ -142,7 +142,7 @@ fn host_of(text: &str) -> Option<Host> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Some(Host::Ip(ip));
     }
-    // The last part of a name is never a number (RFC 3696): 127.0.0.256 is a slip.
+    // The last label of a host name is never numeric (RFC 3696), so 127.0.0.256 is a typo.
     let is_name = !text.is_empty()
         && text.len() <= NAME_MAX_BYTES
         && text
@@ -187,16 +187,16 @@ mod tests {
         for (text, problem) in [
             ("", "no port"),
             ("localhost", "no port"),
-            (":1", "no host"),
-            ("a b:1", "no host"),
+            (":1", "invalid host"),
+            ("a b:1", "invalid host"),
             ("http://a:1", "brackets"),
-            ("127.0.0.256:1", "no host"),
+            ("127.0.0.256:1", "invalid host"),
             ("::1", "brackets"),
             ("::1:7450", "brackets"),
-            ("[::1]", "no host"),
-            ("[127.0.0.1]:1", "no host"),
-            ("a:70000", "no port"),
-            ("a:", "no port"),
+            ("[::1]", "invalid host"),
+            ("[127.0.0.1]:1", "invalid host"),
+            ("a:70000", "invalid port"),
+            ("a:", "invalid port"),
         ] {
             let refused = parse(text).unwrap_err();
             assert!(refused.contains(problem), "{text}: {refused}");

@@ -1,10 +1,10 @@
-//! How clients of this program's commands connect, and who they are.
+//! Connection settings and credentials of the command-line client.
 
 use std::fmt;
 
 use quorate_client::{Client, ClientError, ClientOptions, TlsOptions};
 
-/// An access token, or a session's text. It is in no log.
+/// An access token or login token. `Debug` omits it, to keep it out of logs.
 #[derive(Clone)]
 pub struct AccessToken(pub String);
 
@@ -14,23 +14,23 @@ impl fmt::Debug for AccessToken {
     }
 }
 
-/// Everything that a client is made of.
+/// The settings needed to create a client.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
-    /// Where to, and how long to wait.
+    /// Endpoints and timeouts.
     pub options: ClientOptions,
-    /// With which certificates; none: without TLS.
+    /// TLS certificates, or `None` to connect without TLS.
     pub tls: Option<TlsOptions>,
-    /// Shown with each request; none: the certificate says who asks.
+    /// Sent with each request. If `None`, the client certificate identifies the user.
     pub access_token: Option<AccessToken>,
 }
 
 impl Connection {
-    /// A client; nothing is connected before the first request.
+    /// Creates a client, which connects on its first request.
     ///
     /// # Errors
     ///
-    /// [`ClientError::Invalid`]: what is not valid.
+    /// [`ClientError::Invalid`] if a setting is invalid.
     pub fn client(self) -> Result<Client, ClientError> {
         let client = match self.tls {
             Some(tls) => Client::connect_with_tls(self.options, tls)?,

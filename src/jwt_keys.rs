@@ -1,4 +1,4 @@
-//! The file of `--jwt-keys`: read at a node's start, and again whenever it changes.
+//! Loads the `--jwt-keys` file at startup, and reloads it whenever it changes.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -9,23 +9,23 @@ use quorate_gateway::{Gateway, JwtKeys, JwtOptions};
 use quorate_types::chain;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// No more of the file is read.
+/// Maximum number of bytes read from the file.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
-/// Whose JWTs a node accepts.
+/// The issuer whose JWTs a node accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtSource {
-    /// A JSON Web Key Set.
+    /// Path to a JSON Web Key Set.
     pub file: PathBuf,
-    /// What tokens must say.
+    /// The claims that tokens must have.
     pub options: JwtOptions,
 }
 
-/// A file's bytes, and the keys in them.
+/// Returns the file's raw contents and the parsed keys.
 ///
 /// # Errors
 ///
-/// Why it cannot be read, or has no keys.
+/// Fails if the file cannot be read or contains no keys.
 pub fn read(file: &Path) -> io::Result<(Vec<u8>, JwtKeys)> {
     let mut bytes = Vec::new();
     File::open(file)?
@@ -35,8 +35,8 @@ pub fn read(file: &Path) -> io::Result<(Vec<u8>, JwtKeys)> {
     Ok((bytes, keys))
 }
 
-/// Has a gateway go by the file from now until it stops. A file that cannot be used leaves the last keys
-/// in use, and the log says why.
+/// Keeps the gateway's keys in sync with the file until the gateway stops. If the file is invalid, the error
+/// is logged and the previous keys stay in use.
 pub fn follow(gateway: Gateway, source: JwtSource) {
     let mut last = take_up(&gateway, &source, None);
     tokio::spawn(async move {
@@ -52,7 +52,7 @@ pub fn follow(gateway: Gateway, source: JwtSource) {
     });
 }
 
-/// A file's bytes, or what is wrong with it.
+/// The file's contents, or an error message.
 type Found = Result<Vec<u8>, String>;
 
 fn take_up(gateway: &Gateway, source: &JwtSource, last: Option<&Found>) -> Found {
@@ -64,9 +64,9 @@ fn take_up(gateway: &Gateway, source: &JwtSource, last: Option<&Found>) -> Found
         let file = source.file.display();
         if let Some(keys) = keys {
             gateway.accept_jwts(source.options.clone(), keys);
-            tracing::info!(%file, "keys for JWTs are in use");
+            tracing::info!(%file, "loaded JWT keys");
         } else if let Err(problem) = &found {
-            tracing::error!(%file, "new keys for JWTs are not used, the last ones still are: {problem}");
+            tracing::error!(%file, "failed to reload JWT keys, keeping the previous ones: {problem}");
         }
     }
     found

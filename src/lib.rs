@@ -1,8 +1,8 @@
-//! The one binary of Quorate as a library: its command line, the assembly of a node, the local
-//! development cluster, import, export, and the load generator.
+//! The `quorate` binary as a library: command line, node assembly, local development cluster, import, export
+//! and load generator.
 //!
-//! What the commands talk to lives in other crates: `quorate-client` speaks to a cluster,
-//! `quorate-gateway`, `quorate-raft` and `quorate-storage` make up a node.
+//! The rest is in other crates: `quorate-client` connects to a cluster, and `quorate-gateway`, `quorate-raft`
+//! and `quorate-storage` make up a node.
 
 pub mod address;
 pub mod audit;

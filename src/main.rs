@@ -1,9 +1,8 @@
-//! The `quorate` binary: hands the command line to the library and turns its verdict into an
-//! exit code. Nothing else lives here.
+//! The `quorate` binary, which passes the command line to the library and returns its exit code.
 
 use std::process::ExitCode;
 
-/// Allocation is on the path of every request; mimalloc keeps it short and flat.
+/// Every request allocates; mimalloc keeps allocation latency low and steady.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,7 @@
-//! How busy this process keeps its processors, and how fast its folder grows, for whoever judges whether the
-//! cluster wants another node.
+//! Measures this process's CPU usage and the growth of its data directory, as input for deciding whether the
+//! cluster needs another node.
 //!
-//! Only a real process has such a load: what a simulated node does must follow from its seed.
+//! Only real processes measure their load, because a simulated node must depend on its seed alone.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,24 +17,24 @@ use tokio::time::Instant;
 use walkdir::WalkDir;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// Over so much time processors are judged: a burst is no reason for another node.
+/// CPU usage is averaged over this window, so that a burst does not call for another node.
 const PROCESSOR_WINDOW: Duration = Duration::from_secs(5 * 60);
-/// To size a folder means to look at each of its files.
+/// Measuring the directory is infrequent because it visits every file.
 const FOLDER_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// A day has the hours in which people write, and those in which they do not.
+/// A full day, to cover both busy and idle hours.
 const GROWTH_WINDOW: Duration = Duration::from_secs(DAY_SECONDS);
-/// Files of logs come and go: growth of less time than this says nothing.
+/// Log files come and go, so growth over a shorter time is not meaningful.
 const GROWTH_SEEN_MIN: Duration = Duration::from_secs(3 * 60 * 60);
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
-/// Linux counts a process's time in hundredths of a second for every program (`USER_HZ`).
+/// Linux reports CPU time to user space in hundredths of a second (`USER_HZ`).
 const TICKS_A_SECOND: f64 = 100.0;
-/// The size of a file's blocks, as `stat` counts them.
+/// The unit of the block count that `stat` reports.
 const BLOCK_BYTES: u64 = 512;
 
 const PROCESSOR_METRIC: &str = "quorate_processor_share";
 
-/// Measures this process and a folder for as long as somebody wants to know.
+/// Measures this process and a directory until all receivers are dropped.
 pub fn start(folder: PathBuf) -> watch::Receiver<NodeLoad> {
     let (told, load) = watch::channel(NodeLoad::default());
     tokio::spawn(measure(folder, told));
@@ -53,7 +53,7 @@ async fn measure(folder: PathBuf, told: watch::Sender<NodeLoad>) {
         }
         if sized.is_none_or(|sized| sized.elapsed() >= FOLDER_INTERVAL) {
             let folder = folder.clone();
-            // Without an answer it is asked again the next time.
+            // On failure, the next iteration tries again.
             if let Ok(bytes) = tokio::task::spawn_blocking(move || bytes_of(&folder)).await {
                 size.add(at, bytes as f64);
             }
@@ -82,11 +82,11 @@ fn load(busy: &Trend, size: &Trend) -> NodeLoad {
     }
 }
 
-/// Readings of one value over a stretch of time, which tell how fast it changes.
+/// A sliding window of readings, used to compute a rate of change.
 #[derive(Debug)]
 struct Trend {
     window: Duration,
-    /// When, and what was read.
+    /// Pairs of time and value, oldest first.
     readings: VecDeque<(Duration, f64)>,
 }
 
@@ -100,7 +100,7 @@ impl Trend {
 
     fn add(&mut self, at: Duration, value: f64) {
         self.readings.push_back((at, value));
-        // One reading is kept from before the window, so that the others span all of it.
+        // Keep one reading from before the window, so that the readings span all of it.
         let is_old = |(read, _): &(Duration, f64)| at.saturating_sub(*read) >= self.window;
         while self.readings.get(1).is_some_and(is_old) {
             self.readings.pop_front();
@@ -111,7 +111,7 @@ impl Trend {
         self.readings.back().map(|(_, value)| *value)
     }
 
-    /// By how much it changes in a second; none before it was seen for so long.
+    /// The change per second, or `None` until the readings span at least `seen_min`.
     fn a_second(&self, seen_min: Duration) -> Option<f64> {
         let ((from, first), (to, last)) = (self.readings.front()?, self.readings.back()?);
         let seen = to.saturating_sub(*from);
@@ -120,28 +120,28 @@ impl Trend {
     }
 }
 
-/// What this process has had of its processors since it began; none where the system does not tell.
+/// The CPU time used since process start, or `None` if the OS does not report it.
 fn processor_seconds() -> Option<f64> {
     seconds_in(&fs::read_to_string("/proc/self/stat").ok()?)
 }
 
-/// The memory that this process takes; none where the system does not tell.
+/// The resident memory of this process, or `None` if the OS does not report it.
 fn resident_bytes() -> Option<f64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.split_once("VmRSS:")?.1.split_whitespace().next()?;
     Some(kib.parse::<f64>().ok()? * 1024.0)
 }
 
-/// User and system time of a line of `/proc/PID/stat`.
+/// Sums the user and system time in a line of `/proc/PID/stat`.
 fn seconds_in(stat: &str) -> Option<f64> {
-    // The program's name stands in brackets, and may have any character in it.
+    // The program name is in parentheses and may contain any character.
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut times = after_name.split_whitespace().skip(11);
     let mut ticks = || times.next()?.parse::<f64>().ok();
     Some((ticks()? + ticks()?) / TICKS_A_SECOND)
 }
 
-/// What the files of a folder take on disk. Those that go meanwhile are not counted.
+/// The disk usage of a directory. Files that are deleted during the walk are skipped.
 fn bytes_of(folder: &Path) -> u64 {
     let files = WalkDir::new(folder).into_iter().flatten();
     let blocks = files.filter_map(|file| Some(file.metadata().ok()?.blocks()));
@@ -164,7 +164,7 @@ mod tests {
         trend.add(second(4), 8.0);
         assert_eq!(trend.a_second(second(5)), None);
         assert_eq!(trend.a_second(second(4)), Some(2.0));
-        // From then on it rests.
+        // From here on the value is constant.
         (5..=20).for_each(|at| trend.add(second(at), 8.0));
         assert_eq!(trend.a_second(second(4)), Some(0.0));
         assert_eq!(trend.readings.len(), 11);

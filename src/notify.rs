@@ -1,22 +1,22 @@
-//! Tells the program that started this node how far it is, as systemd's `Type=notify` wants it.
+//! Notifies the service manager of the node's state, as required by systemd's `Type=notify`.
 //!
-//! It names a socket in `NOTIFY_SOCKET`; where there is none, nothing is sent. What a node does at
-//! these moments is in `server`.
+//! The manager passes a socket in `NOTIFY_SOCKET`. If that is unset, nothing is sent. `server` decides when
+//! to notify.
 
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Names the socket: a path, or, behind an `@`, an abstract name.
+/// Holds the socket's path, or an abstract name prefixed with `@`.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
-/// What can be told.
+/// A state to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The ports are served.
+    /// The node is serving its ports.
     Ready,
-    /// The node was told to stop, or cannot go on.
+    /// The node is shutting down, on request or after a failure.
     Stopping,
 }
 
@@ -29,20 +29,20 @@ impl Progress {
     }
 }
 
-/// Tells it, if somebody wants to know. A node serves whether it is heard or not.
+/// Sends a notification if a socket is configured. Failures are only logged.
 pub fn tell(progress: Progress) {
     let Some(name) = std::env::var_os(SOCKET_VARIABLE) else {
         return;
     };
     if let Err(error) = send(&name, progress) {
         let name = name.display();
-        tracing::warn!(%error, "{SOCKET_VARIABLE}={name} cannot be told that this node is {progress:?}");
+        tracing::warn!(%error, "failed to notify {SOCKET_VARIABLE}={name} of state {progress:?}");
     }
 }
 
 fn send(name: &OsStr, progress: Progress) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
-    // It waits for room otherwise, and a node has better things to do.
+    // Never block the node on a full socket buffer.
     socket.set_nonblocking(true)?;
     socket.send_to_addr(progress.message(), &address(name)?)?;
     Ok(())

@@ -1,32 +1,32 @@
-//! The bugs that a server makes on demand, by the names that the lab and the simulator are given. Each is
-//! a real one of this field, which both must find. Only a build with the feature `planted-faults` takes
-//! these names.
+//! Planted bugs that a server can enable on demand, under the names that the lab and the simulator accept.
+//! Each is a real kind of distributed systems bug, which both must detect. The names are only accepted by
+//! builds with the `planted-faults` feature.
 //!
-//! Not here: what a bug changes. The place that does the right thing asks for it.
+//! Each bug is implemented next to the correct code, which checks whether it is enabled.
 
 use quorate_types::planted::Bug;
 
-/// A bug by its name.
+/// A named planted bug.
 pub struct Plant {
-    /// As it is asked for.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it does, in a line.
+    /// A one-line description.
     pub what: &'static str,
-    /// Which one it is.
+    /// The bug that the name enables.
     pub bug: Bug,
 }
 
-/// The bug of a name.
+/// Looks up a bug by name.
 ///
 /// # Errors
 ///
-/// What is known instead.
+/// Returns a message that lists the known names.
 pub fn named(name: &str) -> Result<Bug, String> {
     let all = || TABLE.iter().chain(SIMULATED);
     let found = all().find(|plant| plant.name == name);
     found.map(|plant| plant.bug).ok_or_else(|| {
         let names: Vec<&str> = all().map(|plant| plant.name).collect();
-        format!("known are {}", names.join(", "))
+        format!("expected one of {}", names.join(", "))
     })
 }
 
@@ -34,61 +34,61 @@ const fn plant(name: &'static str, what: &'static str, bug: Bug) -> Plant {
     Plant { name, what, bug }
 }
 
-/// Those that the lab hunts with real processes.
+/// Bugs that the lab must detect with real processes.
 pub const TABLE: &[Plant] = &[
     plant(
         "read-from-deposed-leader",
-        "who thinks that it leads serves linearizable reads without asking a majority",
+        "a node that believes it is leader serves linearizable reads without asking a majority",
         Bug::UnconfirmedReads,
     ),
     plant(
         "lease-outlives-election",
-        "a leader trusts a confirmation for 5 s, its followers wait less",
+        "a leader trusts a confirmation for 5 s, longer than its followers wait",
         Bug::StaleLease,
     ),
     plant(
         "read-joins-running-round",
-        "a read joins a confirmation round that had begun before it",
+        "a read joins a confirmation round that started before it",
         Bug::JoinRunningRound,
     ),
     plant(
         "read-before-applied",
-        "a follower reads before it has applied what its round told",
+        "a follower serves a read before it has applied up to the read index",
         Bug::ReadBeforeApplied,
     ),
     plant(
         "ack-before-fsync",
-        "log and followers acknowledge what is written 100 ms later",
+        "the log and followers acknowledge entries 100 ms before writing them",
         Bug::AcknowledgeBeforeWrite,
     ),
     plant(
         "ack-before-log",
-        "a write is answered before its entry is in any log",
+        "a write is acknowledged before its entry is in any log",
         Bug::AcknowledgeBeforeLog,
     ),
     plant(
         "ack-before-majority",
-        "a write is answered once its leader has it",
+        "a write is acknowledged as soon as the leader has it",
         Bug::AcknowledgeBeforeMajority,
     ),
     plant(
         "vote-not-persisted",
-        "votes and terms are forgotten by a restart",
+        "votes and terms are lost on restart",
         Bug::ForgetVotes,
     ),
     plant(
         "truncated-entry-reused",
-        "an entry in the place of a truncated one gets that one's payload",
+        "an entry that replaces a truncated one gets the old payload",
         Bug::ReuseTruncated,
     ),
     plant(
         "snapshot-without-last-entry",
-        "a snapshot lacks its last entries: it does not wait until the engine has them",
+        "a snapshot misses its last entries because it does not wait for the engine",
         Bug::SnapshotWithoutLast,
     ),
     plant(
         "clock-lost-in-snapshot",
-        "a snapshot brings values, and not what the log knows of writes beside them",
+        "a snapshot carries the values but not the log's clock of eventual writes",
         Bug::SnapshotWithoutClock,
     ),
     plant(
@@ -98,217 +98,217 @@ pub const TABLE: &[Plant] = &[
     ),
     plant(
         "retry-applied-twice",
-        "a named write that was committed is done again when it comes again",
+        "a retry of a committed write is applied again despite its request ID",
         Bug::ForgetNames,
     ),
     plant(
         "closed-past-ceiling",
-        "a replica says to be complete 500 ms beyond what it knows",
+        "a replica reports a closed timestamp 500 ms beyond what it knows",
         Bug::ClosedTooFar,
     ),
     plant(
         "expiry-kills-newer",
-        "a value that replaced an expiring one goes with that one's time",
+        "a value that replaced an expiring one is deleted at the old expiry time",
         Bug::ExpireNewer,
     ),
     plant(
         "expiry-by-local-clock",
-        "each replica judges by its own clock whether a value's time has come",
+        "each replica decides expiry by its own clock",
         Bug::ExpireByOwnClock,
     ),
     plant(
         "ladder-as-put",
-        "a ladder's strong attempt replaces what its writer has not seen",
+        "a ladder's strong attempt replaces values that its writer has not seen",
         Bug::TentativeAsPut,
     ),
     plant(
         "batch-half-applied",
-        "of every eighth batch the first half is applied, all of it answered",
+        "every eighth batch is only half applied, but fully acknowledged",
         Bug::HalfBatches,
     ),
     plant(
         "cas-against-stale-state",
-        "compare-and-set is compared before it is proposed",
+        "compare-and-set is evaluated before it is proposed",
         Bug::CasBeforeLog,
     ),
     plant(
         "txn-compare-outside-log",
-        "a transaction's conditions are looked at before it is proposed",
+        "a transaction's conditions are evaluated before it is proposed",
         Bug::TxnBeforeLog,
     ),
     plant(
         "token-ignored",
-        "session tokens are taken and not looked at",
+        "session tokens are accepted but ignored",
         Bug::IgnoreTokens,
     ),
     plant(
         "context-of-live-dots-only",
-        "a context names the values shown, not what they had replaced",
+        "a causal context covers the returned values but not those they replaced",
         Bug::ContextOfLive,
     ),
     plant(
         "context-as-maximum",
-        "a context is the highest count of each node",
+        "a causal context holds only the highest counter of each node",
         Bug::ContextOfMaxima,
     ),
     plant(
         "scan-misses-page-border",
-        "the last row of a page that has a next one is in neither",
+        "the last row before a page boundary is missing from both pages",
         Bug::LoseBorderRow,
     ),
     plant(
         "bounded-past-bound",
-        "`bounded` is served whatever the age",
+        "`bounded` reads are served regardless of staleness",
         Bug::ServePastBound,
     ),
     plant(
         "counter-by-maximum",
-        "a counter shows the largest of its parts, not their sum",
+        "a counter returns the maximum of its parts instead of their sum",
         Bug::CounterByMaximum,
     ),
     plant(
         "sibling-dropped-by-lww",
-        "of siblings the latest alone is shown",
+        "only the latest sibling is returned",
         Bug::LatestSibling,
     ),
     plant(
         "unknown-told-as-failed",
-        "a write that may yet be committed is said to have had no effect",
+        "a write that may still commit is reported as having had no effect",
         Bug::UnknownAsFailed,
     ),
     plant(
         "replaced-dot-leaves-clock",
-        "what a write replaces leaves the range's clock",
+        "replaced writes are removed from the range's clock",
         Bug::ReplacedLeavesClock,
     ),
     plant(
         "hint-replayed-after-delete",
-        "a late copy of a replaced write brings it back",
+        "a late copy of a replaced write resurrects it",
         Bug::AcceptTheDead,
     ),
     plant(
         "hint-deleted-on-duplicate-ack",
-        "a hint goes once any primary has it, one that was counted already too",
+        "a hint is deleted once any primary has it, even one that was already counted",
         Bug::AnyPrimary,
     ),
     plant(
         "hint-not-kept",
-        "a stand-in counts as a holder and keeps no hint",
+        "a stand-in counts toward the quorum but stores no hint",
         Bug::HintsUnkept,
     ),
     plant(
         "read-repair-with-older-value",
-        "a repair puts what a peer has in place of what is here",
+        "repair overwrites local values with those of a peer",
         Bug::RepairOverwrites,
     ),
     plant(
         "tree-not-updated-on-absorption",
-        "rows that went to the log stay in the hash tree",
+        "absorbed rows stay in the hash tree",
         Bug::TreeKeepsTrimmed,
     ),
     plant(
         "sloppy-counted-as-strict",
-        "stand-ins count where only primaries may",
+        "stand-ins count toward a strict quorum",
         Bug::SloppyAsStrict,
     ),
     plant(
         "overlay-trimmed-before-commit",
-        "rows go when the log is asked to absorb them",
+        "rows are trimmed as soon as their absorption is proposed",
         Bug::TrimWhenProposed,
     ),
     plant(
         "fence-asks-minority",
-        "a fence asks one primary",
+        "a fence queries only one primary",
         Bug::FenceOfOne,
     ),
     plant(
         "retry-with-new-dot",
-        "a retry at the same coordinator gets a new name",
+        "a retry at the same coordinator gets a new dot",
         Bug::RenameRetries,
     ),
     plant(
         "repair-clock-newer",
-        "repair sends the records of one moment with the clock of a later one",
+        "repair sends records with a clock that is newer than they are",
         Bug::ClockNewer,
     ),
     plant(
         "repair-clock-first",
-        "a peer's clock is taken over before its records",
+        "a peer's clock is merged before its records",
         Bug::ClockFirst,
     ),
     plant(
         "dots-reused-after-restart",
-        "each start of a node gives out the names of the one before",
+        "each incarnation of a node reuses the dots of the previous one",
         Bug::StartAgain,
     ),
     plant(
         "eventual-ack-from-memory",
-        "the eventual path says that what is in memory is on disk",
+        "the eventual store reports in-memory writes as durable",
         Bug::AcknowledgeBeforeSync,
     ),
     plant(
         "row-without-decided-value",
-        "a new row beside a log does not begin with what was committed",
+        "a new overlay row is not seeded with the committed value",
         Bug::RowWithoutSeed,
     ),
     plant(
         "clock-without-log",
-        "beside a log a peer's clock is taken over whatever the log is known to have",
+        "in a mixed range, a peer's clock is merged regardless of what the log is known to have",
         Bug::ClockWithoutLog,
     ),
     plant(
         "watch-forgets-place",
-        "a watch that shows where it had come to begins with what comes from now on",
+        "a resumed watch ignores its position and starts at the present",
         Bug::WatchForgetsPlaces,
     ),
 ];
 
-/// Those that take what only a simulation has at hand: disks that lie once, messages that come
-/// again after a restart, clocks that jump, and two things at one moment.
+/// Bugs that only a simulation can trigger. They need a disk that lies once, messages redelivered after a
+/// restart, clock jumps, or simultaneous events.
 pub const SIMULATED: &[Plant] = &[
     plant(
         "fsync-lies-once",
-        "one sync of each start succeeds and makes nothing durable, nor does a later one",
+        "one sync per incarnation succeeds without persisting its data, and no later sync persists it",
         Bug::LyingSync,
     ),
     plant(
         "calls-numbered-again",
-        "each start numbers its calls as the one before: an answer to that one's is taken for its own",
+        "each incarnation reuses call numbers, and takes responses to earlier calls for its own",
         Bug::CallsNumberedAgain,
     ),
     plant(
         "lease-by-wall-clock",
-        "a leader trusts a confirmation for 40 ms by the wall clock: as long as that does not jump",
+        "a leader trusts a confirmation for 40 ms of wall-clock time, which is unsafe if the clock jumps",
         Bug::LeaseByWallClock,
     ),
     plant(
         "purge-before-flush",
-        "the log is purged up to what is applied, before the engine has it on disk",
+        "the log is purged up to the applied index before the engine has flushed it",
         Bug::PurgeBeforeFlush,
     ),
     plant(
         "hint-revives-collected",
-        "a late copy of a write whose key's record has gone is taken for a new write",
+        "a late copy of a write whose record was garbage collected is treated as a new write",
         Bug::ReviveCollected,
     ),
     plant(
         "replica-number-again",
-        "a replica that comes back to a node has the number of the one that had left it",
+        "a replica that returns to a node reuses the ID of the one that left it",
         Bug::NumberAgain,
     ),
     plant(
         "index-after-value",
-        "a value gets its entry in an index when it is flushed, not when it is written",
+        "index entries are created when a value is flushed instead of when it is written",
         Bug::IndexAfterValue,
     ),
     plant(
         "index-entry-believed",
-        "a key is found by an entry of an index, whatever its value is now",
+        "an index entry is trusted without checking the key's current value",
         Bug::TrustEntries,
     ),
     plant(
         "unique-without-claims",
-        "a unique index is checked against what is stored, not against writes on their way",
+        "a unique index is checked against stored values but not against in-flight writes",
         Bug::IgnoreClaims,
     ),
 ];

@@ -1,7 +1,7 @@
-//! The assembly of one node: opens its folder, log and engine, starts its groups, and serves its
-//! ports until it is told to stop.
+//! Assembles and runs one node: opens its data directory, log and engine, starts its Raft groups, and serves
+//! its ports until shutdown.
 //!
-//! Only here do the parts meet. What each of them does is in its own crate.
+//! This is the only place where the components are wired together. Each is implemented in its own crate.
 
 use std::error::Error;
 use std::io;
@@ -40,66 +40,66 @@ use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
 use crate::notify::{self, Progress};
 
-/// Clients' requests in work when a node stops get so long to be answered.
+/// Time that in-flight client requests get to complete at shutdown.
 const DRAIN_CLIENTS_MAX: Duration = Duration::from_millis(150);
-/// After that, and with the calls of its peers at their end, everything may take so long.
+/// Additional time for the gRPC server to stop, after peer calls have been ended.
 const DRAIN_MAX: Duration = Duration::from_millis(500);
-/// Largest share of a range's memory that its log's cache takes, bytes.
+/// Maximum size of the log's cache.
 const LOG_CACHE_MAX_BYTES: u64 = 16 << 20;
-/// A file that makes the clock wrong is looked at so often.
+/// Polling interval of the clock offset file.
 const CLOCK_OFFSET_LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// In the node's folder.
+/// Relative to the node's data directory.
 const AUDIT_FOLDER: &str = "audit";
-/// The page cache of the engine's files, bytes.
+/// Size of the engine's page cache.
 const ENGINE_CACHE_BYTES: usize = 64 << 20;
 
-/// One other node that this one knows from its command line.
+/// A peer given on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerOptions {
-    /// The node's id.
+    /// The peer's node ID.
     pub id: u64,
-    /// Where it serves gRPC.
+    /// The peer's gRPC address.
     pub address: HostPort,
-    /// Its region; empty: none.
+    /// The peer's region, or empty if it has none.
     pub region: String,
-    /// Its failure domain.
+    /// The peer's failure domain.
     pub zone: String,
-    /// Its weight on the ring.
+    /// The peer's weight on the ring.
     pub weight: u32,
 }
 
-/// All that a node is told when it starts.
+/// The startup options of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerOptions {
-    /// This node's id.
+    /// This node's ID, starting at 1.
     pub id: u64,
-    /// Its data folder.
+    /// Path to the data directory.
     pub dir: PathBuf,
-    /// Where it serves gRPC.
+    /// The gRPC listen address.
     pub listen: HostPort,
-    /// Where others reach that; none: as it is written there.
+    /// The gRPC address advertised to others. Defaults to `listen`.
     pub advertise: Option<HostPort>,
-    /// Where it serves metrics and health over HTTP.
+    /// The HTTP listen address, for metrics and health checks.
     pub http_listen: HostPort,
-    /// Where it serves etcd's clients; none: nowhere.
+    /// The listen address for etcd clients, or `None` to disable the etcd API.
     pub etcd_listen: Option<HostPort>,
-    /// The keyspace that these see.
+    /// The keyspace served to etcd clients.
     pub etcd_keyspace: String,
-    /// How often a watch of theirs without events says how far it has come.
+    /// Interval between progress notifications on idle etcd watches.
     pub etcd_progress_interval: Duration,
     /// The other nodes.
     pub peers: Vec<PeerOptions>,
-    /// Nodes that are dialled at a relay, by id.
+    /// Relay addresses through which to dial nodes, by node ID.
     pub detours: Vec<(u64, HostPort)>,
-    /// A file with a number, by which this node's clock is wrong, milliseconds.
+    /// A file with an offset in milliseconds to apply to this node's clock.
     pub clock_offset_file: Option<PathBuf>,
-    /// A file that says what is wrong with this node's disk, which then holds back what is not synced.
+    /// A file that lists disk faults to inject. If set, the disk also holds back unsynced writes.
     pub disk_fault_file: Option<PathBuf>,
-    /// Entries that a range's log keeps for late followers; none: as many as is usual.
+    /// Log entries that each range retains for lagging followers, or `None` for the default.
     pub kept_entries: Option<u64>,
-    /// This node's region; empty: none.
+    /// This node's region, or empty if it has none.
     pub region: String,
-    /// What snapshots, repair and hand-over may send to other regions.
+    /// Rate limit for snapshots, repair and hinted handoff to other regions.
     pub region_bytes_per_second: u64,
     /// This node's failure domain.
     pub zone: String,
@@ -107,114 +107,114 @@ pub struct ServerOptions {
     pub weight: u32,
     /// The cluster's name.
     pub cluster: String,
-    /// Join a cluster that is there, instead of founding one with the peers.
+    /// Whether to join an existing cluster instead of bootstrapping one with the peers.
     pub join: bool,
-    /// Addresses outside loopback are allowed without certificates.
+    /// Whether non-loopback addresses are allowed without certificates.
     pub insecure: bool,
-    /// The folder with this node's certificate; none: it serves without TLS.
+    /// The directory with this node's certificate, or `None` to serve without TLS.
     pub certs_dir: Option<PathBuf>,
-    /// Stop as on SIGTERM when standard input ends.
+    /// Whether to shut down gracefully when standard input is closed.
     pub stdin_watch: bool,
-    /// How long a follower waits for its leader before it stands for election, milliseconds.
+    /// Time without a leader before a follower starts an election.
     pub election_ms: u64,
-    /// How suspicious a node's silence may be before it is taken to be away.
+    /// Failure detector threshold above which a silent node is considered down.
     pub phi_max: f64,
-    /// Memory that the engine's tables may take, bytes.
+    /// Memory limit for the engine's tables.
     pub engine_memory_max_bytes: u64,
-    /// Bytes of a range past which it is cut in two, where its keyspace wants that.
+    /// Size above which a range is split, if its keyspace splits automatically.
     pub range_max_bytes: u64,
-    /// Requests a second of a range past which it is cut in two there.
+    /// Requests per second above which a range is split, if its keyspace splits automatically.
     pub range_max_requests: u64,
-    /// Bytes of requests that may be in work at once.
+    /// Maximum total size of in-flight requests.
     pub in_flight_max_bytes: u64,
-    /// Which requests have a line in the audit log.
+    /// Selects the requests to record in the audit log.
     pub audit: AuditPolicy,
-    /// Whose JWTs it accepts.
+    /// The issuer whose JWTs are accepted, if any.
     pub jwt: Option<JwtSource>,
 }
 
-/// Why a node did not start, or stopped.
+/// An error that prevents a node from starting, or stops it.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum ServerError {
-    /// A certificate or key that cannot be used.
+    /// A certificate or key is unusable.
     #[error(transparent)]
     Certificates(#[from] CertsError),
-    /// An address that others can reach, without TLS.
-    #[error("{address} can be reached from outside ({found}), and this node has no certificate")]
+    /// A non-loopback address was given without TLS.
+    #[error("{address} is reachable from other machines ({found}), and this node has no certificate")]
     Exposed {
-        /// The address.
+        /// The address as configured.
         address: HostPort,
-        /// What it stands for.
+        /// The IP address that it resolves to.
         found: IpAddr,
     },
-    /// An address that cannot be listened on.
+    /// Binding a listener failed.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The address as configured.
         address: HostPort,
         #[source]
         source: io::Error,
     },
-    /// The folder belongs to a running node.
-    #[error("the folder {dir} is in use by another process")]
+    /// Another running node has locked the data directory.
+    #[error("directory {dir} is in use by another process")]
     FolderInUse { dir: PathBuf },
-    /// The folder cannot be used.
-    #[error("the folder {dir} cannot be used")]
+    /// An I/O error in the data directory.
+    #[error("cannot use directory {dir}")]
     Folder {
         dir: PathBuf,
         #[source]
         source: io::Error,
     },
-    /// The log does not open.
-    #[error("the log in {dir} does not open")]
+    /// Opening the log failed.
+    #[error("failed to open the log in {dir}")]
     Log {
         dir: PathBuf,
         #[source]
         source: LogError,
     },
-    /// The engine does not open.
-    #[error("the engine in {dir} does not open")]
+    /// Opening the engine failed.
+    #[error("failed to open the engine in {dir}")]
     Engine {
         dir: PathBuf,
         #[source]
         source: EngineError,
     },
-    /// The groups do not start.
-    #[error("the node does not start")]
+    /// Starting the Raft groups failed.
+    #[error("failed to start the node")]
     Start(#[from] StartError),
-    /// The eventual path does not start.
-    #[error("the eventual path does not start")]
+    /// Starting the eventual store failed.
+    #[error("failed to start the eventual store")]
     Eventual(#[source] EventualError),
-    /// Metrics cannot be collected.
+    /// Installing the metrics recorder failed.
     #[error("metrics: {0}")]
     Metrics(String),
-    /// A port is not served any more.
-    #[error("a port is not served any more")]
+    /// A listener failed while the node was running.
+    #[error("failed to serve a port")]
     Serve(#[from] ServeError),
-    /// The disk has failed: nothing may be acknowledged any more.
+    /// The disk has failed, so the node must not acknowledge any more writes.
     #[error("the node stops serving: {0}")]
     DiskFailed(String),
-    /// What is on the disk does not match its checksum.
+    /// Data on disk does not match its checksum.
     #[error("the node stops serving: {0}")]
     DataLost(String),
-    /// Signals cannot be taken.
+    /// Installing the signal handlers failed.
     #[error("cannot install the signal handlers")]
     Signals(#[source] io::Error),
 }
 
 impl ServerError {
-    /// Whether acknowledged data of this node is damaged: it must be replaced.
+    /// Whether acknowledged data on this node is corrupt, so that the node must be replaced.
     pub fn is_data_loss(&self) -> bool {
         matches!(self, Self::DataLost(_)) || is_damage(self)
     }
 }
 
-/// Whether an error, or what led to it, is a checksum that did not match.
+/// Whether an error or one of its causes is a checksum mismatch.
 fn is_damage(error: &(dyn Error + 'static)) -> bool {
     let log = error.downcast_ref::<LogError>();
     let engine = error.downcast_ref::<EngineError>();
-    // What an error of the system wraps is not among its sources.
+    // `source()` does not return the error wrapped by an `io::Error`.
     let wrapped = error
         .downcast_ref::<io::Error>()
         .and_then(io::Error::get_ref);
@@ -229,7 +229,7 @@ fn is_damage(error: &(dyn Error + 'static)) -> bool {
         || error.source().is_some_and(is_damage)
 }
 
-/// What a node holds until it stops.
+/// The components of a running node.
 struct Node {
     raft: RaftNode,
     eventual: EventualNode,
@@ -237,11 +237,11 @@ struct Node {
     _lock: Box<dyn FolderLock>,
 }
 
-/// Runs one node until SIGTERM, SIGINT, or the end of a watched standard input.
+/// Runs one node until SIGTERM or SIGINT, or until standard input is closed if it is watched.
 ///
 /// # Errors
 ///
-/// [`ServerError`] where the node cannot start or cannot go on.
+/// [`ServerError`] if the node fails to start or fails while running.
 pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
     let mut metrics = None;
     while serve(&options, &mut metrics).await? == Ended::OldCopy {
@@ -250,16 +250,16 @@ pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
     Ok(())
 }
 
-/// Why a node has ended, without a fault.
+/// The reason for a clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
-    /// It was told to.
+    /// Shutdown was requested.
     Stopped,
-    /// Its folder is an old copy: it goes on with an empty one.
+    /// The data directory is an outdated copy, so the node restarts with an empty one.
     OldCopy,
 }
 
-/// Moves what an old copy has out of the way. Nothing of it is deleted.
+/// Moves outdated data into a subdirectory, without deleting anything.
 fn set_aside(dir: &Path) -> Result<(), ServerError> {
     let names = (1..).map(|number: u32| dir.join(format!("old-copy-{number}")));
     let aside = names.into_iter().find(|name| !name.exists());
@@ -274,11 +274,11 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
         source,
     })?;
     let aside = aside.display();
-    tracing::warn!("an old copy of this node's data lies in {aside}, which can be deleted");
+    tracing::warn!("moved an old copy of this node's data to {aside}, which can be deleted");
     Ok(())
 }
 
-/// Serves until the node ends. The recorder of metrics is one for the whole process.
+/// Serves until the node shuts down. The metrics recorder is installed once per process.
 async fn serve(
     options: &ServerOptions,
     recorder: &mut Option<PrometheusHandle>,
@@ -320,7 +320,7 @@ async fn serve(
     let (stop_peers, peers_stopped) = watch::channel(false);
     let until = |mut stopped: watch::Receiver<bool>| -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // An error means that the node is gone: stop as well.
+            // An error means that the sender is gone, so stop as well.
             let _ = stopped.wait_for(|stop| *stop).await;
         })
     };
@@ -350,7 +350,7 @@ async fn serve(
     if options.advertise.is_none() && options.listen.is_wildcard() {
         tracing::warn!(
             listen = %options.listen,
-            "others cannot be told where this node is: --advertise HOST:PORT says it"
+            "this node has no address to advertise; set one with --advertise HOST:PORT"
         );
     }
     let ended = tokio::select! {
@@ -365,7 +365,7 @@ async fn serve(
         },
     };
     tracing::info!("stopping");
-    // A node that begins anew goes on: it would be killed for not ending.
+    // A node that restarts in place must not report a shutdown, or it would be killed for not exiting.
     if !matches!(ended, Ok(Ended::OldCopy)) {
         notify::tell(Progress::Stopping);
     }
@@ -374,7 +374,7 @@ async fn serve(
     }
     node.gateway.stop();
     stop.send_replace(true);
-    // Answers to requests that this node has sent on come in by its peers' calls: those end last.
+    // Responses to forwarded requests arrive on the peers' calls, so those are ended last.
     if tokio::time::timeout(DRAIN_CLIENTS_MAX, &mut serving)
         .await
         .is_err()
@@ -393,7 +393,8 @@ async fn serve(
     ended
 }
 
-/// While rights are checked, clients may prove by a token alone who they are. Ends with the node.
+/// Admits clients without a certificate, which use tokens, while access control is enabled. Runs until the
+/// node stops.
 async fn follow_rights(
     credentials: Arc<Credentials>,
     mut catalogs: watch::Receiver<Arc<CatalogView>>,
@@ -407,7 +408,7 @@ async fn follow_rights(
     }
 }
 
-/// How full the disk with a folder is; nothing where the system does not tell.
+/// The free and total space of a directory's file system, or zeros if the OS does not report them.
 fn disk_space(dir: &Path) -> DiskSpace {
     rustix::fs::statvfs(dir).map_or_else(
         |_| DiskSpace::default(),
@@ -418,7 +419,7 @@ fn disk_space(dir: &Path) -> DiskSpace {
     )
 }
 
-/// Serves etcd's clients beside ours.
+/// Starts serving the etcd API.
 fn serve_etcd(
     options: &ServerOptions,
     node: &Node,
@@ -442,8 +443,8 @@ fn serve_etcd(
     ))
 }
 
-/// Listens on the first address that a name stands for and that can be had. What it stands for is
-/// judged, not how it is written.
+/// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
+/// addresses.
 pub(crate) async fn listen(
     address: &HostPort,
     may_be_exposed: bool,
@@ -469,13 +470,12 @@ pub(crate) async fn listen(
 }
 
 impl ServerOptions {
-    /// Whether addresses outside loopback are allowed: with certificates everybody is asked for one.
+    /// Whether non-loopback addresses are allowed. With certificates they are, as clients must authenticate.
     pub fn may_be_exposed(&self) -> bool {
         self.insecure || self.certs_dir.is_some()
     }
 
-    /// Where others reach what this node serves at an address: there, or, where it listens on all
-    /// addresses of its machine, at the host that it advertises.
+    /// The address at which others reach a listener: its own, or the advertised host for a wildcard address.
     fn reached_at(&self, address: &HostPort) -> HostPort {
         match &self.advertise {
             Some(advertised) if address.is_wildcard() => advertised.at_port(address.port()),
@@ -500,7 +500,7 @@ fn transport_options(
     }
 }
 
-/// Sixteen bytes that stand for the cluster's name in files.
+/// A 16-byte hash that identifies the cluster name in files.
 fn cluster_tag(name: &str) -> [u8; 16] {
     let mut tag = [0; 16];
     tag[..8].copy_from_slice(&stable_hash(name.as_bytes()).to_be_bytes());
@@ -569,12 +569,12 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     })
 }
 
-/// The node's disk; a faulty one if a test wants that.
+/// The node's disk, with fault injection if a test requests it.
 fn disk(options: &ServerOptions) -> Result<Arc<dyn Disk>, ServerError> {
     let Some(orders) = &options.disk_fault_file else {
         return Ok(RealDisk::shared());
     };
-    // Another seed with each start: what reaches the disk early is not to be the same for ever.
+    // Use a new seed on each start, to vary which writes reach the disk early.
     let disk = FaultDisk::new(orders, SystemRandomness.next());
     let disk = disk.map_err(|source| ServerError::Folder {
         dir: orders.clone(),
@@ -583,7 +583,7 @@ fn disk(options: &ServerOptions) -> Result<Arc<dyn Disk>, ServerError> {
     Ok(Arc::new(disk))
 }
 
-/// The node's clock; a wrong one if a test wants that.
+/// The node's clock, with an offset if a test requests it.
 fn clock(options: &ServerOptions) -> Arc<dyn Clock> {
     let Some(path) = options.clock_offset_file.clone() else {
         return Arc::new(SystemClock);
@@ -600,7 +600,7 @@ fn clock(options: &ServerOptions) -> Arc<dyn Clock> {
     Arc::new(clock)
 }
 
-/// Microseconds; a file that is not there, or is just being written, leaves the clock right.
+/// Reads the offset and returns it in microseconds. A missing or unparsable file means no offset.
 fn offset_in(path: &Path) -> i64 {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let millis: i64 = text.trim().parse().unwrap_or(0);
@@ -691,11 +691,11 @@ async fn told_to_stop(stdin_watch: bool) -> io::Result<()> {
 async fn stdin_ended() {
     let mut stdin = tokio::io::stdin();
     let mut nothing = [0; 64];
-    // The parent writes nothing; the end, or an error, means that it is gone.
+    // The parent writes nothing, so end of file or an error means that it is gone.
     while matches!(stdin.read(&mut nothing).await, Ok(read) if read > 0) {}
 }
 
-/// Waits until the log, the engine or a replica has failed, and says why.
+/// Waits until the log, the engine or a replica fails, and returns the error.
 async fn disk_failed(node: &RaftNode) -> ServerError {
     let mut log = node.log().on_failure();
     let mut engine = node.engine().on_failure();
@@ -711,7 +711,7 @@ async fn disk_failed(node: &RaftNode) -> ServerError {
         },
         failed = replicas.wait_for(Option::is_some) => match failed.as_deref() {
             Ok(Some(error)) => ServerError::DiskFailed(error.to_string()),
-            Ok(None) | Err(_) => ServerError::DiskFailed("consensus has ended".to_owned()),
+            Ok(None) | Err(_) => ServerError::DiskFailed("consensus has stopped".to_owned()),
         },
     }
 }

@@ -1,4 +1,4 @@
-//! Reading an audit log back: whether it is as it was written.
+//! Verifies the integrity of an audit log.
 
 use std::fs;
 use std::io;
@@ -8,36 +8,36 @@ use serde_json::Value;
 
 use super::{files_of, hash_of, parts};
 
-/// What a log has.
+/// The result of verifying a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Files.
+    /// The number of files read.
     pub files: usize,
-    /// Whole lines.
+    /// The number of complete lines.
     pub lines: u64,
-    /// Number of the first line: those before it have gone with old files.
+    /// The number of the first line. Earlier lines were removed with old files.
     pub first: u64,
-    /// Lines that the node could not write, as it says itself.
+    /// The number of lines that the node reported as lost.
     pub lost: u64,
-    /// Where something is missing or was changed.
+    /// The first missing or modified line, if any.
     pub problem: Option<Problem>,
 }
 
-/// A place where the log is not as it was written.
+/// A position at which the log was modified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// In which file.
+    /// The path of the affected file.
     pub file: PathBuf,
-    /// The line there, from 1 on.
+    /// The line number within the file, starting at 1.
     pub line: usize,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
 }
 
-/// Reads all of a folder. A crash may leave the last line of a file in pieces: that is no problem.
+/// Verifies all files in a directory. A file's last line may be incomplete after a crash, which is allowed.
 ///
 /// # Errors
-/// The folder or a file cannot be read.
+/// Fails if the directory or a file cannot be read.
 pub fn check(dir: &Path) -> io::Result<Report> {
     let mut report = Report::default();
     let mut last: Option<(u64, String)> = None;
@@ -69,30 +69,30 @@ pub fn check(dir: &Path) -> io::Result<Report> {
     Ok(report)
 }
 
-/// Number, hash and losses of a line, if it is the one that follows.
+/// Verifies that a line follows the previous one, and returns its number, hash and count of lost lines.
 fn follow(
     last: Option<&(u64, String)>,
     line: &str,
     begins_file: bool,
 ) -> Result<(u64, String, u64), String> {
-    let value: Value = serde_json::from_str(line).map_err(|_| "it is no JSON object".to_owned())?;
-    let (text, hash) = parts(line).ok_or("it has no hash")?;
+    let value: Value = serde_json::from_str(line).map_err(|_| "not a JSON object".to_owned())?;
+    let (text, hash) = parts(line).ok_or("missing hash")?;
     let number = value.get("line").and_then(Value::as_u64);
-    let number = number.ok_or("it has no number")?;
+    let number = number.ok_or("missing line number")?;
     let previous = value.get("previous").and_then(Value::as_str);
     let before = match (last, previous.filter(|_| begins_file)) {
         (Some((last, _)), _) if number != last + 1 => {
             return Err(format!("line {number} follows line {last}"));
         }
         (Some((_, last)), Some(previous)) if previous != last => {
-            return Err("it does not follow the file before it".to_owned());
+            return Err("does not continue the previous file".to_owned());
         }
         (Some((_, last)), _) => last,
         (None, Some(previous)) => previous,
-        (None, None) => return Err("the file does not begin here".to_owned()),
+        (None, None) => return Err("the start of the file is missing".to_owned()),
     };
     if hash_of(before, text) != hash {
-        return Err("it was changed, or stood behind another line".to_owned());
+        return Err("hash mismatch: the line was changed or moved".to_owned());
     }
     let is_lost = value.get("call").and_then(Value::as_str) == Some("lost");
     let lost = value.get("lines").and_then(Value::as_u64);
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!((report.first, report.lost), (1, 0));
         assert_eq!(report.lines, 20 + report.files as u64);
         assert!((3..=4).contains(&report.files), "{report:?}");
-        // The oldest go, and what is left is still whole.
+        // The oldest files are removed, and the rest is still intact.
         write(dir.path(), 20..60, limits);
         let report = check(dir.path()).unwrap();
         assert_eq!((report.problem, report.files), (None, 4));
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(damaged(without(2)), (Some(0), 3));
         assert_eq!(damaged(without(5)), (Some(1), 1), "the last of a file");
         assert_eq!(damaged(whole.replace("\"n\":3", "\"n\":4")), (Some(0), 5));
-        // A crash has cut a line that nobody was told of.
+        // A crash truncated a line that was never synced.
         fs::write(&files[0], format!("{whole}{{\"call\":\"pu")).unwrap();
         assert_eq!(check(dir.path()).unwrap().problem, None);
     }

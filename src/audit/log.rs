@@ -1,7 +1,7 @@
-//! Writing the audit log: one thread, which gathers what comes and syncs it once a second.
+//! Writes the audit log on a dedicated thread, which buffers lines and syncs once per second.
 //!
-//! Requests do not wait for it. Where it cannot keep up, or the disk takes nothing more, lines are lost: the
-//! next one that is written says how many.
+//! Requests do not wait for the log. If the writer falls behind or the disk fails, lines are dropped, and the
+//! next line written records how many.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -14,16 +14,16 @@ use std::time::{Duration, Instant};
 
 use super::{END, HASH, files_of, hash_of, parts};
 
-/// Lines that wait to be written; further ones are lost.
+/// Maximum number of queued lines. Further lines are dropped.
 const WAITING_MAX: usize = 16_384;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How much of the log is kept.
+/// Rotation and retention limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes after which the next file is begun.
+    /// Size at which a new file is started.
     pub file_bytes: u64,
-    /// The oldest files go beyond so many.
+    /// Number of files to keep. The oldest are removed.
     pub files: usize,
 }
 
@@ -36,7 +36,7 @@ impl Default for Limits {
     }
 }
 
-/// A node's audit log. Dropping it writes what waits.
+/// A node's audit log. Dropping it writes the queued lines.
 #[derive(Debug)]
 pub struct AuditLog {
     lines: Option<SyncSender<String>>,
@@ -45,10 +45,10 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// Goes on with the log in a folder, in a file of its own.
+    /// Continues the log in a directory, starting a new file.
     ///
     /// # Errors
-    /// The folder cannot be made or read, or the new file not be written.
+    /// Fails if the directory cannot be created or read, or the new file cannot be written.
     pub fn open(dir: &Path, limits: Limits) -> io::Result<AuditLog> {
         fs::create_dir_all(dir)?;
         let (number, hash) = last_line(dir)?;
@@ -74,7 +74,7 @@ impl AuditLog {
         })
     }
 
-    /// Adds a line: the text of a JSON object with at least one field.
+    /// Queues a line, which must be a JSON object with at least one field.
     pub fn write(&self, object: String) {
         let sent = self.lines.as_ref().map(|lines| lines.try_send(object));
         if !matches!(sent, Some(Ok(()))) {
@@ -93,7 +93,7 @@ impl Drop for AuditLog {
     fn drop(&mut self) {
         self.lines = None;
         if let Some(writer) = self.writer.take() {
-            // Its panic was told where it happened.
+            // A panic was already reported by the thread.
             let _ = writer.join();
         }
     }
@@ -104,7 +104,7 @@ fn lose(lost: &AtomicU64, lines: u64) {
     metrics::counter!("quorate_audit_lost_total").increment(lines);
 }
 
-/// Number and hash of the last whole line; 0 and nothing where there is none.
+/// The number and hash of the last complete line, or 0 and an empty hash if there is none.
 fn last_line(dir: &Path) -> io::Result<(u64, String)> {
     for file in files_of(dir)?.into_iter().rev() {
         let text = fs::read(&file)?;
@@ -124,7 +124,7 @@ fn last_line(dir: &Path) -> io::Result<(u64, String)> {
 struct Writer {
     dir: PathBuf,
     limits: Limits,
-    /// Of the last line.
+    /// The number of the last line.
     number: u64,
     hash: String,
     file: Option<BufWriter<File>>,
@@ -143,9 +143,9 @@ impl Writer {
             if let Ok(line) = line {
                 is_dirty = true;
                 if let Err(error) = self.add(&line) {
-                    tracing::error!(%error, "the audit log cannot be written");
+                    tracing::error!(%error, "failed to write the audit log");
                     lose(&self.lost, 1);
-                    // The next line begins a file, if there is room for one by then.
+                    // The next line starts a new file, if there is disk space by then.
                     self.file = None;
                 }
             }
@@ -153,7 +153,7 @@ impl Writer {
                 if std::mem::take(&mut is_dirty)
                     && let Err(error) = self.sync()
                 {
-                    tracing::error!(%error, "the audit log may not be on disk");
+                    tracing::error!(%error, "failed to sync the audit log");
                 }
                 synced = Instant::now();
             }
@@ -163,7 +163,7 @@ impl Writer {
         }
     }
 
-    /// The first line of a file says where the one before it has ended.
+    /// Starts a new file, whose first line holds the last hash of the previous file.
     fn begin_file(&mut self) -> io::Result<()> {
         self.sync()?;
         let name = format!("audit-{:012}.jsonl", self.number + 1);
@@ -203,7 +203,7 @@ impl Writer {
 
     fn append(&mut self, object: &str) -> io::Result<()> {
         let Some(file) = &mut self.file else {
-            return Err(io::Error::other("there is no file"));
+            return Err(io::Error::other("no audit log file is open"));
         };
         let fields = object.strip_suffix('}').unwrap_or(object);
         let number = self.number + 1;

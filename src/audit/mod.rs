@@ -1,20 +1,20 @@
-//! The audit log of a node: who asked for what, and what became of it, in files of JSON lines.
+//! A node's audit log, which records each request's user and outcome in files of JSON lines.
 //!
-//! [`log`] writes them, [`check`] reads them back. Each line carries a hash over itself and the line before
-//! it: who takes a line away, or changes one, has to write all later ones anew. What a line says, and which
-//! requests have one, is decided by the gateway.
+//! [`log`] writes the files and [`check`] verifies them. Each line carries a hash of itself and the previous
+//! line, so removing or changing a line requires rewriting all later ones. The gateway decides which requests
+//! are logged and what their lines contain.
 
 pub mod check;
 pub mod log;
 
 use sha2::{Digest, Sha256};
 
-/// What stands before a line's hash, which ends it.
+/// The text before a line's hash, which is its last field.
 const HASH: &str = ",\"hash\":\"";
-/// Behind it.
+/// The text after the hash.
 const END: &str = "\"}";
 
-/// The hash of a line that follows another one.
+/// Hashes a line, chained to the previous line's hash.
 fn hash_of(previous: &str, line: &str) -> String {
     let mut hash = Sha256::new();
     hash.update(previous.as_bytes());
@@ -23,15 +23,15 @@ fn hash_of(previous: &str, line: &str) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A line's text before its hash, and the hash.
+/// Splits a line into the text before its hash, and the hash.
 fn parts(line: &str) -> Option<(&str, &str)> {
     line.strip_suffix(END)?.rsplit_once(HASH)
 }
 
-/// The files of a log, the oldest first.
+/// Lists the files of a log, oldest first.
 ///
 /// # Errors
-/// The folder cannot be listed.
+/// Fails if the directory cannot be listed.
 fn files_of(dir: &std::path::Path) -> std::io::Result<Vec<std::path::PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {

@@ -1,7 +1,7 @@
-//! The load itself: clients, each with so many requests in flight, for so long.
+//! Generates load from several clients, each with a fixed number of in-flight requests.
 //!
-//! Without a rate the loop is closed: an answer makes room for the next request. With one it
-//! is open: requests are due at fixed times, and latency counts from then.
+//! Without a rate the loop is closed: each response triggers the next request. With a rate it is open:
+//! requests are due at fixed times, and latency is measured from the due time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,47 +17,47 @@ use super::report::{Recorder, Report};
 use super::target::{Connection, Operation, Target};
 use super::workload::{Draw, Workload, key};
 
-/// Requests in flight while keys are written for a load that reads.
+/// In-flight requests while preloading keys for a read workload.
 const PRELOAD_DEPTH: usize = 256;
-/// Pause of one slot after an error, so that failing fast does not spin.
+/// Delay after an error, so that a slot does not spin on fast failures.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// How much load.
+/// Parameters of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// What is asked.
+    /// The request mix.
     pub workload: Workload,
-    /// Clients, each with a connection of its own.
+    /// Number of clients, each with its own connection.
     pub clients: usize,
-    /// Requests that each has in flight.
+    /// In-flight requests per client.
     pub depth: usize,
-    /// Size of values.
+    /// Size of each value.
     pub value_bytes: usize,
-    /// Different keys, drawn evenly.
+    /// Number of distinct keys, chosen uniformly.
     pub keys: u64,
-    /// Rows of each scan.
+    /// Rows per scan.
     pub scan_rows: u32,
-    /// How long is measured.
+    /// Duration of the measurement.
     pub duration: Duration,
-    /// How long the load runs before it counts.
+    /// Time to run the load before measuring.
     pub warmup: Duration,
-    /// Requests a second over all clients; none: as fast as answers come.
+    /// Total requests per second, or `None` for a closed loop.
     pub rate: Option<f64>,
-    /// The same seed draws the same keys and values.
+    /// Seed for choosing keys and values.
     pub seed: u64,
 }
 
-/// Times that all slots share.
+/// The schedule shared by all slots.
 #[derive(Clone, Copy)]
 struct Window {
     from: Instant,
     counted_from: Instant,
     until: Instant,
-    /// Open loop: between two requests of one slot.
+    /// In an open loop, the time between two requests of one slot.
     interval: Option<Duration>,
 }
 
-/// Writes all keys, so that reads find them. `progress` hears of each hundred or so.
+/// Writes all keys, so that reads find them. `progress` receives the number of newly written keys.
 ///
 /// # Errors
 ///
@@ -94,7 +94,7 @@ pub async fn preload<T: Target>(
 ///
 /// # Errors
 ///
-/// [`BenchError`] if a client cannot connect, or nothing at all was served.
+/// [`BenchError`] if a client cannot connect, or no request succeeded.
 pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report, BenchError> {
     let mut connections = Vec::with_capacity(options.clients);
     for client in 0..options.clients {
@@ -134,14 +134,14 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     }
     let mut all = Recorder::default();
     while let Some(recorder) = clients.join_next().await {
-        all.merge(recorder.expect("a client of the load does not panic, and nobody aborts it"));
+        all.merge(recorder.expect("client tasks neither panic nor get aborted"));
     }
     let report = all.report(window.counted_from.elapsed());
     if report.ops == 0 {
         let problem = report.messages.first().map(|(message, _)| message.clone());
         return Err(BenchError::NothingServed {
             errors: report.errors,
-            problem: problem.unwrap_or_else(|| "the time was too short for one".to_owned()),
+            problem: problem.unwrap_or_else(|| "the run was too short to complete a request".to_owned()),
         });
     }
     Ok(report)
@@ -158,11 +158,11 @@ async fn run_client<C: Connection>(
 ) -> Recorder {
     let recorder = Mutex::new(Recorder::default());
     let running = (first_slot..first_slot + depth).map(|slot| {
-        // Slots are due one after the other, not all at once.
+        // Stagger the slots' due times.
         let due = window
             .interval
             .map(|interval| window.from + interval.mul_f64(slot as f64 / slots as f64));
-        // Neighbouring seeds draw unrelated numbers after one step of the mixer.
+        // One mixing step decorrelates adjacent seeds.
         let random = Dice::new(Dice::new(seed.wrapping_add(slot as u64)).any());
         run_slot(connection, draw, window, due, random, &recorder)
     });
@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers after a fixed time, and counts what is in flight.
+    /// Responds after a fixed latency, and counts in-flight requests.
     struct Slow {
         latency: Duration,
         in_flight: Arc<AtomicUsize>,
@@ -294,7 +294,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_behind_slow_answers_counts_as_latency() {
-        // One slot, due every 10 ms, answered after 100 ms: the wait grows through the run.
+        // One slot, due every 10 ms with a latency of 100 ms, so the backlog grows throughout the run.
         let report = run(&target(100, false), &options(1, 1, Some(100.0)))
             .await
             .unwrap();

@@ -1,8 +1,8 @@
-//! The load generator: keeps so many requests in flight for so long, and measures each.
+//! The load generator, which keeps a number of requests in flight and measures their latency.
 //!
-//! It knows stores only through [`Target`], so that the same code can measure another one. What
-//! is measured begins when a request is due, not when there was time to send it: at a fixed
-//! rate, waiting behind a slow answer counts as latency (no coordinated omission).
+//! It accesses stores only through [`Target`], so the same code can measure other stores. Latency is measured
+//! from when a request is due, not from when it is sent: at a fixed rate, waiting for an earlier slow
+//! response counts as latency (no coordinated omission).
 
 mod load;
 mod quorate;
@@ -18,29 +18,29 @@ pub use report::{Recorder, Report};
 pub use target::{Connection, Operation, Target};
 pub use workload::{Workload, WorkloadError, key};
 
-/// Why a measurement did not take place.
+/// An error that prevents a measurement.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum BenchError {
     /// A connection could not be set up.
     #[error("client {client} cannot connect: {problem}")]
     Connect {
-        /// Which one, from 0.
+        /// The client's index, starting at 0.
         client: usize,
         problem: String,
     },
-    /// The keys that are to be read could not be written.
+    /// Preloading the keys failed.
     #[error("cannot load the keys: {problem}")]
     Load {
-        /// What the first failed put said.
+        /// The error of the first failed put.
         problem: String,
     },
-    /// Not one request was answered.
+    /// No request succeeded.
     #[error("no request succeeded, {errors} failed: {problem}")]
     NothingServed {
-        /// How many failed.
+        /// The number of failed requests.
         errors: u64,
-        /// What most of them said.
+        /// The most frequent error message.
         problem: String,
     },
 }

@@ -1,4 +1,4 @@
-//! Quorate as a target: the client library, by unary calls or by one stream for each client.
+//! Quorate as a benchmark target, using unary calls or one stream per client.
 
 use quorate_client::{
     self as client, Client, ClientError, ReadOptions, ScanOptions, Txn, WriteOptions,
@@ -8,21 +8,20 @@ use quorate_types::Ladder;
 use super::BenchError;
 use super::target::{Connection, Operation, Target};
 
-/// A cluster of Quorate under load.
+/// A Quorate cluster under load.
 #[derive(Clone, Debug)]
 pub struct QuorateTarget {
-    /// How each client connects.
+    /// The connection settings of each client.
     pub connection: crate::connection::Connection,
-    /// The level of reads; none: the keyspace's default.
+    /// The read level, or `None` for the keyspace's default.
     pub read: Option<Ladder>,
-    /// The level of writes; none: the keyspace's default.
+    /// The write level, or `None` for the keyspace's default.
     pub write: Option<Ladder>,
-    /// Whether each request of a strong level has the log take in first what a majority of
-    /// primaries holds.
+    /// Whether each strong request first makes the log absorb the writes held by a majority of primaries.
     pub fence: bool,
 }
 
-/// One client of the load.
+/// One benchmark client.
 #[derive(Debug)]
 pub struct QuorateConnection {
     client: Client,
@@ -36,7 +35,7 @@ impl Target for QuorateTarget {
     async fn connect(&self, number: usize, depth: usize) -> Result<QuorateConnection, BenchError> {
         let mut connection = self.connection.clone();
         let options = &mut connection.options;
-        // Clients begin at different nodes, as those of different machines would.
+        // Clients start at different nodes, as clients on different machines would.
         let nodes = options.endpoints.len().max(1);
         options.endpoints.rotate_left(number % nodes);
         let client = connection.client().map_err(|error| BenchError::Connect {
@@ -99,7 +98,7 @@ impl Connection for QuorateConnection {
     async fn perform(&self, operation: Operation) -> Result<(), String> {
         match self.ask(operation).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err("nothing there to read (`--load always` writes the keys)".to_owned()),
+            Ok(false) => Err("key not found (`--load always` writes the keys)".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }

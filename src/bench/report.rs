@@ -1,4 +1,4 @@
-//! What was measured: counts, and latencies in a histogram of three significant digits.
+//! Benchmark results: counts, and a latency histogram with three significant digits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// Different error messages that are kept apart; further ones only count.
+/// Maximum number of distinct error messages to keep. Further errors are only counted.
 const ERROR_KINDS_MAX: usize = 16;
-/// Longest latency that is told apart from longer ones.
+/// Longer latencies are clamped to this.
 const LATENCY_MAX: Duration = Duration::from_secs(86_400);
-/// Digits of a latency that are kept.
+/// Precision of recorded latencies.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Takes down the requests of one client.
+/// Records the requests of one client.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     latency_us: Histogram<u64>,
@@ -25,7 +25,7 @@ impl Default for Recorder {
     fn default() -> Self {
         Self {
             latency_us: Histogram::new(SIGNIFICANT_DIGITS)
-                .expect("three digits are what the histogram takes"),
+                .expect("three significant digits are supported"),
             errors: 0,
             messages: BTreeMap::new(),
         }
@@ -33,15 +33,15 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// A request that succeeded after so long.
+    /// Records a successful request and its latency.
     pub fn succeeded(&mut self, latency: Duration) {
         let micros = latency.min(LATENCY_MAX).as_micros() as u64;
         self.latency_us
             .record(micros.max(1))
-            .expect("the histogram grows to take in any latency up to the longest");
+            .expect("the histogram resizes to fit any clamped latency");
     }
 
-    /// A request that failed.
+    /// Records a failed request.
     pub fn failed(&mut self, message: String) {
         self.errors += 1;
         self.note(message, 1);
@@ -53,18 +53,18 @@ impl Recorder {
         }
     }
 
-    /// Takes over what another one has.
+    /// Adds the records of another recorder.
     pub fn merge(&mut self, other: Self) {
         self.latency_us
             .add(&other.latency_us)
-            .expect("a histogram that resizes takes in any other of the same digits");
+            .expect("a resizing histogram can add any other of the same precision");
         self.errors += other.errors;
         for (message, times) in other.messages {
             self.note(message, times);
         }
     }
 
-    /// Closes the record.
+    /// Computes the final report.
     pub fn report(self, elapsed: Duration) -> Report {
         let quantile = |q| self.latency_us.value_at_quantile(q);
         let ops = self.latency_us.len();
@@ -86,35 +86,35 @@ impl Recorder {
     }
 }
 
-/// The result of a measurement. Latencies are those of requests that succeeded.
+/// The result of a measurement. Latencies cover successful requests only.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
     /// Requests that succeeded.
     pub ops: u64,
     /// Requests that failed.
     pub errors: u64,
-    /// Successes over the time that was measured.
+    /// Successful requests per second of measured time.
     pub ops_per_second: f64,
-    /// From the first request that counts to the last answer.
+    /// Time from the first measured request to the last response.
     pub elapsed: Duration,
-    /// Half of the requests took at most so long.
+    /// Median latency in microseconds.
     pub p50_us: u64,
-    /// 90 of 100.
+    /// 90th percentile latency in microseconds.
     pub p90_us: u64,
-    /// 99 of 100.
+    /// 99th percentile latency in microseconds.
     pub p99_us: u64,
-    /// 999 of 1,000.
+    /// 99.9th percentile latency in microseconds.
     pub p999_us: u64,
-    /// The slowest.
+    /// Maximum latency in microseconds.
     pub max_us: u64,
-    /// The mean.
+    /// Mean latency in microseconds.
     pub mean_us: f64,
-    /// What errors said, the most frequent first.
+    /// Error messages with their counts, most frequent first.
     pub messages: Vec<(String, u64)>,
 }
 
 impl Report {
-    /// As JSON; callers add what they know of the setup.
+    /// Converts the report to JSON. Callers add the details of the setup.
     pub fn json(&self) -> Value {
         json!({
             "ops": self.ops,
@@ -133,7 +133,7 @@ impl Report {
     }
 }
 
-/// To a tenth: further digits are noise.
+/// Rounds to one decimal place, as further digits are noise.
 fn rounded(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }

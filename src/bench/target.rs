@@ -1,6 +1,6 @@
-//! What can be measured: the narrow seam between the load and a store.
+//! The interface between the load generator and a store.
 //!
-//! Not here: when and how often (see `load`).
+//! Requests are scheduled in `load`.
 
 use std::future::Future;
 
@@ -8,26 +8,26 @@ use bytes::Bytes;
 
 use super::BenchError;
 
-/// One request.
+/// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Write a key.
     Put {
-        /// The key.
+        /// The key to write.
         key: Bytes,
-        /// Its value.
+        /// The value to write.
         value: Bytes,
     },
-    /// Read a key that is there.
+    /// Read an existing key.
     Get {
-        /// The key.
+        /// The key to read.
         key: Bytes,
     },
-    /// Read so many rows from a key on.
+    /// Read consecutive rows, starting at a key.
     Scan {
         /// The first key.
         start: Bytes,
-        /// At most so many.
+        /// The maximum number of rows.
         rows: u32,
     },
     /// Write several keys in one transaction.
@@ -39,7 +39,7 @@ pub enum Operation {
 
 /// A store under load.
 pub trait Target: Send + Sync + 'static {
-    /// What one client holds.
+    /// The connection of one client.
     type Connection: Connection;
 
     /// Sets up one client that will have up to `depth` requests in flight.
@@ -50,8 +50,8 @@ pub trait Target: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Connection, BenchError>> + Send;
 }
 
-/// One client's way to the store. Its requests may be in flight together.
+/// One client's connection to the store. It must support concurrent requests.
 pub trait Connection: Send + Sync + 'static {
-    /// Does one request; the error is its message.
+    /// Executes one request, and returns the error message on failure.
     fn perform(&self, operation: Operation) -> impl Future<Output = Result<(), String>> + Send;
 }

@@ -1,6 +1,6 @@
-//! What is asked: the mix of requests, their keys and values, repeatable from a seed.
+//! Workloads: the request mix and its keys and values, reproducible from a seed.
 //!
-//! Pure: no clock, no sockets.
+//! This module uses no clock and no sockets.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,33 +11,33 @@ use thiserror::Error;
 
 use super::target::Operation;
 
-/// Random bytes that values are cut from; they do not compress.
+/// Size of the pool of incompressible random bytes that values are sliced from.
 const VALUE_POOL_BYTES: usize = 1 << 20;
 
 /// A mix of requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Workload {
-    /// Puts only.
+    /// A workload of only puts.
     Put,
-    /// Gets only.
+    /// A workload of only gets.
     Get,
-    /// This share of gets, from 0 to 1, the rest puts.
+    /// This fraction of gets, from 0 to 1. The rest are puts.
     Mixed(f64),
-    /// Scans only.
+    /// A workload of only scans.
     Scan,
-    /// Transactions that each put so many keys.
+    /// Transactions that each put this many keys.
     Txn(u8),
 }
 
-/// A text that is no workload.
+/// An invalid workload name.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "`{0}` is no workload; allowed: put, get, scan, mixed:SHARE_OF_GETS as in mixed:0.9, txn:KEYS as in txn:2"
+    "unknown workload `{0}`; allowed: put, get, scan, mixed:SHARE_OF_GETS as in mixed:0.9, txn:KEYS as in txn:2"
 )]
 pub struct WorkloadError(String);
 
 impl Workload {
-    /// Whether keys must be there before it can begin.
+    /// Whether the workload needs existing keys.
     pub const fn reads(&self) -> bool {
         !matches!(self, Self::Put | Self::Txn(_))
     }
@@ -81,12 +81,12 @@ impl fmt::Display for Workload {
     }
 }
 
-/// The name of a key by its number: all are of one length, and sort as the numbers do.
+/// The key with the given number. All keys have the same length and sort in numeric order.
 pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:012}"))
 }
 
-/// Draws requests.
+/// Generates random requests.
 #[derive(Clone, Debug)]
 pub(super) struct Draw {
     workload: Workload,

@@ -1,6 +1,6 @@
-//! A cluster's own CA: keys, and certificates for nodes and clients.
+//! A cluster's own CA, which generates keys and issues node and client certificates.
 //!
-//! Nothing here touches a disk. Keys are of the curve P-256, which everybody reads.
+//! This module does no disk I/O. Keys use the widely supported P-256 curve.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,37 +15,37 @@ use rcgen::{
 };
 use thiserror::Error;
 
-/// The common name of a node's certificate. No user can have it.
+/// The common name of node certificates. It is not a valid user name.
 const NODE_NAME: &str = "quorate node";
-/// A new certificate is valid from so long ago on, for machines whose clocks are behind.
+/// New certificates are backdated by this much, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::from_secs(60 * 60);
 
-/// Why no certificate was made.
+/// An error creating a certificate.
 #[derive(Debug, Error)]
 pub enum MakeError {
-    /// The key of the CA is of a kind that cannot sign here.
-    #[error("the key of the CA cannot sign: {0}")]
+    /// The CA key is of an unsupported type.
+    #[error("cannot sign with the CA key: {0}")]
     Key(#[source] rcgen::Error),
-    /// Something that a certificate cannot say.
-    #[error("the certificate cannot be made: {0}")]
+    /// The parameters cannot be encoded in a certificate.
+    #[error("failed to create the certificate: {0}")]
     Certificate(#[from] rcgen::Error),
 }
 
 /// A new certificate and its key, both as PEM.
 #[derive(Debug)]
 pub struct Made {
-    /// The certificate.
+    /// The PEM-encoded certificate.
     pub certificate: String,
-    /// The key.
+    /// The PEM-encoded private key.
     pub key: String,
 }
 
-/// From when until when a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug)]
 pub struct Validity {
-    /// The time now.
+    /// The current time.
     pub now: Timestamp,
-    /// How long from now on.
+    /// The lifetime, counted from `now`.
     pub lasts: Duration,
 }
 
@@ -58,11 +58,11 @@ impl Validity {
     }
 }
 
-/// Makes a CA.
+/// Creates a self-signed CA.
 ///
 /// # Errors
 ///
-/// [`MakeError`]; no input leads to one.
+/// [`MakeError`], which no input causes.
 pub fn authority(validity: Validity) -> Result<Made, MakeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let today = validity.now.to_rfc3339();
@@ -77,30 +77,30 @@ pub fn authority(validity: Validity) -> Result<Made, MakeError> {
     })
 }
 
-/// A CA that signs.
+/// A CA that can issue certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
 impl Authority {
-    /// The CA with this certificate and key, which belong together.
+    /// Creates a CA from a certificate and its matching key.
     ///
     /// # Errors
     ///
-    /// [`MakeError::Key`] for a key of a kind that is not supported.
+    /// [`MakeError::Key`] if the key type is unsupported.
     pub fn new(certificate: &CertificateDer<'_>, key: KeyPair) -> Result<Authority, MakeError> {
         Ok(Authority(Issuer::from_ca_cert_der(certificate, key)?))
     }
 
-    /// A certificate for nodes at these hosts.
+    /// Issues a node certificate for the given hosts.
     ///
     /// # Errors
     ///
-    /// [`MakeError`]; hosts from [`parse_host`] do not lead to one.
+    /// [`MakeError`], which hosts from [`parse_host`] do not cause.
     pub fn node(&self, hosts: &[SanType], validity: Validity) -> Result<Made, MakeError> {
         let mut params = named(NODE_NAME);
         let names = &mut params.distinguished_name;
         names.push(DnType::OrganizationName, NODE_ORGANIZATION);
         params.subject_alt_names = hosts.to_vec();
-        // Nodes call each other.
+        // Nodes are also clients of each other.
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -108,11 +108,11 @@ impl Authority {
         self.sign(params, validity)
     }
 
-    /// A certificate for a user.
+    /// Issues a client certificate for a user.
     ///
     /// # Errors
     ///
-    /// [`MakeError`]; names from [`parse_user`] do not lead to one.
+    /// [`MakeError`], which names from [`parse_user`] do not cause.
     pub fn client(&self, user: &str, validity: Validity) -> Result<Made, MakeError> {
         let mut params = named(user);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -139,25 +139,25 @@ fn named(name: &str) -> CertificateParams {
     params
 }
 
-/// A key that signs, and the public one that belongs to it, as certificates have it.
+/// Returns a signing key and its public key, encoded as in certificates.
 ///
 /// # Errors
 ///
-/// [`MakeError::Key`] for a key of a kind that is not supported.
+/// [`MakeError::Key`] if the key type is unsupported.
 pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(KeyPair, Vec<u8>), MakeError> {
     let key = KeyPair::try_from(key).map_err(MakeError::Key)?;
     let public = key.subject_public_key_info();
     Ok((key, public))
 }
 
-/// Reads a host that a node is reached at: a name, `*.example`, or an IP address.
+/// Parses a node's host: a name, a wildcard such as `*.example`, or an IP address.
 ///
 /// # Errors
 ///
-/// What is wrong, and what is wanted.
+/// Returns a message that describes the expected format.
 pub fn parse_host(text: &str) -> Result<SanType, String> {
     const WANTED: &str =
-        "wanted: a name or an IP address without a port, as in node-1.example, 10.0.0.1 or fd00::1";
+        "expected a name or an IP address without a port, such as node-1.example, 10.0.0.1 or fd00::1";
     let bare = text
         .strip_prefix('[')
         .and_then(|inner| inner.strip_suffix(']'))
@@ -170,19 +170,19 @@ pub fn parse_host(text: &str) -> Result<SanType, String> {
         && format!("{name}:1")
             .parse::<crate::address::HostPort>()
             .is_ok();
-    // Certificates have names without the dot at their end.
+    // Names in certificates have no trailing dot.
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     match name.try_into() {
         Ok(name) if is_name => Ok(SanType::DnsName(name)),
-        Ok(_) | Err(_) => Err(format!("`{text}` is no host; {WANTED}")),
+        Ok(_) | Err(_) => Err(format!("invalid host `{text}`; {WANTED}")),
     }
 }
 
-/// Reads the name of a user, which is part of file names too.
+/// Parses a user name, which is also used in file names.
 ///
 /// # Errors
 ///
-/// What is wrong, and what is wanted.
+/// Returns a message that describes the expected format.
 pub fn parse_user(text: &str) -> Result<String, String> {
     validate_name("user", text).map_err(|error| error.problem)?;
     Ok(text.to_owned())
@@ -218,7 +218,7 @@ mod tests {
             "bücher.example",
         ] {
             let refused = parse_host(text).unwrap_err();
-            assert!(refused.contains("wanted"), "{refused}");
+            assert!(refused.contains("expected"), "{refused}");
         }
     }
 

@@ -1,6 +1,6 @@
-//! Certificates of a cluster: how its own CA makes them, and how a node takes up new ones while it serves.
+//! Issuing a cluster's certificates with its own CA, and reloading them on a running node.
 //!
-//! How they are read and what connections do with them is in `quorate-tls`.
+//! `quorate-tls` reads the certificates and uses them for connections.
 
 pub mod make;
 pub mod watch;

@@ -1,5 +1,5 @@
-//! Looks after the certificates of a node that serves: takes up new files, says so, and what is wrong with
-//! those that cannot be used, and counts down to their end.
+//! Watches the certificates of a running node: reloads changed files, logs the result, and exports expiry
+//! times.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,27 +12,27 @@ use tokio::time::MissedTickBehavior;
 
 use crate::address::HostPort;
 
-/// How often the files are looked at. Whoever has replaced them and will not wait sends SIGHUP.
+/// Polling interval of the files. SIGHUP triggers an immediate reload.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// When a certificate ends, in seconds since 1970, by file. Of several in one file: the first end.
+/// Certificate expiry in Unix seconds, per file. For a file with several certificates, the earliest.
 const ENDS_METRIC: &str = "quorate_certificate_expiry_timestamp_seconds";
 
-/// Says so if others could not connect to this node where they look for it.
+/// Warns if the node's certificate does not cover its advertised host.
 pub fn check_host(credentials: &Credentials, reached_at: &HostPort) {
     if !reached_at.is_wildcard() && !credentials.are_for(&reached_at.host()) {
         let host = reached_at.host();
         tracing::warn!(
-            "others look for this node at {host}, and node.crt is not for that: \
-             `quorate cert create-node HOST…` makes one with all names"
+            "node.crt is not valid for the advertised host {host}; create one for all hosts with \
+             `quorate cert create-node HOST…`"
         );
     }
 }
 
-/// Takes up new certificates for as long as the node serves.
+/// Reloads changed certificates for as long as the node runs.
 ///
 /// # Errors
 ///
-/// The handler of SIGHUP cannot be installed.
+/// Fails if the SIGHUP handler cannot be installed.
 pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
     let hangup = signal(SignalKind::hangup())?;
     tell_ends(&credentials);
@@ -58,20 +58,20 @@ pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
                 Ok(Err(error)) => format!("{error}; {}", error.hint()),
                 Ok(Ok(_)) | Err(_) => String::new(),
             };
-            // The same again is no news, unless somebody has asked.
+            // Log a repeated error only after SIGHUP.
             if !problem.is_empty() && (is_asked || problem != told) {
                 tracing::error!(
-                    "new certificates are not used, the last ones still are: {problem}"
+                    "failed to reload certificates, keeping the previous ones: {problem}"
                 );
             }
             told = problem;
-            // A connection that was made meanwhile may have taken them up first.
+            // A new connection may have triggered the reload first.
             if changes.has_changed().unwrap_or(false) {
                 changes.mark_unchanged();
                 tell_ends(&credentials);
-                tracing::info!(ends = ?ends(&credentials.installed()), "new certificates are in use");
+                tracing::info!(ends = ?ends(&credentials.installed()), "reloaded certificates");
             } else if is_asked && told.is_empty() {
-                tracing::info!("SIGHUP: the certificates are those in use");
+                tracing::info!("SIGHUP: certificates are unchanged");
             }
         }
     });
@@ -84,7 +84,7 @@ fn tell_ends(credentials: &Credentials) {
     }
 }
 
-/// For people.
+/// The earliest expiry per file, formatted for logs.
 fn ends(installed: &[Installed]) -> BTreeMap<String, String> {
     let ends = first_ends(installed).into_iter();
     ends.map(|(file, (_, end))| (file, end)).collect()

@@ -1,7 +1,7 @@
-//! Documents (YAML, TOML, JSON) as keys with values, and keys as a document.
+//! Converts documents (YAML, TOML, JSON) to keys and values, and back.
 //!
-//! Nested maps become paths: `db: {host: x}` is `db/host`. A scalar is kept as it was written,
-//! without quotes; a list, and a map without entries, as one line of JSON. Pure functions over text.
+//! Nested maps become paths: `db: {host: x}` is `db/host`. Scalars are stored as written, without quotes.
+//! Lists and empty maps are stored as one line of JSON. All functions are pure.
 
 use std::collections::BTreeMap;
 
@@ -11,52 +11,52 @@ use quorate_documents::{
 };
 use thiserror::Error;
 
-/// Deepest nesting of maps: deeper ones are mistakes.
+/// Maximum nesting depth of maps. Deeper documents are rejected.
 const DEPTH_MAX: usize = 64;
 
-/// Why a document is no bundle, or keys no document.
+/// An error converting between a document and keys.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum BundleError {
-    /// It is no document.
+    /// The document does not parse.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// It has no keys to give.
+    /// The top level is not a map.
     #[error("expected a map at the top level, found {found}")]
     NoMap {
-        /// What it is instead.
+        /// The kind of node found instead.
         found: &'static str,
     },
-    /// Two places give one key.
+    /// Two entries produce the same key.
     #[error("two values for the key {key:?}")]
     Twice { key: String },
     /// A name that cannot be part of a key.
-    #[error("a name under {under:?} cannot be part of a key: {problem}")]
+    #[error("invalid name under {under:?}: {problem}")]
     Name {
-        /// The map that it is in.
+        /// The path of the enclosing map.
         under: String,
-        /// What is wrong with it.
+        /// The reason why the name is invalid.
         problem: &'static str,
     },
-    /// A list or map with a tag, which no key's value can keep.
-    #[error("line {line}: the tag {tag} of {found} cannot be kept")]
+    /// A tagged list or map, which a value cannot represent.
+    #[error("line {line}: the tag {tag} on {found} is not supported")]
     Tag {
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
         tag: String,
-        /// What it is a tag of.
+        /// The kind of the tagged node.
         found: &'static str,
     },
-    /// A key is a value and a map at once.
-    #[error("the key {key:?} is a value, and other keys lie under it")]
+    /// A key is both a value and a map.
+    #[error("the key {key:?} is a value and also the parent of other keys")]
     ValueAndMap { key: String },
 }
 
-/// Whether a file's text is what its name says; a YAML file may have several documents.
+/// Checks that a text is valid in the given format. YAML may contain several documents.
 ///
 /// # Errors
 ///
-/// [`DocumentError`].
+/// [`DocumentError`] if the text does not parse.
 pub fn check(text: &str, form: Form) -> Result<(), DocumentError> {
     match form {
         Form::Json | Form::Toml => parse(text, form).map(drop),
@@ -64,11 +64,11 @@ pub fn check(text: &str, form: Form) -> Result<(), DocumentError> {
     }
 }
 
-/// The keys of a document.
+/// Flattens a document into keys and values.
 ///
 /// # Errors
 ///
-/// All but [`BundleError::Document`].
+/// Any [`BundleError`] except [`BundleError::Document`].
 pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> {
     let Node::Map(map) = document else {
         return Err(BundleError::NoMap {
@@ -77,7 +77,7 @@ pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> 
     };
     let mut keys = BTreeMap::new();
     flatten_map(map, "", 0, &mut keys)?;
-    // `a` and `a/b` could not be a file and a folder, nor a document again.
+    // `a` and `a/b` together could be exported neither as a directory nor as a document.
     for key in keys.keys() {
         let under = format!("{key}/");
         let mut after = keys.range::<String, _>(&under..);
@@ -99,9 +99,9 @@ fn flatten_map(
 ) -> Result<(), BundleError> {
     for (name, value) in map {
         let problem = if name.split('/').any(str::is_empty) {
-            Some("it is empty, or has an empty part")
+            Some("the name is empty or has an empty segment")
         } else if depth == DEPTH_MAX {
-            Some("it lies too deep")
+            Some("the name is nested too deeply")
         } else {
             None
         };
@@ -126,7 +126,7 @@ fn flatten_map(
     Ok(())
 }
 
-/// The value of a key.
+/// Serializes a node as a key's value.
 fn value_of(node: &Node) -> Result<String, BundleError> {
     check_tags(node)?;
     Ok(match node {
@@ -157,13 +157,13 @@ fn check_tags(node: &Node) -> Result<(), BundleError> {
     }
 }
 
-/// A document of keys. `source` is the one that they once came from, if it is known: what is still
-/// in it stands where and as it stood, whatever its names have in them. Without it, each `/` of a key
-/// begins a map, and a value that reads as a number, a truth, a list or a map is that.
+/// Builds a document from keys. `source` is the document that they came from, if known: its remaining entries
+/// keep their position and form, whatever characters their names contain. For other keys, each `/` starts a
+/// map, and values that parse as a number, boolean, list or map get that type.
 ///
 /// # Errors
 ///
-/// [`BundleError::ValueAndMap`]; [`BundleError::Name`] where a key or value is no text.
+/// [`BundleError::ValueAndMap`], or [`BundleError::Name`] if a key or value is not UTF-8.
 pub fn nest<'a>(
     keys: impl IntoIterator<Item = (&'a Bytes, &'a Bytes)>,
     source: Option<&Node>,
@@ -172,7 +172,7 @@ pub fn nest<'a>(
     for (key, value) in keys {
         let no_text = || BundleError::Name {
             under: key.escape_ascii().to_string(),
-            problem: "it or its value is no UTF-8 text",
+            problem: "the key or its value is not valid UTF-8",
         };
         let key = std::str::from_utf8(key).map_err(|_| no_text())?;
         values.insert(key, std::str::from_utf8(value).map_err(|_| no_text())?);
@@ -204,7 +204,7 @@ pub fn nest<'a>(
     Ok(Node::Map(document))
 }
 
-/// What is left of a document: each of its keys that still has a value is taken out of `values`.
+/// Returns the entries of `source` that still have a value, and removes those from `values`.
 fn kept(source: &Map, under: &str, values: &mut BTreeMap<&str, &str>) -> Map {
     let mut map = Map::new();
     for (name, node) in source {
@@ -229,7 +229,7 @@ fn kept(source: &Map, under: &str, values: &mut BTreeMap<&str, &str>) -> Map {
     map
 }
 
-/// Another value in the place of one: what was a text stays one.
+/// Replaces a node's value. A string stays a string.
 fn changed(node: &Node, value: &str) -> Node {
     match node {
         Node::Scalar(Scalar {
@@ -239,7 +239,7 @@ fn changed(node: &Node, value: &str) -> Node {
     }
 }
 
-/// A value as a document has it: what reads as a number, a truth, a list or a map is that.
+/// Infers a value's type: a number, boolean, list or map if it parses as one, otherwise a string.
 pub fn typed(text: &str) -> Node {
     let parsed = parse(text, Form::Json).ok();
     let same = parsed.filter(|node| match node {
@@ -249,13 +249,13 @@ pub fn typed(text: &str) -> Node {
             Kind::Null | Kind::Truth => scalar.text == text,
             Kind::Text | Kind::Open | Kind::Time => false,
         },
-        // Only if nothing is lost on the way back.
+        // Only if the value round-trips exactly.
         node => line(node) == text,
     });
     same.unwrap_or_else(|| Node::text(text))
 }
 
-/// Whether a number stands as programs write it.
+/// Whether a number is in canonical form.
 fn is_usual(text: &str) -> bool {
     let is_whole = text.bytes().all(|one| one.is_ascii_digit() || one == b'-');
     let usual = || {
@@ -306,8 +306,8 @@ mod tests {
                 r#"{"a/b": 1, "a": {"b": 2}}"#,
                 "two values for the key \"a/b\"",
             ),
-            (r#"{"": 1}"#, "a name under \"\""),
-            (r#"{"a": {"/b": 1}}"#, "a name under \"a/\""),
+            (r#"{"": 1}"#, "invalid name under \"\""),
+            (r#"{"a": {"/b": 1}}"#, "invalid name under \"a/\""),
             (r#"{"a": 1, "a/b": 2}"#, "the key \"a\" is a value"),
             (r#"{"a": 1, "a-": 2, "a/b": 2}"#, "the key \"a\" is a value"),
         ] {
@@ -339,7 +339,7 @@ mod tests {
         );
         assert_eq!(
             keys("a: 1\nb: !Ref [x]\n", Form::Yaml),
-            "line 2: the tag !Ref of a list cannot be kept"
+            "line 2: the tag !Ref on a list is not supported"
         );
     }
 

@@ -1,6 +1,6 @@
-//! Configuration as people keep it: folders, and YAML, TOML or JSON files, as keys and back.
+//! Converts configuration directories and YAML, TOML or JSON files to keys, and back.
 //!
-//! What a step is, and how it is made, is in `quorate_client::config`.
+//! Steps, which apply the keys, are implemented in `quorate_client::config`.
 
 mod document;
 mod source;

@@ -1,4 +1,4 @@
-//! A folder or a file as a bundle: values by key, all of them checked before any is sent.
+//! Reads a directory or file as a bundle of keys and values, all validated before any is sent.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,61 +14,61 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::document::{self, BundleError};
 
-/// Why a path is no bundle. Nothing was sent.
+/// An error reading a bundle. Nothing has been sent to the cluster.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum SourceError {
-    /// A file or folder of this machine.
+    /// A local file or directory could not be read.
     #[error("cannot read {}", path.display())]
     File {
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A file that is no document, or no bundle.
+    /// A file is not a valid document or bundle.
     #[error("{}", path.display())]
     Document {
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse or conversion error.
         #[source]
         source: BundleError,
     },
-    /// A file of a folder that is not what its name says.
+    /// A file in a directory does not match the format of its extension.
     #[error("{}", path.display())]
     Check {
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: DocumentError,
     },
-    /// A document in an encoding that is not read.
+    /// A document has an unsupported encoding.
     #[error("{}", path.display())]
     Text {
         path: PathBuf,
-        /// What is wrong with it.
+        /// The decoding error.
         #[source]
         source: TextError,
     },
-    /// Something in the folder that cannot be a key's value.
+    /// A path that cannot be used as a bundle or as a key's value.
     #[error("{}: {problem}", path.display())]
     Refused { path: PathBuf, problem: String },
-    /// More than one step can hold.
+    /// The bundle is too large for one step.
     #[error("{}: more than {limit} {what}", path.display())]
     TooLarge {
         path: PathBuf,
         what: &'static str,
-        /// How much is taken.
+        /// The limit that was exceeded.
         limit: usize,
     },
 }
 
 impl SourceError {
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::Check { .. } => Some("`--no-check` takes a folder's files as they are"),
-            Self::TooLarge { .. } => Some("apply its parts under prefixes of their own"),
+            Self::Check { .. } => Some("`--no-check` skips the syntax check of a directory's files"),
+            Self::TooLarge { .. } => Some("split it and apply the parts under separate prefixes"),
             Self::File { .. }
             | Self::Document { .. }
             | Self::Text { .. }
@@ -84,21 +84,21 @@ fn refused(path: &Path, problem: impl Into<String>) -> SourceError {
     }
 }
 
-/// What is to be applied.
+/// The keys and values to apply.
 #[derive(Clone, Debug, Default)]
 pub struct Bundle {
-    /// Values by key below the prefix.
+    /// Values by key, relative to the prefix.
     pub keys: BTreeMap<Bytes, Bytes>,
-    /// The document that they come from, and its form; none: a folder.
+    /// The source document and its format, or `None` for a directory.
     pub document: Option<(Form, String)>,
 }
 
-/// Reads a bundle. In a folder each file is a key, its path the name; with `check`, files whose
-/// names say that they are YAML, TOML or JSON must be that. A file is a document of nested keys.
+/// Reads a bundle. In a directory, each file's path becomes a key; with `check`, files with a YAML, TOML or
+/// JSON extension must parse. A single file is read as a document of nested keys.
 ///
 /// # Errors
 ///
-/// [`SourceError`].
+/// [`SourceError`] if the path cannot be read or is not a valid bundle.
 pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
     let metadata = std::fs::metadata(path).map_err(|source| SourceError::File {
         path: path.to_owned(),
@@ -113,14 +113,14 @@ pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
         read_document(path)?
     };
     if bundle.keys.is_empty() {
-        return Err(refused(path, "it is empty, and there is nothing to apply"));
+        return Err(refused(path, "the bundle is empty, so there is nothing to apply"));
     }
     let own = RESERVED.as_bytes();
     if let Some(key) = bundle.keys.keys().find(|key| key.starts_with(own)) {
         let key = key.escape_ascii();
         return Err(refused(
             path,
-            format!("{key} lies under {RESERVED}, which is Quorate's own"),
+            format!("{key} is under {RESERVED}, which is reserved for Quorate"),
         ));
     }
     Ok(bundle)
@@ -131,7 +131,7 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
     let form = Form::of_name(name).ok_or_else(|| {
         refused(
             path,
-            "neither a folder nor a .yaml, .yml, .toml or .json file",
+            "neither a directory nor a .yaml, .yml, .toml or .json file",
         )
     })?;
     let text = into_text(read_file(path)?).map_err(|source| SourceError::Text {
@@ -151,8 +151,8 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
     })
 }
 
-/// Kubernetes keeps the files of a mounted ConfigMap or Secret in `..data`, a link to a dated folder,
-/// and links to them under their names: those are the keys.
+/// Whether an entry is internal to a Kubernetes ConfigMap or Secret mount. The files are in `..data`, a link
+/// to a timestamped directory. Only the named links to those files become keys.
 fn is_mount(entry: &DirEntry) -> bool {
     entry.depth() > 0
         && entry.file_name().as_encoded_bytes().starts_with(b"..")
@@ -182,7 +182,7 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
         if entry.path_is_symlink() {
             stays_inside(path, &real)?;
         } else if !entry.file_type().is_file() {
-            return Err(refused(path, "it is no file: a socket, pipe or device"));
+            return Err(refused(path, "not a regular file, but a socket, pipe or device"));
         }
         let value = read_file(path)?;
         let form = Form::of_name(entry.file_name().as_encoded_bytes());
@@ -213,19 +213,19 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
     Ok(bundle)
 }
 
-/// A link may point to another file of the folder; one that leaves it could carry any secret of
-/// this machine into the cluster.
+/// Checks that a link points to a file in the same directory tree. A link to the outside could copy any local
+/// secret into the cluster.
 fn stays_inside(link: &Path, folder: &Path) -> Result<(), SourceError> {
     let target = link.canonicalize().map_err(|source| SourceError::File {
         path: link.to_owned(),
         source,
     })?;
     if !target.starts_with(folder) {
-        let problem = format!("it is a link out of the folder, to {}", target.display());
+        let problem = format!("a link out of the directory, to {}", target.display());
         return Err(refused(link, problem));
     }
     if target.is_dir() {
-        return Err(refused(link, "it is a link to a folder; link its files"));
+        return Err(refused(link, "a link to a directory is not supported; link its files instead"));
     }
     Ok(())
 }
@@ -239,7 +239,7 @@ fn key_of(folder: &Path, path: &Path) -> Result<Bytes, SourceError> {
             let name = bytes.escape_ascii();
             Err(refused(
                 folder,
-                format!("the name {name} is no UTF-8 text; rename the file"),
+                format!("the name {name} is not valid UTF-8; rename the file"),
             ))
         }
     }
@@ -255,7 +255,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, SourceError> {
             source,
         })?;
     if value.len() as u64 > limit {
-        return Err(refused(path, format!("it has more than {limit} bytes")));
+        return Err(refused(path, format!("the file is larger than {limit} bytes")));
     }
     Ok(value)
 }
@@ -309,14 +309,14 @@ mod tests {
     fn links_out_of_the_folder_are_refused() {
         let folder = folder(&[("a", "1")]);
         symlink("/etc/hostname", folder.path().join("out")).unwrap();
-        check(folder.path(), &["out", "a link out of the folder"]);
+        check(folder.path(), &["out", "a link out of the directory"]);
     }
 
     #[test]
     fn a_link_to_nothing_and_one_to_a_folder_are_refused() {
         let one = folder(&[("d/a", "1")]);
         symlink("d", one.path().join("e")).unwrap();
-        check(one.path(), &["a link to a folder"]);
+        check(one.path(), &["a link to a directory"]);
         let two = folder(&[("a", "1")]);
         symlink("gone", two.path().join("e")).unwrap();
         check(two.path(), &["cannot read", "/e"]);

@@ -1,6 +1,6 @@
-//! Templates filled with configuration: values of one snapshot by `get` and `keys`.
+//! Renders templates with the configuration values of one snapshot, accessed with `get` and `keys`.
 //!
-//! Pure: text and values in, text out. What is missing is an error, never an empty string.
+//! Rendering is pure. A missing value is an error, never an empty string.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use quorate_documents::{Form, Kind, Node, parse};
 use thiserror::Error;
 
-/// Steps that one template may take: a loop over loops ends.
+/// Instruction budget of a template, which bounds nested loops.
 const FUEL: u64 = 100_000_000;
 
-/// Why a template gave nothing.
+/// An error rendering a template.
 #[derive(Debug, Error)]
 #[error("{name}, line {line}: {problem}")]
 pub struct TemplateError {
@@ -26,12 +26,12 @@ pub struct TemplateError {
     problem: String,
 }
 
-/// Fills a template. It sees `get(key)`, `get(key, default)`, `keys(prefix)` (a list of `key`,
-/// `name` (what follows the prefix) and `value`), and the filter `fromjson`.
+/// Renders a template. It can use `get(key)`, `get(key, default)`, the filter `fromjson`, and `keys(prefix)`,
+/// which returns a list of `key`, `name` (the part after the prefix) and `value`.
 ///
 /// # Errors
 ///
-/// [`TemplateError`]: it is no template, or names what is not there.
+/// [`TemplateError`] if the template is invalid or refers to something undefined.
 pub fn render(
     name: &str,
     template: &str,
@@ -39,9 +39,9 @@ pub fn render(
 ) -> Result<String, TemplateError> {
     let mut environment = Environment::new();
     let mut syntax = SyntaxConfig::builder();
-    // What an editor puts at a file's end belongs to it.
+    // A trailing newline is part of the file.
     let syntax = syntax.keep_trailing_newline(true).build();
-    environment.set_syntax(syntax.expect("the delimiters are the usual ones"));
+    environment.set_syntax(syntax.expect("the default delimiters are valid"));
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
     environment.set_fuel(Some(FUEL));
@@ -67,7 +67,7 @@ pub fn render(
         })
 }
 
-/// What went wrong, and what that came from, without places, which are told already.
+/// Formats an error and its causes, without the location, which is reported separately.
 fn problem(error: &Error) -> String {
     let mut text = match error.detail() {
         Some(detail) => detail.to_owned(),
@@ -86,7 +86,7 @@ fn text_of(key: &str, value: &Bytes) -> Result<Value, Error> {
         Ok(text) => Ok(Value::from(text)),
         Err(_) => Err(Error::new(
             ErrorKind::InvalidOperation,
-            format!("the value of {key:?} is no UTF-8 text"),
+            format!("the value of {key:?} is not valid UTF-8"),
         )),
     }
 }
@@ -117,7 +117,7 @@ fn keys(values: &BTreeMap<Bytes, Bytes>, prefix: &str) -> Result<Vec<Value>, Err
 }
 
 fn from_json(text: &str, written: &Written) -> Result<Value, Error> {
-    let no_json = |error| Error::new(ErrorKind::InvalidOperation, format!("no JSON: {error}"));
+    let no_json = |error| Error::new(ErrorKind::InvalidOperation, format!("invalid JSON: {error}"));
     let document = parse(text, Form::Json).map_err(no_json)?;
     Ok(value_of(&document, written))
 }
@@ -140,8 +140,8 @@ fn value_of(node: &Node, written: &Written) -> Value {
     }
 }
 
-/// How the fractions that a template reads were written: `1.20` can be reckoned with, and is shown as it
-/// was. By their bits; none: two were written otherwise.
+/// The original text of the floats that a template has parsed, so that `1.20` supports arithmetic but prints
+/// as written. Keyed by bit pattern; `None` if the same number had two spellings.
 #[derive(Debug, Default)]
 struct Written(Mutex<HashMap<u64, Option<String>>>);
 
@@ -223,7 +223,7 @@ mod tests {
         );
         check("a\n\n{% for %}", Err("t.j2, line 3"));
         check("{{ nothing }}", Err("line 1: "));
-        check("{{ get('app/db/host')|fromjson }}", Err("no JSON"));
+        check("{{ get('app/db/host')|fromjson }}", Err("invalid JSON"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Keys as variables of an environment. Pure.
+//! Converts keys to environment variables, without side effects.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -7,32 +7,31 @@ use std::os::unix::ffi::OsStringExt;
 use bytes::Bytes;
 use thiserror::Error;
 
-/// Why keys cannot be variables.
+/// An error converting keys to variables.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum VariableError {
-    /// Two keys have one name.
-    #[error("the keys {first:?} and {second:?} are both the variable {name}")]
+    /// Two keys map to the same variable name.
+    #[error("the keys {first:?} and {second:?} both map to the variable {name}")]
     Twice {
-        /// One key.
+        /// The first of the colliding keys.
         first: String,
-        /// The other.
+        /// The second of the colliding keys.
         second: String,
-        /// The variable.
+        /// The shared variable name.
         name: String,
     },
-    /// A value that no environment takes.
+    /// A value contains a zero byte, which an environment cannot hold.
     #[error("the value of {key:?} has a zero byte")]
     ZeroByte { key: String },
 }
 
-/// The variables that keys stand for, given by what follows the prefix: each byte that is no
-/// letter, digit or `_` becomes `_`, and a digit does not come first; with `upcase`, letters are
-/// capital ones.
+/// Converts keys, given without their prefix, to variables. Each byte other than a letter, digit or `_`
+/// becomes `_`, and a leading digit is prefixed with `_`. With `upcase`, letters are converted to upper case.
 ///
 /// # Errors
 ///
-/// [`VariableError`].
+/// [`VariableError`] if two names collide or a value contains a zero byte.
 pub fn variables<'a>(
     keys: impl IntoIterator<Item = (&'a [u8], &'a Bytes)>,
     upcase: bool,
@@ -92,7 +91,7 @@ mod tests {
             Ok("DB_HOST DB_PORT_1 _9"),
         );
         check(&["db/host", "DB/HOST"], false, Ok("DB_HOST db_host"));
-        let twice = "the keys \"a-b\" and \"a/b\" are both the variable A_B";
+        let twice = "the keys \"a-b\" and \"a/b\" both map to the variable A_B";
         check(&["a-b", "a/b"], true, Err(twice));
     }
 

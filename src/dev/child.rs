@@ -1,7 +1,7 @@
-//! One node's process: how it is started, heard and stopped.
+//! Starts, monitors and stops the process of one node.
 //!
-//! A child runs as long as its standard input is open. It has a process group of its own, so
-//! that Ctrl-C in the terminal reaches the parent alone, which then stops all in order.
+//! A child runs as long as its standard input is open. It has its own process group, so Ctrl-C in the
+//! terminal reaches only the parent, which then shuts down the children gracefully.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -15,28 +15,28 @@ use tokio::sync::watch;
 use super::error::DevError;
 use super::topology::{NodePlan, Topology};
 
-/// How often a log is looked at for new lines.
+/// Interval at which a log is polled for new lines.
 const LOG_LOOK_PAUSE: Duration = Duration::from_millis(250);
-/// Bytes of new log that are looked at in one go.
+/// Maximum bytes read from a log per poll.
 const LOG_LOOK_MAX_BYTES: u64 = 1 << 20;
-/// Bytes from the log's end that are shown when a node stops by itself.
+/// Bytes of the log's tail to show when a node exits unexpectedly.
 const LOG_TAIL_BYTES: u64 = 4 << 10;
-/// Lines of them.
+/// Maximum lines of that tail.
 const LOG_TAIL_LINES: usize = 8;
 const LOG_NAME: &str = "server.log";
 
-/// How far the cluster is in being stopped.
+/// The shutdown state of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// Nobody stops.
+    /// No shutdown was requested.
     No,
-    /// Nodes hand over and end.
+    /// Nodes transfer leadership and exit.
     Gracefully,
     /// Nodes are killed.
     Now,
 }
 
-/// A node that runs.
+/// A running node process.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) plan: NodePlan,
@@ -45,7 +45,7 @@ pub(super) struct Node {
     stdin: ChildStdin,
 }
 
-/// A node that does not run any more.
+/// A node process that has exited.
 #[derive(Debug)]
 pub(super) struct Ended {
     pub(super) id: u64,
@@ -66,7 +66,7 @@ impl Node {
         let mut child = Command::new(program)
             .args(topology.arguments(plan))
             .arg("--stdin-watch")
-            // They are for the caller's other clusters.
+            // These certificates belong to the caller's other clusters.
             .env_remove("QUORATE_CERTS_DIR")
             .stdin(Stdio::piped())
             .stdout(stdout)
@@ -78,7 +78,7 @@ impl Node {
         let stdin = child
             .stdin
             .take()
-            .expect("standard input was asked for as a pipe");
+            .expect("standard input is piped");
         let pid = child.id().expect("the child has not been waited for");
         Ok(Self {
             plan: plan.clone(),
@@ -88,7 +88,7 @@ impl Node {
         })
     }
 
-    /// Waits until the process ends, by itself or because `stop` says so.
+    /// Waits until the process exits, on its own or as requested through `stop`.
     pub(super) async fn watch(self, mut stop: watch::Receiver<Stop>) -> Ended {
         let Self {
             plan,
@@ -102,14 +102,14 @@ impl Node {
             tokio::select! {
                 status = child.wait() => break status,
                 changed = stop.changed() => {
-                    // A parent that is gone stops its children.
+                    // If the sender is gone, kill the child.
                     let stop = changed.map_or(Stop::Now, |()| *stop.borrow());
                     asked |= stop != Stop::No;
                     if asked {
                         drop(stdin.take());
                     }
                     if stop == Stop::Now {
-                        // It may have ended in between: the wait tells.
+                        // The child may already have exited, which `wait` reports.
                         let _ = child.start_kill();
                         break child.wait().await;
                     }
@@ -124,13 +124,13 @@ impl Node {
     }
 }
 
-/// Begins a new log beside the last one.
+/// Rotates the previous log and creates a new one.
 fn fresh_log(dir: &Path) -> Result<File, DevError> {
     fs::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
     let path = log_path(dir);
     match fs::rename(&path, path.with_extension("log.1")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(DevError::file("put aside", path, error));
+            return Err(DevError::file("rename", path, error));
         }
         Ok(()) | Err(_) => {}
     }
@@ -141,7 +141,7 @@ fn fresh_log(dir: &Path) -> Result<File, DevError> {
         .map_err(|error| DevError::file("create", path, error))
 }
 
-/// Where a node's log is.
+/// The path of a node's log file.
 pub(super) fn log_path(dir: &Path) -> PathBuf {
     dir.join(LOG_NAME)
 }
@@ -163,13 +163,13 @@ pub(super) fn log_tail(dir: &Path) -> Vec<String> {
     lines[from..].iter().map(|&line| line.to_owned()).collect()
 }
 
-/// Follows a node's log, and passes on lines that tell of errors, until dropped.
+/// Tails a node's log and reports its error lines, until dropped.
 pub(super) async fn follow_log(node: u64, dir: PathBuf, say: impl Fn(u64, &str)) {
     let path = log_path(&dir);
     let mut position = 0;
     loop {
         tokio::time::sleep(LOG_LOOK_PAUSE).await;
-        // A log that cannot be read now may be readable at the next look.
+        // The log may be readable at the next poll.
         let Ok(fresh) = read_lines_from(&path, position) else {
             continue;
         };
@@ -181,7 +181,7 @@ pub(super) async fn follow_log(node: u64, dir: PathBuf, say: impl Fn(u64, &str))
     }
 }
 
-/// Whole lines from a position on; what is not ended by a newline waits for the next look.
+/// Reads complete lines from an offset. An unterminated line is left for the next poll.
 fn read_lines_from(path: &Path, position: u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(position))?;
@@ -189,7 +189,7 @@ fn read_lines_from(path: &Path, position: u64) -> io::Result<Vec<u8>> {
     file.take(LOG_LOOK_MAX_BYTES).read_to_end(&mut bytes)?;
     let whole = match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(last) => last + 1,
-        // One line longer than a look: it is passed over in pieces.
+        // A line longer than the read limit is consumed in pieces.
         None if bytes.len() as u64 == LOG_LOOK_MAX_BYTES => bytes.len(),
         None => 0,
     };

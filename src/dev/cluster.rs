@@ -1,4 +1,4 @@
-//! The life of a local cluster: all nodes start, the cluster gets ready, all nodes stop.
+//! The lifecycle of a local cluster: starting the nodes, waiting for readiness, and shutting down.
 
 use std::future::Future;
 use std::path::{self, PathBuf};
@@ -19,40 +19,40 @@ use super::topology::Topology;
 
 /// How long nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is said that the cluster is not ready yet.
+/// Interval between warnings that the cluster is not ready yet.
 const WAITING_PAUSE: Duration = Duration::from_secs(10);
 
-/// What to start.
+/// Options of a local cluster.
 #[derive(Clone, Debug)]
 pub struct DevOptions {
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: u16,
-    /// Where all data is.
+    /// The directory for all data.
     pub dir: PathBuf,
-    /// The first port; 0: any free ones.
+    /// The first port, or 0 for any free ports.
     pub port: u16,
-    /// The first port for etcd's clients; 0: any free ones.
+    /// The first port for etcd clients, or 0 for any free ports.
     pub etcd_port: u16,
-    /// With certificates, and rights that are checked. A cluster that had them keeps them.
+    /// Whether to use certificates and access control. A cluster that had them before keeps them.
     pub secure: bool,
     /// Written when the cluster is ready, removed when it stops.
     pub ready_file: Option<PathBuf>,
 }
 
-/// Who hears what happens to the cluster.
+/// Receives the cluster's events for display.
 pub trait Console: Send + Sync + 'static {
-    /// The cluster serves.
+    /// Called when the cluster is ready to serve.
     fn ready(&self, topology: &Topology, pids: &[u32]);
-    /// Something that the user should know.
+    /// Shows a warning to the user.
     fn warn(&self, text: &str);
 }
 
-/// Runs a cluster until `told_to_stop` yields once (again: nodes are killed), or all nodes
-/// have ended by themselves. No node is left running when it returns.
+/// Runs a cluster until the stop signal fires or all nodes have exited. A second signal kills the nodes. No
+/// node is left running on return.
 ///
 /// # Errors
 ///
-/// [`DevError`] if the cluster could not start, did not get ready, or ended by itself.
+/// [`DevError`] if the cluster failed to start, did not become ready, or exited unexpectedly.
 pub async fn run<F: Future<Output = ()>>(
     options: DevOptions,
     console: Arc<impl Console>,
@@ -73,11 +73,11 @@ pub async fn run<F: Future<Output = ()>>(
     topology.certs_dir = certs_dir;
     for node in topology.nodes.iter().filter(|node| node.etcd.is_none()) {
         console.warn(&format!(
-            "node {} serves no etcd clients: its port is in use; --etcd-port chooses others",
+            "node {} serves no etcd clients: its port is in use; --etcd-port selects other ports",
             node.id
         ));
     }
-    // A cluster is founded by all its nodes together.
+    // Bootstrapping a cluster requires all of its nodes.
     let needed = if folder.last_ports().is_empty() {
         topology.nodes.len()
     } else {
@@ -92,10 +92,10 @@ pub async fn run<F: Future<Output = ()>>(
     result
 }
 
-/// One of an earlier run would tell of a cluster that is gone.
+/// Removes the ready file, so that it never describes a cluster that is gone.
 fn remove_ready_file(options: &DevOptions) {
     if let Some(path) = &options.ready_file {
-        // Mostly there is none.
+        // The file usually does not exist.
         let _ = std::fs::remove_file(path);
     }
 }
@@ -138,7 +138,8 @@ impl<C: Console> Cluster<C> {
         })
     }
 
-    /// Until told to stop, or nothing is left to serve with. `needed` nodes must run until it is ready.
+    /// Runs until asked to stop or until all nodes have exited. `needed` nodes must stay up until it is
+    /// ready.
     async fn serve(
         &mut self,
         options: &DevOptions,
@@ -155,7 +156,7 @@ impl<C: Console> Cluster<C> {
             tokio::select! {
                 () = &mut told_to_stop => return Ok(()),
                 Some(node) = self.running.join_next() => {
-                    let node = node.expect("a watch does not panic, and nobody aborts it");
+                    let node = node.expect("watch tasks neither panic nor get aborted");
                     self.mourn(&node);
                     ended.push(node.id);
                     if self.running.is_empty() {
@@ -184,7 +185,7 @@ impl<C: Console> Cluster<C> {
     ) -> Result<(), DevError> {
         for id in silent.iter().filter(|id| !ended.contains(id)) {
             self.console
-                .warn(&format!("node {id} does not answer at its own port yet"));
+                .warn(&format!("node {id} is not responding on its own port yet"));
         }
         if let Some(path) = &options.ready_file {
             ready::write_file(path, &self.topology, &self.pids)?;
@@ -193,18 +194,18 @@ impl<C: Console> Cluster<C> {
         Ok(())
     }
 
-    /// Says that a node has ended by itself, why, and how to start it again.
+    /// Reports an unexpected node exit, with its cause and the command to restart it.
     fn mourn(&self, ended: &Ended) {
         if ended.asked {
             return;
         }
         let plan = self.topology.nodes.iter().find(|plan| plan.id == ended.id);
-        let plan = plan.expect("every process is that of a planned node");
+        let plan = plan.expect("every process belongs to a planned node");
         let how = match &ended.status {
             Ok(status) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        let mut text = format!("node {} stopped by itself ({how})", ended.id);
+        let mut text = format!("node {} exited unexpectedly ({how})", ended.id);
         for line in child::log_tail(&plan.dir) {
             text.push_str(&format!("\n  | {line}"));
         }
@@ -214,13 +215,13 @@ impl<C: Console> Cluster<C> {
             .map(|argument| quoted(&argument))
             .collect();
         text.push_str(&format!(
-            "\nthe other nodes go on; this starts it again:\n  {}",
+            "\nthe other nodes are still running; to restart this one:\n  {}",
             command.join(" ")
         ));
         self.console.warn(&text);
     }
 
-    /// Stops all nodes: in order first, by force after a time or when told again.
+    /// Stops all nodes gracefully, and kills them after a timeout or on a second signal.
     async fn stop(&mut self, told_again: impl Future<Output = ()>) {
         self.stop.send_replace(Stop::Gracefully);
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -237,7 +238,7 @@ impl<C: Console> Cluster<C> {
                 () = &mut impatient, if !killed => {
                     killed = true;
                     let left = self.running.len();
-                    self.console.warn(&format!("{left} node(s) did not stop, and are killed"));
+                    self.console.warn(&format!("killing {left} node(s) that did not stop"));
                     self.stop.send_replace(Stop::Now);
                 }
             }
@@ -245,7 +246,7 @@ impl<C: Console> Cluster<C> {
     }
 }
 
-/// An argument as a shell takes it.
+/// Quotes an argument for the shell, if necessary.
 pub fn quoted(argument: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:,".contains(c);
     if !argument.is_empty() && argument.chars().all(plain) {

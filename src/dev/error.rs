@@ -1,4 +1,4 @@
-//! Why a local cluster did not start, or ended by itself.
+//! Errors of a local cluster.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,89 +8,89 @@ use thiserror::Error;
 
 use super::topology::DEV_NODES_MAX;
 
-/// Why `quorate dev` ended without being told to. No node is left running.
+/// An error that ends `quorate dev`. No node is left running.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum DevError {
     /// Too few or too many nodes.
-    #[error("{nodes} nodes: a local cluster has 1 to {DEV_NODES_MAX}")]
+    #[error("invalid node count {nodes}: a local cluster has 1 to {DEV_NODES_MAX} nodes")]
     NodeCount {
-        /// What was asked for.
+        /// The requested number of nodes.
         nodes: u16,
     },
-    /// The nodes' ports would pass 65535.
-    #[error("{nodes} nodes from port {port} on need ports past 65535")]
+    /// The nodes' ports would exceed 65535.
+    #[error("{nodes} nodes starting at port {port} need ports above 65535")]
     PortsPastEnd {
         /// The first port.
         port: u16,
-        /// How many nodes.
+        /// The number of nodes.
         nodes: u16,
     },
-    /// Somebody else listens there.
+    /// Another process is listening on the address.
     #[error("cannot listen on {address}")]
     PortInUse {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Another `quorate dev` works in the folder.
+    /// Another `quorate dev` is using the directory.
     #[error("{} is in use by another `quorate dev`", dir.display())]
     FolderInUse { dir: PathBuf },
-    /// A node of an earlier run goes on, as one does that was started again by hand.
-    #[error("node {id} still runs: {} is in use", dir.display())]
+    /// A node from an earlier run is still running, for example after a manual restart.
+    #[error("node {id} is still running: {} is in use", dir.display())]
     NodeRuns {
         id: u64,
-        /// Its folder.
+        /// The node's data directory.
         dir: PathBuf,
     },
-    /// The folder belongs to a cluster of another size.
-    #[error("{} holds a cluster of {held} node(s), not of {wanted}", dir.display())]
+    /// The directory belongs to a cluster of a different size.
+    #[error("{} holds a cluster of {held} node(s), not {wanted}", dir.display())]
     OtherNodeCount {
         dir: PathBuf,
-        /// Nodes of the cluster in it.
+        /// The number of nodes in the existing cluster.
         held: u16,
-        /// What was asked for.
+        /// The requested number of nodes.
         wanted: u16,
     },
-    /// The folder's description cannot be read.
-    #[error("{} is not what `quorate dev` writes: {problem}", path.display())]
+    /// The directory's `dev.json` is invalid.
+    #[error("{} is not a valid `quorate dev` file: {problem}", path.display())]
     BadDescription {
-        /// The file.
+        /// The path of the description file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason why it is invalid.
         problem: String,
     },
-    /// A file or folder of this machine.
+    /// An operation on a local file or directory failed.
     #[error("cannot {doing} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation, as a verb.
         doing: &'static str,
-        /// With which file.
+        /// The path that the operation failed on.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The CA or a certificate of the folder.
-    #[error("the cluster's certificates: {0}")]
+    /// The CA or a certificate could not be read or created.
+    #[error("failed to set up the cluster's certificates: {0}")]
     Certificates(String),
     /// A node's process could not be started.
     #[error("cannot start node {id}")]
     Start {
         id: u64,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Too few nodes are left to found the cluster, or for a majority, before it was ready.
+    /// Before the cluster was ready, too few nodes remained to bootstrap it or to form a majority.
     #[error("node(s) {} stopped before the cluster was ready", list(nodes))]
     NotReady {
         /// Nodes that stopped.
         nodes: Vec<u64>,
     },
-    /// Every node stopped by itself.
+    /// Every node exited unexpectedly.
     #[error("all nodes have stopped")]
     AllStopped,
 }
@@ -109,27 +109,27 @@ impl DevError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::PortInUse { .. } | Self::PortsPastEnd { .. } => {
-                "`--port N` begins at another port, `--port 0` takes any that are free".to_owned()
+                "use `--port N` to start at another port, or `--port 0` for any free ports".to_owned()
             }
             Self::FolderInUse { .. } => {
-                "stop the other one, or give this one a folder with --dir".to_owned()
+                "stop the other cluster, or choose another directory with --dir".to_owned()
             }
             Self::NodeRuns { dir, .. } => {
                 format!("stop the `quorate server --dir={}` first", dir.display())
             }
             Self::OtherNodeCount { held, .. } => {
-                format!("`--nodes {held}` starts the cluster that is there; `--dir` begins another")
+                format!("use `--nodes {held}` to start the existing cluster, or `--dir` to create another")
             }
             Self::NotReady { .. } | Self::AllStopped => {
-                "each node's server.log in its folder says why".to_owned()
+                "see server.log in each node's directory for the cause".to_owned()
             }
-            Self::BadDescription { .. } => "`--dir` names another folder".to_owned(),
+            Self::BadDescription { .. } => "choose another directory with `--dir`".to_owned(),
             Self::Certificates(_) => {
-                "without the folder `certs` in --dir, `quorate dev --secure` makes new ones"
+                "delete the `certs` directory in --dir, and `quorate dev --secure` creates new ones"
                     .to_owned()
             }
             Self::NodeCount { .. } | Self::File { .. } | Self::Start { .. } => return None,

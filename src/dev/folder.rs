@@ -1,6 +1,6 @@
-//! The folder of a local cluster: one user at a time, and a note of how many nodes it is for.
+//! The directory of a local cluster: its exclusive lock, and a record of its node count.
 //!
-//! What is inside the nodes' own folders is theirs.
+//! The nodes manage the contents of their own subdirectories.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -19,20 +19,20 @@ const DESCRIPTION_NAME: &str = "dev.json";
 const DESCRIPTION_VERSION: u32 = 1;
 /// How long nodes of an earlier run may take to stop.
 const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long they usually take at most: nothing is said before.
+/// Nodes normally stop within this time, so a shorter wait is not reported.
 const NODE_STOP_USUAL: Duration = Duration::from_secs(1);
 const NODE_LOOK_PAUSE: Duration = Duration::from_millis(50);
 
-/// What `dev.json` says.
+/// The contents of `dev.json`.
 #[derive(Debug, Deserialize, PartialEq, Eq, Serialize)]
 struct Description {
     version: u32,
     nodes: u16,
-    /// Of the last run, to be taken again where any free ones will do.
+    /// The ports of the last run, reused if no specific ports are requested.
     ports: Vec<u16>,
 }
 
-/// The folder, ours until dropped.
+/// A cluster directory, locked until dropped.
 #[derive(Debug)]
 pub(super) struct Folder {
     dir: PathBuf,
@@ -42,7 +42,7 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Takes the folder for a cluster of so many nodes, and makes it if it is not there.
+    /// Locks the directory for a cluster of `nodes` nodes, creating it if necessary.
     ///
     /// # Errors
     ///
@@ -80,12 +80,12 @@ impl Folder {
         })
     }
 
-    /// Ports of the last run; none if there was none.
+    /// The ports of the last run, or empty if there was none.
     pub(super) fn last_ports(&self) -> &[u16] {
         &self.last_ports
     }
 
-    /// Writes down the ports of this run, for the next one.
+    /// Saves the ports of this run for the next one.
     ///
     /// # Errors
     ///
@@ -96,13 +96,12 @@ impl Folder {
             nodes: self.nodes,
             ports,
         };
-        let text = serde_json::to_vec(&description).expect("numbers are always written as JSON");
+        let text = serde_json::to_vec(&description).expect("numbers always serialize to JSON");
         write_atomically(&self.dir.join(DESCRIPTION_NAME), &text)
     }
 
-    /// Waits until no node of an earlier run works in its folder any more: after a crash of
-    /// `quorate dev` its nodes stop by themselves, which takes them a moment. `say` hears of it
-    /// where it is more than that.
+    /// Waits until no node of an earlier run holds its data directory. After a crash of `quorate dev`, its
+    /// nodes take a moment to shut down. The callback receives a message if they take longer than usual.
     ///
     /// # Errors
     ///
@@ -127,12 +126,12 @@ impl Folder {
     }
 }
 
-/// The data folder of a node.
+/// The data directory of a node.
 pub(super) fn node_dir(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("node-{id}"))
 }
 
-/// Whether a process holds a node's folder.
+/// Whether a process has locked a node's data directory.
 fn is_in_use(dir: &Path) -> Result<bool, DevError> {
     if !dir.exists() {
         return Ok(false);
@@ -159,14 +158,14 @@ fn read_description(dir: &Path) -> Result<Option<Description>, DevError> {
         serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
     if held.version != DESCRIPTION_VERSION {
         return Err(bad(format!(
-            "its version is {}, this program knows {DESCRIPTION_VERSION}",
+            "unsupported version {}, expected {DESCRIPTION_VERSION}",
             held.version
         )));
     }
     Ok(Some(held))
 }
 
-/// Replaces a file as a whole.
+/// Replaces a file atomically.
 pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DevError> {
     let written = atomic_file::replace(path, bytes, None);
     written.map_err(|error| DevError::file("write", path, error))

@@ -1,8 +1,7 @@
-//! `quorate dev`: a cluster on this machine, one child process a node, with its data in one
-//! folder.
+//! `quorate dev`: a local cluster with one child process per node and all data in one directory.
 //!
-//! The parent only starts, watches and stops; all that makes a node is in `crate::server`.
-//! Children stop when their standard input ends, so none outlives the parent, however it ends.
+//! The parent only starts, monitors and stops the nodes, which are implemented in `crate::server`. Children
+//! exit when their standard input closes, so none outlives the parent, even if it crashes.
 
 mod child;
 mod cluster;

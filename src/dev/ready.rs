@@ -1,6 +1,6 @@
-//! When a local cluster is ready, and how others hear of it.
+//! Detects that a local cluster is ready, and writes the ready file.
 //!
-//! Ready means: a linearizable put has succeeded, and nodes answer reads at their own ports.
+//! A cluster is ready once a linearizable put has succeeded and the nodes serve reads on their own ports.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,23 +18,23 @@ use super::topology::Topology;
 use crate::cli::server::ETCD_KEYSPACE_DEFAULT;
 use crate::connection::Connection;
 
-/// Time of one try of the put; it is repeated until it succeeds.
+/// Timeout of one attempt of the put, which is retried until it succeeds.
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two tries.
+/// Delay between attempts.
 const TRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long a node may take to answer at its own port once the cluster serves.
+/// Maximum time for a node to respond on its own port once the cluster is serving.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The keyspace that always exists.
 const KEYSPACE: &str = "default";
-/// Written and deleted again; no name that a user's key would have.
+/// The probe key, which is written and then deleted. Its name avoids collisions with user keys.
 const KEY: &str = "\u{0}quorate-dev-ready";
 
-/// Waits until the cluster serves. Returns the nodes that do not answer by themselves.
+/// Waits until the cluster is serving. Returns the nodes that do not respond on their own port.
 pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     while put_once(topology).await.is_err() {
         sleep(TRY_PAUSE).await;
     }
-    // On a folder of an older version; nodes that are down do not hold up the others.
+    // Needed for data from an older version. The timeout keeps nodes that are down from blocking the rest.
     let finished = async {
         while finish_upgrade(topology).await.is_err() {
             sleep(TRY_PAUSE).await;
@@ -42,7 +42,7 @@ pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     };
     let _ = timeout(NODE_TIMEOUT, finished).await;
     if topology.certs_dir.is_some() {
-        // Refused until all nodes have said that they know of users.
+        // Rejected until all nodes have reported support for users.
         while guard(topology).await.is_err() {
             sleep(TRY_PAUSE).await;
         }
@@ -74,7 +74,7 @@ fn client(topology: &Topology, endpoints: Vec<String>) -> Result<Client, ClientE
     connection.client()
 }
 
-/// All nodes of a local cluster are one program, so that nobody goes back node by node.
+/// All nodes of a local cluster run the same binary, so there is no rolling downgrade to allow for.
 async fn finish_upgrade(topology: &Topology) -> Result<(), ClientError> {
     let client = client(topology, topology.endpoints())?;
     client.admin().finish_upgrade().await.map(drop)
@@ -95,7 +95,7 @@ async fn put_once(topology: &Topology) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// What etcd's clients see is there from the beginning, or from an earlier run.
+/// Creates the keyspace for etcd clients, unless it exists from an earlier run.
 async fn make_etcd_keyspace(topology: &Topology) {
     if topology.etcd_endpoints().is_empty() {
         return;
@@ -112,7 +112,7 @@ async fn make_etcd_keyspace(topology: &Topology) {
         let admin = client.admin();
         match admin.keyspace(ETCD_KEYSPACE_DEFAULT).await {
             Ok(Some(_)) => Ok(()),
-            // One that is missing is an error, too.
+            // A missing keyspace can also be reported as an error.
             Ok(None) | Err(_) => {
                 let made = admin.create_keyspace(ETCD_KEYSPACE_DEFAULT, &options);
                 made.await.map(|_| ())
@@ -139,7 +139,7 @@ async fn answers(topology: &Topology, endpoint: String) {
     }
 }
 
-/// Writes the ready file; `pids` are those of the nodes, in their order.
+/// Writes the ready file. `pids` holds the nodes' process IDs, in node order.
 pub(super) fn write_file(path: &Path, topology: &Topology, pids: &[u32]) -> Result<(), DevError> {
     let text = format!("{}\n", description(topology, pids));
     write_atomically(path, text.as_bytes())

@@ -1,5 +1,4 @@
-//! `quorate dev --secure`: a CA and certificates in the cluster's folder, and a first user who may do
-//! everything.
+//! `quorate dev --secure`: a CA and certificates in the cluster's directory, and an initial root user.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +16,7 @@ use crate::certificates::make::{
     Authority, Made, MakeError, Validity, authority, parse_host, signing_key,
 };
 
-/// The first user.
+/// The name of the initial user.
 pub const DEV_USER: &str = "admin";
 const FOLDER: &str = "certs";
 const HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
@@ -27,14 +26,14 @@ const CERTIFICATES_VALID: Duration = DAY.saturating_mul(365);
 const KEY_MODE: u32 = 0o600;
 const CERTIFICATE_MODE: u32 = 0o644;
 
-/// The folder of certificates of a cluster that has them; none: it has none, and is to have none.
+/// Creates the certificates and returns their directory, or `None` if the cluster does not use TLS.
 ///
 /// # Errors
 ///
 /// [`DevError::File`], [`DevError::Certificates`].
 pub(super) fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, DevError> {
     let folder = dir.join(FOLDER);
-    // Once it checks rights, it is of no use without them.
+    // Once access control is enabled, the cluster is unusable without certificates.
     if !wanted && !folder.exists() {
         return Ok(None);
     }
@@ -48,8 +47,8 @@ pub(super) fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, 
         write(&authority_files, &made)?;
     }
     let authority = read(&authority_files)?;
-    // New ones each time: they never expire on anybody.
-    let hosts = HOSTS.map(|host| parse_host(host).expect("they are hosts"));
+    // Reissue them on every start so that they do not expire.
+    let hosts = HOSTS.map(|host| parse_host(host).expect("the hosts are valid"));
     let node = authority.node(&hosts, valid(CERTIFICATES_VALID));
     write(
         &(path(files::NODE_CERTIFICATE), path(files::NODE_KEY)),
@@ -77,12 +76,12 @@ fn read((certificate, key): &(PathBuf, PathBuf)) -> Result<Authority, DevError> 
     let all = files::read_certificates(certificate).map_err(failed)?;
     let of_key = all.iter().find(|(_, it)| it.public_key == public);
     let (der, _) = of_key.ok_or_else(|| {
-        DevError::Certificates(format!("{} has another key", certificate.display()))
+        DevError::Certificates(format!("{} does not match the CA key", certificate.display()))
     })?;
     Authority::new(der, key).map_err(not_made)
 }
 
-/// The key first: a certificate without its key is of no use.
+/// Writes the key first, because a certificate is useless without it.
 fn write((certificate, key): &(PathBuf, PathBuf), made: &Made) -> Result<(), DevError> {
     let parts = [
         (key, &made.key, KEY_MODE),
@@ -96,7 +95,7 @@ fn write((certificate, key): &(PathBuf, PathBuf), made: &Made) -> Result<(), Dev
     Ok(())
 }
 
-/// How the first user connects.
+/// The TLS options of the initial user.
 pub(super) fn tls_options(certs_dir: &Path) -> TlsOptions {
     TlsOptions {
         certs_dir: certs_dir.to_owned(),
@@ -104,11 +103,11 @@ pub(super) fn tls_options(certs_dir: &Path) -> TlsOptions {
     }
 }
 
-/// Makes the first user, and has rights checked. Both may be so already.
+/// Creates the initial user and enables access control. Idempotent.
 ///
 /// # Errors
 ///
-/// See [`ClientError`]; all of them may pass.
+/// Any [`ClientError`], all of which may be transient.
 pub(super) async fn guard(client: &Client) -> Result<(), ClientError> {
     let admin = client.admin();
     let shown = admin.access().await?;

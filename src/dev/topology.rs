@@ -1,7 +1,6 @@
-//! Which nodes, ports and folders make up a local cluster.
+//! The nodes, ports and directories of a local cluster.
 //!
-//! Ports are tried here, before anything is started, so that a port in use stops nothing
-//! half-way.
+//! Ports are probed before any node starts, so that a port in use cannot cause a partial startup.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -11,42 +10,42 @@ use quorate_lab::ports::free_row;
 use super::error::DevError;
 use super::folder::node_dir;
 
-/// Most nodes of a local cluster.
+/// Maximum number of nodes in a local cluster.
 pub const DEV_NODES_MAX: u16 = 9;
-/// Ports that each node takes: gRPC, then HTTP.
+/// Each node uses a gRPC port, followed by an HTTP port.
 const PORTS_PER_NODE: u16 = 2;
-/// The name that the nodes' data carries.
+/// The cluster name stored in the nodes' data.
 const CLUSTER_NAME: &str = "dev";
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodePlan {
-    /// Its id, from 1.
+    /// The node ID, starting at 1.
     pub id: u64,
-    /// Where it serves gRPC.
+    /// The gRPC listen address.
     pub listen: SocketAddr,
-    /// Where it serves HTTP.
+    /// The HTTP listen address.
     pub http: SocketAddr,
-    /// Where it serves etcd's clients; none: the port was not free.
+    /// The listen address for etcd clients, or `None` if the port was in use.
     pub etcd: Option<SocketAddr>,
-    /// Its data folder.
+    /// The node's data directory.
     pub dir: PathBuf,
 }
 
-/// All nodes of the cluster, by id.
+/// The layout of a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// The nodes.
+    /// The nodes, in ID order.
     pub nodes: Vec<NodePlan>,
-    /// The folder of their certificates, and of the first user's; none: they have none.
+    /// The directory with the certificates of the nodes and the initial user, or `None` without TLS.
     pub certs_dir: Option<PathBuf>,
 }
 
 impl Topology {
-    /// Plans `nodes` nodes below `dir`, with etcd's clients at every other port from `etcd_port` on
-    /// (where that is free; 0: at any), and the rest from `port` on, or on free ports if it is 0: those of
-    /// `last` if all of them are free, so that who knows an address can keep it. All ports
-    /// were free a moment ago.
+    /// Plans `nodes` nodes under `dir`. etcd clients get every second port starting at `etcd_port`, if free,
+    /// or any free port if it is 0. The other ports start at `port`. If that is 0, the ports in `last` are
+    /// reused if all are free, to keep addresses stable; otherwise any free ports are used. All ports were
+    /// free when probed.
     ///
     /// # Errors
     ///
@@ -93,12 +92,12 @@ impl Topology {
         })
     }
 
-    /// Nodes that must run for the cluster to serve.
+    /// The number of nodes that must run for the cluster to serve.
     pub fn majority(&self) -> usize {
         self.nodes.len() / 2 + 1
     }
 
-    /// The gRPC addresses, as `--endpoints` takes them.
+    /// The gRPC addresses, in the format of `--endpoints`.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes
             .iter()
@@ -106,7 +105,7 @@ impl Topology {
             .collect()
     }
 
-    /// Where etcd's clients connect.
+    /// The addresses for etcd clients.
     pub fn etcd_endpoints(&self) -> Vec<String> {
         let served = self.nodes.iter().filter_map(|node| node.etcd);
         served.map(|address| address.to_string()).collect()
@@ -120,7 +119,7 @@ impl Topology {
             .collect()
     }
 
-    /// The arguments that start a node, without those that tie it to its parent.
+    /// The arguments that start a node, except those that tie it to its parent process.
     pub fn arguments(&self, node: &NodePlan) -> Vec<String> {
         let mut arguments = vec![
             "server".to_owned(),
@@ -139,12 +138,12 @@ impl Topology {
     }
 }
 
-/// All are held until the last is found: no port is given out twice.
+/// Binds all ports at once, so that no port is chosen twice.
 fn hold_all(ports: &[u16]) -> Result<Vec<(TcpListener, SocketAddr)>, DevError> {
     ports.iter().map(|port| hold(*port)).collect()
 }
 
-/// For each node a port for etcd's clients. One that is in use is done without.
+/// Binds an etcd port for each node. A node whose port is in use gets none.
 fn hold_for_etcd(nodes: u16, port: u16) -> Vec<Option<(TcpListener, SocketAddr)>> {
     let ports = (0..nodes).map(|node| match port {
         0 => Some(0),
@@ -153,8 +152,8 @@ fn hold_for_etcd(nodes: u16, port: u16) -> Vec<Option<(TcpListener, SocketAddr)>
     ports.map(|port| hold(port?).ok()).collect()
 }
 
-/// Port 0 is not left to the system: it would choose one that any outgoing connection may take
-/// before the node listens.
+/// Binds a port. For port 0, picks one outside the ephemeral range, where an outgoing connection could take
+/// it before the node listens.
 fn hold(port: u16) -> Result<(TcpListener, SocketAddr), DevError> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let chosen = if port == 0 { free_row(1) } else { Ok(port) };
@@ -218,7 +217,7 @@ mod tests {
     fn the_ports_that_are_asked_for_are_free_though_the_last_run_had_them() {
         let first = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
         let port = first.nodes[0].listen.port();
-        // Six ports in a row may not be free, the first one is.
+        // Six consecutive ports may not be free, but the first one is.
         let last = [port, port];
         let again = Topology::plan(1, port, 0, &last, Path::new("d"));
         let free = TcpListener::bind(("127.0.0.1", port + 1)).is_ok();

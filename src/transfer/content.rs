@@ -1,7 +1,6 @@
-//! What a key holds, as a line of JSON tells it, and which writes bring a key there from what it
-//! holds now.
+//! The full content of a key, as in a JSON line, and the writes that turn a key's current content into it.
 //!
-//! Pure functions over values: how they are read and written is the store's part (see `import`).
+//! All functions are pure. Reads and writes are left to the store (see `import`).
 
 use std::time::Duration;
 
@@ -9,22 +8,22 @@ use bytes::Bytes;
 use quorate_client::{Change, FieldValue, TypedValue};
 use quorate_types::Timestamp;
 
-/// What a time to live may differ by and still be the same: a put counts it from its own moment.
+/// Expiry times this close count as equal, because a put counts its TTL from when it is served.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// A value, and how long it stays.
+/// A value and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Its bytes.
+    /// The bytes of the value.
     pub value: Bytes,
-    /// When it goes; none: it stays.
+    /// The expiry time, or `None` if the value does not expire.
     pub expires_at: Option<Timestamp>,
 }
 
-/// All that a key holds.
+/// The full content of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Values; several: concurrent ones.
+    /// One value, or several siblings.
     Values(Vec<Held>),
     /// A counter, set or map.
     Typed(TypedValue),
@@ -33,18 +32,18 @@ pub enum Content {
 /// One write to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// A value: in the place of those that are there, or beside them.
+    /// Writes a value, replacing the existing ones or as their sibling.
     Put {
-        /// What is put.
+        /// The value to write.
         held: Held,
-        /// It replaces nothing.
+        /// Whether to write a sibling, which replaces nothing.
         beside: bool,
     },
-    /// A change of a counter, set or map.
+    /// An update of a counter, set or map.
     Change {
-        /// What is changed.
+        /// The update to apply.
         change: Change,
-        /// It replaces nothing.
+        /// Whether to write a sibling, which replaces nothing.
         beside: bool,
     },
 }
@@ -57,7 +56,7 @@ impl From<Bytes> for Content {
 }
 
 impl Content {
-    /// Whether only what all replicas hold together tells it: the log has one value a key.
+    /// Whether reading it requires merging the replicas, because the log holds only one value per key.
     pub fn is_merged(&self) -> bool {
         match self {
             Self::Values(values) => values.len() > 1,
@@ -65,7 +64,7 @@ impl Content {
         }
     }
 
-    /// The bytes of its values.
+    /// The total size of the values.
     pub fn size_bytes(&self) -> u64 {
         match self {
             Self::Values(values) => values.iter().map(|held| held.value.len() as u64).sum(),
@@ -73,7 +72,7 @@ impl Content {
         }
     }
 
-    /// Without the values whose time has come; none: nothing is left.
+    /// Drops expired values. Returns `None` if none remain.
     pub fn living(self, now: Timestamp) -> Option<Self> {
         let Self::Values(mut values) = self else {
             return Some(self);
@@ -82,8 +81,8 @@ impl Content {
         (!values.is_empty()).then_some(Self::Values(values))
     }
 
-    /// The writes that make a key hold this, which holds `present` now; none: it does already.
-    /// `all_expire` says that the keyspace gives each key a time to live.
+    /// The writes that turn `present` into this content, or none if they already match. `all_expire` means
+    /// that the keyspace has a default TTL.
     pub fn writes_over(&self, present: Option<&Self>, all_expire: bool) -> Vec<Write> {
         match (self, present) {
             (Self::Values(wanted), Some(Self::Values(present)))
@@ -127,8 +126,8 @@ fn field_bytes((name, field): &(Bytes, FieldValue)) -> u64 {
     own + field.fields.iter().map(field_bytes).sum::<u64>()
 }
 
-/// Whether a key holds what is wanted. Who tells of one value, as files and scans do, says nothing of
-/// those beside it: they stay.
+/// Whether a key has the desired values. A single value, as from a file or a scan, implies nothing about
+/// siblings, so those are kept.
 fn holds(present: &[Held], wanted: &[Held], all_expire: bool) -> bool {
     let alike =
         |one: &Held, other: &Held| one.value == other.value && expire_alike(one, other, all_expire);
@@ -150,7 +149,7 @@ fn expire_alike(wanted: &Held, present: &Held, all_expire: bool) -> bool {
     }
 }
 
-/// Whether two lists hold the same, in whichever order.
+/// Whether two lists have equal elements, in any order.
 fn same<T>(one: &[T], other: &[T], alike: impl Fn(&T, &T) -> bool) -> bool {
     let mut left: Vec<&T> = other.iter().collect();
     one.len() == other.len()
@@ -160,12 +159,12 @@ fn same<T>(one: &[T], other: &[T], alike: impl Fn(&T, &T) -> bool) -> bool {
         })
 }
 
-/// Changes that come one after the other.
+/// A sequence of changes.
 #[derive(Default)]
 struct Changes {
-    /// In the place of what is there.
+    /// Changes that replace the existing content.
     over: Vec<Change>,
-    /// After those, beside what is there: a field's second and further concurrent values.
+    /// Changes applied afterwards as siblings: a field's second and further concurrent values.
     beside: Vec<Change>,
 }
 
@@ -197,15 +196,15 @@ fn changes(wanted: &TypedValue, present: Option<&TypedValue>) -> Changes {
     changes
 }
 
-/// No sum on the way leaves the numbers between the two. Between the lowest and the highest lie more
-/// than one increment has.
+/// The increments from `present` to `wanted`, with every partial sum between the two. A large difference does
+/// not fit in one increment.
 fn increments(wanted: i64, present: Option<i64>) -> Vec<Change> {
     let mut left = i128::from(wanted) - i128::from(present.unwrap_or(0));
     let mut changes = Vec::new();
     while left != 0 || (present.is_none() && changes.is_empty()) {
         let amount = left.clamp(i64::MIN.into(), i64::MAX.into());
         left -= amount;
-        let amount = i64::try_from(amount).expect("it lies between the two");
+        let amount = i64::try_from(amount).expect("the amount is clamped to i64");
         changes.push(Change::Increment(amount));
     }
     changes
@@ -222,7 +221,7 @@ fn of_elements(wanted: &[Bytes], present: &[Bytes]) -> Vec<Change> {
     add.into_iter().chain(remove).collect()
 }
 
-/// Fields change together, as far as each has one change at a time.
+/// Diffs two maps. The fields' changes are batched, with at most one change per field in each batch.
 fn of_fields(wanted: &[(Bytes, FieldValue)], present: &[(Bytes, FieldValue)]) -> Changes {
     let mut together = Changes::default();
     let find = |fields: &[(Bytes, FieldValue)], name: &Bytes| {
@@ -244,7 +243,7 @@ fn of_fields(wanted: &[(Bytes, FieldValue)], present: &[(Bytes, FieldValue)]) ->
     together
 }
 
-/// The first change of each field goes with the first of the others, and so on.
+/// Adds a field's n-th change to the n-th batch.
 fn add(rounds: &mut Vec<Change>, name: &Bytes, changes: Vec<Change>) {
     for (index, change) in changes.into_iter().enumerate() {
         let one = (name.clone(), change);
@@ -301,7 +300,7 @@ mod tests {
         assert_eq!(wanted.writes_over(None, false), writes);
         let there = Content::Values(vec![one.clone()]);
         assert_eq!(wanted.writes_over(Some(&there), false), writes);
-        assert_eq!(there.writes_over(Some(&wanted), false), [], "none is lost");
+        assert_eq!(there.writes_over(Some(&wanted), false), [], "no sibling is lost");
         let twice = Content::Values(vec![one.clone(), one]);
         assert_eq!(twice.writes_over(Some(&wanted), false).len(), 2);
     }
@@ -316,7 +315,7 @@ mod tests {
                 .len()
         };
         assert_eq!(writes(&stays, &goes, false), 1);
-        assert_eq!(writes(&stays, &goes, true), 0, "the keyspace wants it so");
+        assert_eq!(writes(&stays, &goes, true), 0, "the keyspace has a default TTL");
         assert_eq!(writes(&goes, &stays, true), 1);
         let later = held("v", Some(70_000_000));
         assert_eq!(writes(&goes, &later, false), 1);
@@ -337,7 +336,7 @@ mod tests {
             assert_eq!(sum, wanted);
         }
         assert_eq!(increments(5, Some(5)), []);
-        assert_eq!(increments(0, None), [Change::Increment(0)], "it is there");
+        assert_eq!(increments(0, None), [Change::Increment(0)], "the counter must be created");
     }
 
     #[test]

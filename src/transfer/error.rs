@@ -1,4 +1,4 @@
-//! Why an import or export ended early, or is not complete.
+//! Errors that end an import or export early, or leave it incomplete.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,45 +7,45 @@ use quorate_client::ClientError;
 use quorate_types::Effect;
 use thiserror::Error;
 
-/// Why a transfer did not do all of it. Whatever was done stays, and repeating is safe.
+/// A transfer did not complete. Completed work is kept, and retrying is safe.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum TransferError {
-    /// A file or folder of this machine.
+    /// An operation on a local file or directory failed.
     #[error("cannot {doing} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation, as a verb.
         doing: &'static str,
-        /// With which file.
+        /// The path that the operation failed on.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Neither a folder nor a `.jsonl` file.
-    #[error("{} is neither a folder nor a .jsonl file", path.display())]
+    /// The source is neither a directory nor a `.jsonl` file.
+    #[error("{} is neither a directory nor a .jsonl file", path.display())]
     NotImportable {
-        /// What was to be imported.
+        /// The path to import.
         path: PathBuf,
     },
-    /// The export's target holds something.
-    #[error("{} is there already", path.display())]
+    /// The export's destination already exists.
+    #[error("{} already exists", path.display())]
     TargetExists {
-        /// The target.
+        /// The path of the destination.
         path: PathBuf,
     },
-    /// Keys that have no place in a folder; nothing was exported.
-    #[error("{count} key(s) cannot be files, and nothing was exported")]
+    /// Some keys are not valid file paths, so nothing was exported.
+    #[error("{count} key(s) cannot be written as files; nothing was exported")]
     KeysUnfit { count: u64 },
-    /// Some files failed, the others are done.
-    #[error("{failed} file(s) or line(s) failed, the others are imported")]
+    /// Some files or lines failed, and the rest were imported.
+    #[error("{failed} file(s) or line(s) failed; the rest were imported")]
     Incomplete { failed: u64 },
-    /// The cluster could not go on.
+    /// A cluster error stopped the transfer.
     #[error("stopped at {name}")]
     Stopped {
-        /// The key or file that met the error.
+        /// The key or file at which the error occurred.
         name: String,
-        /// What the cluster, or the way to it, said.
+        /// The error from the cluster or the connection.
         #[source]
         source: ClientError,
     },
@@ -55,7 +55,7 @@ pub enum TransferError {
 }
 
 impl TransferError {
-    /// What a file or folder was to be used for, and why that failed.
+    /// Creates the error for a failed file operation.
     pub fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File {
             doing,
@@ -64,18 +64,18 @@ impl TransferError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::NotImportable { .. } => {
-                "give a folder, or a file whose name ends in .jsonl with \
-                 {\"key\":…,\"value\":…} a line"
+                "use a directory, or a file whose name ends in .jsonl with \
+                 {\"key\":…,\"value\":…} on each line"
             }
-            Self::TargetExists { .. } => "export to a name that is not there yet",
-            Self::KeysUnfit { .. } => "export to a name that ends in .jsonl: any key fits there",
+            Self::TargetExists { .. } => "export to a path that does not exist yet",
+            Self::KeysUnfit { .. } => "export to a .jsonl file, which supports all keys",
             Self::Stopped { source, .. } if is_final(source) => return None,
             Self::Stopped { .. } | Self::Interrupted => {
-                "run the same command again: what is stored already is not written twice"
+                "run the same command again; keys that are already stored are skipped"
             }
             Self::File { .. } | Self::Incomplete { .. } => return None,
         };
@@ -83,7 +83,7 @@ impl TransferError {
     }
 }
 
-/// Whether the same command would meet the same refusal again.
+/// Whether a retry would fail in the same way.
 fn is_final(source: &ClientError) -> bool {
     source.effect() == Effect::None && !source.is_retryable()
 }

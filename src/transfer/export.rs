@@ -1,6 +1,6 @@
-//! The export itself: pages of one snapshot, written out in a thread of their own.
+//! Exports the pages of one snapshot, writing them on a separate thread.
 //!
-//! Where they are written is in `target`; how they are read is the caller's stream.
+//! `target` implements the destination, and the caller provides the stream of rows.
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -13,54 +13,54 @@ use super::content::Content;
 use super::error::TransferError;
 use super::path::{self, Unfit};
 
-/// Entries handed over at a time; with a page's bytes in work on either side of the channel.
+/// Maximum entries per chunk. Each side of the channel also holds about a page of data.
 const CHUNK_ENTRIES: usize = 256;
-/// Bytes of values after which a chunk is handed over.
+/// A chunk is sent once its values reach this size.
 const CHUNK_BYTES: u64 = 4 << 20;
-/// Chunks that wait for the disk.
+/// Maximum number of chunks queued for the disk.
 const CHUNKS_AHEAD_MAX: usize = 2;
 
-/// What an export came to.
+/// The result of an export.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExportSummary {
-    /// Keys that were written.
+    /// The number of keys written.
     pub keys: u64,
-    /// Bytes of their values.
+    /// The total size of their values.
     pub bytes: u64,
-    /// Keys of which something has no place in a file: concurrent values, a time to live.
+    /// The number of keys whose siblings or TTL could not be stored in a file.
     pub left_out: u64,
 }
 
-/// A key, and all that it holds.
+/// A key and its full content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The key.
+    /// The full key, including any prefix.
     pub key: Bytes,
-    /// What it holds.
+    /// The key's values, or its counter, set or map.
     pub content: Content,
-    /// Of the write that made it so; zero: no log has committed one.
+    /// The revision of the last write, or zero if no write is committed to a log.
     pub revision: Revision,
 }
 
-/// Where rows are written to, in a thread of its own.
+/// A destination for rows, which is written on a separate thread.
 pub trait Sink: Send + 'static {
-    /// What is known once all is written.
+    /// The result of closing the sink.
     type Done: Send + 'static;
-    /// Writes one key. The inner error is about this key alone; beside it, what of the key was left out.
+    /// Writes one key. The inner result holds an error for this key only, or a note on omitted content.
     ///
     /// # Errors
     ///
-    /// [`TransferError::File`] where the disk refuses.
+    /// [`TransferError::File`] on I/O errors.
     fn write(&mut self, row: &Row) -> Result<Result<Option<String>, Unfit>, TransferError>;
-    /// All rows were written.
+    /// Finishes the sink after the last row.
     ///
     /// # Errors
     ///
-    /// [`TransferError::File`] where the disk refuses.
+    /// [`TransferError::File`] on I/O errors.
     fn close(self) -> Result<Self::Done, TransferError>;
 }
 
-/// Keys without a place, or with too small a one, that are named; the others are counted.
+/// Maximum number of rejected or incomplete keys to report by name. The rest are only counted.
 const NAMED_MAX: usize = 100;
 
 type Chunk = Vec<Row>;
@@ -69,8 +69,8 @@ type Chunk = Vec<Row>;
 ///
 /// # Errors
 ///
-/// [`TransferError`]; the target then leaves nothing behind. Keys that cannot be files are told
-/// to the observer first.
+/// [`TransferError`], in which case the target leaves nothing behind. Keys that cannot be written as files
+/// are first reported to the observer.
 pub async fn export<S: Sink>(
     mut target: S,
     rows: impl Stream<Item = Result<Row, ClientError>>,
@@ -112,7 +112,7 @@ pub async fn export<S: Sink>(
     Ok((summary, done))
 }
 
-/// Keys with something to be said of them.
+/// A bounded list of keys to report, and their total count.
 struct Noted<T> {
     count: u64,
     named: Vec<(String, T)>,
@@ -136,7 +136,7 @@ impl<T> Noted<T> {
     }
 }
 
-/// Ends early when the writer is gone; its own error is then the one to tell.
+/// Sends rows to the writer. Returns early if the writer has stopped, whose error then takes precedence.
 async fn send_chunks(
     rows: impl Stream<Item = Result<Row, ClientError>>,
     chunks: mpsc::Sender<Chunk>,
@@ -166,7 +166,7 @@ async fn send_chunks(
             }
         }
     }
-    // A writer that is gone tells why by itself.
+    // If the writer has stopped, it returns its own error.
     let _ = chunks.send(chunk).await;
     Ok(summary)
 }

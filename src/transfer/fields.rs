@@ -1,5 +1,5 @@
-//! The fields of a line of an import: what an export writes, and what `scan` and `get` write with
-//! `--output json`. Any other is refused by its name.
+//! Parses the fields of an import line: those written by an export, or by `scan` and `get` with
+//! `--output json`. Unknown fields are rejected by name.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -14,17 +14,17 @@ use serde::{Deserialize, Deserializer};
 use super::content::{Content, Held};
 use super::jsonl::{LineError, field};
 
-/// The year 2001 in microseconds since 1970: an earlier time is given in another unit.
+/// The year 2001 in microseconds since 1970. A smaller value must be in the wrong unit.
 const EXPIRES_AT_MIN: u64 = 978_307_200_000_000;
 
-/// What a line says.
+/// A parsed line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parsed {
-    /// The key.
+    /// The key, without the import prefix.
     pub key: Bytes,
-    /// All that it holds.
+    /// The key's full content.
     pub content: Content,
-    /// Concurrent values that the line counts, but does not have: a scan shows one alone.
+    /// Siblings that the line counts but does not include, because a scan returns only one value.
     pub left_out: u32,
 }
 
@@ -43,7 +43,7 @@ struct Fields {
     set_base64: Option<Vec<String>>,
     map: Option<Named<Field>>,
     map_base64: Option<Named<Field>>,
-    // Of where and when the key was read, which is nothing to another cluster.
+    // Metadata of the original read, which is meaningless to another cluster.
     #[serde(rename = "revision")]
     _revision: Option<IgnoredAny>,
     #[serde(rename = "dot")]
@@ -152,7 +152,7 @@ fn bytes(text: String, is_base64: bool, name: &'static str) -> Result<Bytes, Lin
     }
 }
 
-/// In byte order, as a read has them.
+/// Decodes set elements and sorts them in byte order, as a read returns them.
 fn elements(
     texts: Option<Vec<String>>,
     others: Option<Vec<String>>,
@@ -209,7 +209,7 @@ fn field_value(wire: Field) -> Result<FieldValue, LineError> {
     })
 }
 
-/// An object's fields in their order; a name that comes twice is refused.
+/// An object's fields in their original order. Duplicate names are rejected.
 struct Named<T>(Vec<(String, T)>);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Named<T> {

@@ -1,7 +1,6 @@
-//! The import itself: compares each key with what is stored, and writes what differs, many at
-//! a time.
+//! Imports keys concurrently, comparing each with the stored content and writing only the differences.
 //!
-//! Where the input comes from is in `source`; how requests travel is the `Store`'s business.
+//! `source` reads the input, and the `Store` sends the requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -18,61 +17,61 @@ use super::content::{Content, Write};
 use super::error::TransferError;
 use super::source::{self, Found, ImportOptions, Item, SkipKind};
 
-/// Keys that are compared or written at a time.
+/// Maximum number of keys compared or written concurrently.
 const IMPORT_IN_FLIGHT_MAX: usize = 256;
 
-/// What an import reads and writes.
+/// The store that an import reads and writes.
 pub trait Store {
-    /// What a key holds, as an earlier import of `wanted` has left it; none: no such key.
+    /// Reads a key's content at a level that sees an earlier import of `wanted`, or `None` if it is absent.
     fn get(
         &self,
         key: Bytes,
         wanted: &Content,
     ) -> impl Future<Output = Result<Option<Content>, ClientError>>;
-    /// Writes a key, on the way to `wanted`.
+    /// Applies one of the writes that lead to `wanted`.
     fn write(
         &self,
         key: Bytes,
         write: Write,
         wanted: &Content,
     ) -> impl Future<Output = Result<(), ClientError>>;
-    /// The cluster's time.
+    /// The cluster's current time.
     fn now(&self) -> Timestamp;
-    /// Whether keys expire that are written without a time.
+    /// Whether keys written without a TTL expire by default.
     fn all_expire(&self) -> bool;
 }
 
-/// What an import came to.
+/// The result of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSummary {
-    /// Keys that were written.
+    /// The number of keys written.
     pub written: u64,
-    /// Keys that had their value already.
+    /// The number of keys that already had their value.
     pub unchanged: u64,
-    /// What is no file, by kind.
+    /// The number of skipped items, by kind.
     pub skipped: BTreeMap<SkipKind, u64>,
-    /// Files or lines that failed.
+    /// The number of files or lines that failed.
     pub failed: u64,
-    /// Bytes of the values that were written.
+    /// The total size of the values written.
     pub bytes_written: u64,
-    /// Stopped before the end of the input.
+    /// Whether the import was stopped before the end of the input.
     pub interrupted: bool,
 }
 
-/// What became of one key.
+/// The outcome for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
-    /// It was written, with so many bytes of values.
+    /// The key was written. Holds the size of its values.
     Written(u64),
-    /// It held the same already.
+    /// The key already had this content. Holds the size of its values.
     Unchanged(u64),
-    /// The time of all its values has come.
+    /// All of the key's values have expired.
     Expired,
 }
 
-/// Imports until the input ends, `stop` completes, or the cluster cannot go on.
+/// Imports until the input ends, `stop` completes, or a cluster error occurs.
 ///
-/// The summary is of what was done, also beside an error that ended it early.
+/// The summary covers the completed work, even if an error ended the import early.
 pub async fn import<S: Store>(
     store: &S,
     options: ImportOptions,
@@ -142,11 +141,11 @@ async fn transfer<S: Store>(store: &S, item: Item) -> (String, Result<Done, Clie
     (name, result)
 }
 
-/// Has a key hold this, whatever it holds now, but for values whose time has come.
+/// Sets a key to `content`, excluding expired values, regardless of its current content.
 ///
 /// # Errors
 ///
-/// As the store has them. Some of the writes may be done then; the same call does the others.
+/// Any error of the store. Some writes may have been applied; repeating the call applies the rest.
 pub async fn bring<S: Store>(store: &S, key: Bytes, content: Content) -> Result<Done, ClientError> {
     let Some(content) = content.living(store.now()) else {
         return Ok(Done::Expired);
@@ -163,7 +162,7 @@ pub async fn bring<S: Store>(store: &S, key: Bytes, content: Content) -> Result<
     Ok(Done::Written(size_bytes))
 }
 
-/// Books one key. An error that the next key would meet as well ends the import.
+/// Records the outcome for one key. An error that would also affect the next key ends the import.
 fn settle(
     summary: &mut ImportSummary,
     observer: &mut impl Observer,
@@ -195,10 +194,10 @@ fn settle(
     Ok(())
 }
 
-/// Whether the error is about the cluster or the keyspace, and not about one key.
+/// Whether an error concerns the cluster or the keyspace rather than a single key.
 fn concerns_all(error: &ClientError) -> bool {
     match error.reason() {
-        // A key that is refused for what it is was refused on every attempt.
+        // An invalid key or value was rejected on every attempt.
         Some(
             Reason::KeyEmpty
             | Reason::KeyTooLong
@@ -241,7 +240,7 @@ mod tests {
 
     use super::*;
 
-    /// A store in memory that refuses values over a limit.
+    /// An in-memory store that rejects values over a limit.
     #[derive(Default)]
     struct Memory {
         values: RefCell<HashMap<Bytes, Bytes>>,
@@ -399,7 +398,7 @@ mod tests {
         assert_eq!(summary.skipped[&SkipKind::Expired], 1);
     }
 
-    /// As Kubernetes mounts a ConfigMap.
+    /// Uses the layout of a mounted Kubernetes ConfigMap.
     #[tokio::test]
     async fn a_mounted_volume_has_the_keys_that_it_shows() {
         let (folder, store) = (tempfile::tempdir().unwrap(), Memory::default());
@@ -436,7 +435,7 @@ mod tests {
     #[tokio::test]
     async fn what_cannot_be_imported_is_refused() {
         let folder = tree();
-        for (name, expected) in [("empty", "neither a folder nor"), ("none", "cannot import")] {
+        for (name, expected) in [("empty", "neither a directory nor"), ("none", "cannot import")] {
             let options = ImportOptions {
                 path: folder.path().join(name),
                 prefix: Bytes::new(),

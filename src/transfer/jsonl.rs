@@ -1,8 +1,8 @@
-//! One key as a line of JSON: `{"key":…,"value":…}`, or `key_base64` and `value_base64` where the
-//! bytes are not UTF-8; `expires_at` of one that goes, `siblings` of concurrent values, and
-//! `counter`, `set` or `map` in the place of a value.
+//! One key as a line of JSON: `{"key":…,"value":…}`, with `key_base64` and `value_base64` for bytes that are
+//! not UTF-8. Expiring values have `expires_at`, concurrent values are in `siblings`, and `counter`, `set` or
+//! `map` can replace the value.
 //!
-//! What a line may say is read in `fields`.
+//! `fields` parses and validates the fields of a line.
 
 use std::io::{self, BufRead, Read, Write};
 
@@ -17,57 +17,57 @@ use super::content::{Content, Held};
 use crate::cli::json::put_bytes;
 use crate::cli::typed::put_typed;
 
-/// Longest line that is read: the largest value, each byte of it as a six-character escape.
+/// Maximum line length: the largest value with every byte as a six-character escape.
 pub const LINE_MAX_BYTES: u64 = 100 << 20;
 
 /// A text that is not padded standard base64 (RFC 4648, section 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Base64Error {
-    /// The length is no multiple of four.
-    #[error("not base64: {0} characters, and a multiple of 4 is wanted (pad with `=`)")]
+    /// The length is not a multiple of four.
+    #[error("invalid base64: length {0} is not a multiple of 4 (pad with `=`)")]
     Length(usize),
-    /// A character that does not belong there, by its place from 0.
-    #[error("not base64: the character at {0} does not belong there")]
+    /// An invalid character at this zero-based offset.
+    #[error("invalid base64: unexpected character at offset {0}")]
     Character(usize),
 }
 
-/// What is wrong with a line.
+/// An error parsing a line.
 #[derive(Debug, Error)]
 pub enum LineError {
     /// Longer than [`LINE_MAX_BYTES`].
-    #[error("the line has more than {LINE_MAX_BYTES} bytes")]
+    #[error("the line is longer than {LINE_MAX_BYTES} bytes")]
     TooLong,
-    /// A byte of another encoding, and its place from 1.
+    /// A byte that is not UTF-8, and its one-based position.
     #[error(
         "byte {0}: 0x{1:02X} is not UTF-8: the file is in another encoding, such as Windows-1252; \
          save it as UTF-8"
     )]
     NotUtf8(usize, u8),
-    /// Not JSON.
+    /// The line is not valid JSON.
     #[error("not a JSON object with a key and a value: {0}")]
     Json(String),
-    /// Fields that are unknown, come twice, or are of other types.
+    /// A field is unknown, duplicated, or of the wrong type.
     #[error("{0}")]
     Field(String),
-    /// A key holds one kind.
-    #[error("a key holds one of `value`, `counter`, `set` and `map`")]
+    /// The line has more than one kind of content.
+    #[error("a key can have only one of `value`, `counter`, `set` and `map`")]
     Mixed,
-    /// A time in seconds, say.
-    #[error("`expires_at` is {0}: wanted are microseconds since 1970")]
+    /// The expiry is in the wrong unit, such as seconds.
+    #[error("invalid `expires_at` {0}: expected microseconds since 1970")]
     ExpiresAt(u64),
-    /// A field that is needed.
-    #[error("neither `{0}` nor `{0}_base64` is there")]
+    /// A required field is missing.
+    #[error("neither `{0}` nor `{0}_base64` is set")]
     Missing(&'static str),
-    /// A field that is given in both ways.
-    #[error("`{0}` and `{0}_base64` are both there")]
+    /// A field is given both as text and as base64.
+    #[error("`{0}` and `{0}_base64` are both set")]
     Twice(&'static str),
-    /// A field that is no base64.
+    /// A field is not valid base64.
     #[error("`{0}_base64`: {1}")]
     Base64(&'static str, Base64Error),
 }
 
 impl LineError {
-    /// The line's number is known to its reader alone.
+    /// Converts a JSON error, dropping its line number, which only the file's reader knows.
     pub(super) fn json(error: serde_json::Error) -> Self {
         let text = error.to_string();
         let problem = text
@@ -81,16 +81,16 @@ impl LineError {
     }
 }
 
-/// A line as it was read.
+/// A raw line of input.
 #[derive(Debug)]
 pub struct Line {
-    /// With its newline, if it has one.
+    /// The line, including its newline if it has one.
     pub text: Result<Vec<u8>, LineError>,
-    /// What was taken from the reader for it.
+    /// The number of bytes consumed from the reader.
     pub taken_bytes: u64,
 }
 
-/// The bytes of a field that stands as text or as base64.
+/// Decodes a field that is given either as text or as base64.
 pub fn field(
     name: &'static str,
     text: Option<String>,
@@ -123,12 +123,12 @@ fn decode(text: &str) -> Result<Vec<u8>, Base64Error> {
 ///
 /// # Errors
 ///
-/// As the writer has them.
+/// Any error of the writer.
 pub fn write(writer: &mut impl Write, key: &[u8], content: &Content) -> io::Result<()> {
     writeln!(writer, "{}", Value::Object(object(key, content)))
 }
 
-/// What a line says.
+/// Builds the JSON object of a line.
 pub fn object(key: &[u8], content: &Content) -> Map<String, Value> {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
@@ -160,11 +160,11 @@ fn put_held(object: &mut Map<String, Value>, held: &Held) {
     }
 }
 
-/// Reads the next line. None at the end. A line past the limit is passed over and told as an error.
+/// Reads the next line, or `None` at the end. An overlong line is skipped and reported as an error.
 ///
 /// # Errors
 ///
-/// As the reader has them.
+/// Any error of the reader.
 pub fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
     let taken = reader
@@ -225,7 +225,7 @@ mod tests {
     fn wrong_lines_name_the_field() {
         for (line, expected) in [
             (r#"{"key":"a"}"#, "neither `value` nor `value_base64`"),
-            (r#"{"key":"a","key_base64":"","value":""}"#, "both there"),
+            (r#"{"key":"a","key_base64":"","value":""}"#, "both set"),
             (r#"{"key_base64":"!!!!","value":""}"#, "`key_base64`"),
             (r#"{"key":1,"value":""}"#, "column 8: invalid type"),
             ("garbage", "not a JSON object"),

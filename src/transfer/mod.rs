@@ -1,8 +1,8 @@
-//! Import and export: trees of files, or lines of JSON, as keys and back.
+//! Imports and exports keys as directory trees or JSON lines.
 //!
-//! A folder becomes one key a file, the relative path is the key, byte for byte. What is
-//! already stored is not written again, so an import can be stopped at any point and repeated.
-//! How progress and remarks look is the command line's part (`Observer`).
+//! Each file of a directory becomes one key, named by its relative path, byte for byte. Stored content is not
+//! rewritten, so an import can be stopped at any point and repeated. The command line displays progress and
+//! warnings through `Observer`.
 
 mod content;
 mod error;
@@ -28,14 +28,14 @@ pub use rows::{content, rows};
 pub use source::{ImportOptions, SkipKind, count_items};
 pub use target::Target;
 
-/// Who is told about single files and keys while a transfer goes on.
+/// Receives events for individual files and keys during a transfer.
 pub trait Observer {
-    /// Something that is no file was passed over.
+    /// An item was skipped.
     fn skipped(&mut self, kind: SkipKind, name: &str);
-    /// Something of a key is not told by what was read or written; the rest of it is.
+    /// A key was transferred without some of its content.
     fn left_out(&mut self, name: &str, what: &str);
-    /// One file or key failed; the others go on.
+    /// A file or key failed, and the transfer continues.
     fn failed(&mut self, name: &str, problem: &str);
-    /// So many keys and bytes have been dealt with since the last call.
+    /// Reports the keys and bytes processed since the last call.
     fn advanced(&mut self, keys: u64, bytes: u64);
 }

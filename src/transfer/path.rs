@@ -1,6 +1,6 @@
-//! Keys as paths and paths as keys, byte for byte.
+//! Converts between keys and paths, byte for byte.
 //!
-//! Pure functions. A path that came from a key never leaves the folder it is meant for.
+//! All functions are pure. A path derived from a key never escapes its target directory.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -9,46 +9,46 @@ use std::path::{Component, Path, PathBuf};
 use bytes::Bytes;
 use thiserror::Error;
 
-/// Longest name of one file or folder that common file systems take.
+/// Maximum length of a file or directory name on common file systems.
 pub const NAME_MAX_BYTES: usize = 255;
 
-/// Why a key cannot be the path of a file.
+/// The reason why a key cannot be exported as a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Unfit {
-    /// Nothing is left after the prefix.
-    #[error("nothing is left of it after the prefix")]
+    /// The key equals the prefix.
+    #[error("the key is empty after removing the prefix")]
     Empty,
-    /// It begins with a slash.
-    #[error("it begins with `/`, and would leave the folder")]
+    /// The key starts with a slash.
+    #[error("the key starts with `/` and would escape the directory")]
     Absolute,
-    /// It has a part `..` or `.`.
-    #[error("it has a part `..` or `.`, and could leave the folder")]
+    /// The key has a `..` or `.` segment.
+    #[error("the key has a `..` or `.` segment and could escape the directory")]
     Dots,
-    /// Two slashes side by side, or one at the end.
-    #[error("it has an empty part (`//`, or `/` at the end)")]
+    /// The key has consecutive slashes or a trailing slash.
+    #[error("the key has an empty segment (`//`, or a trailing `/`)")]
     EmptyPart,
-    /// A byte that no file system takes.
-    #[error("it has a zero byte")]
+    /// The key has a zero byte, which file systems do not allow.
+    #[error("the key contains a zero byte")]
     ZeroByte,
-    /// A part longer than [`NAME_MAX_BYTES`].
-    #[error("a part of it is longer than 255 bytes")]
+    /// A segment is longer than [`NAME_MAX_BYTES`].
+    #[error("a segment of the key is longer than 255 bytes")]
     PartTooLong,
-    /// The key is a file, and another key lies under it as if it were a folder.
-    #[error("it is a file and a folder at once: another key lies under it, or it under another")]
+    /// The same path would be a file for one key and a directory for another.
+    #[error("the key conflicts with another: a path cannot be both a file and a directory")]
     FileAndFolder,
     /// A counter, set or map.
-    #[error("it is a counter, set or map, and a file holds a value")]
+    #[error("the key is a counter, set or map, and a file can only hold a value")]
     NoValue,
 }
 
-/// Whether a file's name says that it holds lines of JSON.
+/// Whether a path has the `.jsonl` extension.
 pub fn is_lines(path: &Path) -> bool {
     let ending = path.extension();
     ending.is_some_and(|ending| ending.eq_ignore_ascii_case("jsonl"))
 }
 
-/// The key of a file at `relative` below the imported folder. None for what is no plain
-/// relative path.
+/// The key for a file at `relative` in the imported directory, or `None` if that is not a plain relative
+/// path.
 pub fn key_of(prefix: &[u8], relative: &Path) -> Option<Bytes> {
     let mut key = prefix.to_vec();
     let mut first = true;
@@ -65,11 +65,11 @@ pub fn key_of(prefix: &[u8], relative: &Path) -> Option<Bytes> {
     Some(Bytes::from(key))
 }
 
-/// The path, below the exported folder, of a key whose prefix has been taken off.
+/// Converts a key, without its prefix, to a path relative to the export directory.
 ///
 /// # Errors
 ///
-/// [`Unfit`] for keys that are no plain relative path.
+/// [`Unfit`] if the key is not a plain relative path.
 pub fn path_of(rest: &[u8]) -> Result<PathBuf, Unfit> {
     if rest.is_empty() {
         return Err(Unfit::Empty);
@@ -90,7 +90,7 @@ pub fn path_of(rest: &[u8]) -> Result<PathBuf, Unfit> {
     Ok(path)
 }
 
-/// A key as an error shows it: text where it is text, escapes where it is not.
+/// Formats a key for messages: as text if it is printable UTF-8, otherwise escaped.
 pub fn shown(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),

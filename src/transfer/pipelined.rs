@@ -1,4 +1,4 @@
-//! A keyspace of a cluster as what is written to, key by key: all requests on one stream.
+//! A cluster keyspace as an import destination, with all requests pipelined on one stream.
 
 use std::time::Duration;
 
@@ -11,24 +11,24 @@ use super::content::{Content, Write};
 use super::import::Store;
 use super::rows::{EVENTUAL_LEVEL, content};
 
-/// The shortest time to live that a put takes.
+/// The minimum TTL that a put accepts.
 const TTL_MIN: Duration = Duration::from_millis(1);
 
-/// How keys are read and written.
+/// The consistency levels for reading and writing keys.
 #[derive(Clone, Debug)]
 pub struct Levels {
-    /// Of a key with one value.
+    /// Read options for keys with a single value.
     pub read: ReadOptions,
-    /// Of a key with one value.
+    /// Write options for keys with a single value.
     pub write: WriteOptions,
-    /// Of what only all replicas hold together.
+    /// Options for siblings and CRDTs, which must be merged across replicas.
     pub merged: (ReadOptions, WriteOptions),
-    /// Whether concurrent values stay at these levels.
+    /// Whether these levels preserve concurrent values.
     pub keeps_concurrent: bool,
 }
 
 impl Default for Levels {
-    /// As the keyspace has them, and what has to be merged at a majority.
+    /// Uses the keyspace's default levels, and an eventual quorum for merged content.
     fn default() -> Self {
         let ladder = Some(Ladder::from(EVENTUAL_LEVEL));
         let read = ReadOptions {
@@ -48,26 +48,26 @@ impl Default for Levels {
     }
 }
 
-/// A keyspace, written to on one stream.
+/// A keyspace that is written through one stream.
 #[derive(Debug)]
 pub struct Pipelined {
     pipeline: Pipeline,
     levels: Levels,
-    /// Why the keyspace, or the level, has one value a key; none: it holds concurrent ones.
+    /// The reason why the keyspace or level allows only one value per key, or `None` if it keeps siblings.
     one_value: Option<String>,
     all_expire: bool,
 }
 
 impl Pipelined {
-    /// The keyspace of a client, which has these options.
+    /// Creates a store for the client's keyspace, whose options are `keyspace`.
     pub fn new(client: &Client, keyspace: &KeyspaceOptions, levels: Levels) -> Self {
         let name = client.keyspace_name();
         let one_value = match (keyspace.mode, keyspace.conflict) {
-            (Mode::Strong, _) => Some(format!("keyspace {name} is of mode strong")),
+            (Mode::Strong, _) => Some(format!("keyspace {name} has mode strong")),
             (_, ConflictPolicy::LastWriteWins) => {
-                Some(format!("keyspace {name} is of policy last_write_wins"))
+                Some(format!("keyspace {name} has policy last_write_wins"))
             }
-            _ if !levels.keeps_concurrent => Some("--level is no eventual one".to_owned()),
+            _ if !levels.keeps_concurrent => Some("--level is not an eventual level".to_owned()),
             _ => None,
         };
         Self {
@@ -84,7 +84,7 @@ impl Store for Pipelined {
         if let (Content::Values(values), Some(why)) = (wanted, &self.one_value)
             && values.len() > 1
         {
-            let problem = format!("{why}, and holds one value a key");
+            let problem = format!("{why}, which allows only one value per key");
             return Err(FieldError::new("siblings", problem).into());
         }
         let options = if wanted.is_merged() {
@@ -97,14 +97,14 @@ impl Store for Pipelined {
     }
 
     async fn write(&self, key: Bytes, write: Write, wanted: &Content) -> Result<(), ClientError> {
-        // The first value takes the way of all others: a log shows it at once.
+        // The first value is written like any single value, so that the log shows it immediately.
         let is_first = matches!(write, Write::Put { beside: false, .. });
         let options = if wanted.is_merged() && !is_first {
             &self.levels.merged.1
         } else {
             &self.levels.write
         };
-        // Whoever has seen nothing replaces nothing.
+        // A write with an empty causal context replaces nothing.
         let context = |beside: bool| beside.then(Bytes::new);
         match write {
             Write::Put { held, beside } => {

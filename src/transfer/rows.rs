@@ -1,5 +1,5 @@
-//! All that keys hold, for an export. A scan shows one value a key: of a key with concurrent
-//! values, and of counters, sets and maps, a get tells the rest.
+//! Reads the full content of keys for an export. A scan returns one value per key, so keys with siblings, and
+//! counters, sets and maps, need an additional get.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use quorate_types::{ConflictPolicy, KeyspaceOptions, Ladder, Level, Mode, Revisi
 use super::content::{Content, Held};
 use super::export::Row;
 
-/// Keys that are read one by one at a time.
+/// Maximum number of concurrent gets.
 const GETS_IN_FLIGHT_MAX: usize = 64;
-/// How keys with concurrent values are found beside a log.
+/// The level used to find keys with siblings in a mixed keyspace.
 pub(super) const EVENTUAL_LEVEL: Level = Level::Eventual {
     copies: quorate_types::Copies::Quorum,
     strict: false,
     ack: quorate_types::Ack::Disk,
 };
 
-/// Of which keys a scan does not tell all.
+/// The keys for which a scan does not return the full content.
 #[derive(Debug)]
 enum Untold {
     None,
-    /// Those that say so.
+    /// Keys whose entry reports siblings.
     Counted,
-    /// These, and those that changed since they were looked for.
+    /// The listed keys, and those changed after the given revision.
     Listed(HashSet<Bytes>, Revision),
     All,
 }
@@ -43,7 +43,7 @@ impl Untold {
     }
 }
 
-/// The rows of a scan. Those of a keyspace with a log are of one revision.
+/// Streams the rows of a scan. In a keyspace with a log, all are from one revision.
 ///
 /// # Errors
 ///
@@ -58,11 +58,11 @@ pub async fn rows(
         (Mode::Strong, _) | (_, ConflictPolicy::LastWriteWins) => Untold::None,
         (_, ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map) => Untold::All,
         (_, ConflictPolicy::Siblings) if is_eventual => Untold::Counted,
-        // Who has concurrent values then is not known now.
+        // It is unknown which keys had siblings at that revision.
         (_, ConflictPolicy::Siblings) if options.read.at.is_some() => Untold::All,
         (_, ConflictPolicy::Siblings) => with_siblings(client, &options).await?,
     };
-    // Without a history nothing but the present can be read again.
+    // Without history, only the current state can be read again.
     let is_snapshot = !is_eventual && !keyspace.history.is_zero();
     let (untold, read) = (Arc::new(untold), options.read.clone());
     let pipeline = client.pipeline();
@@ -84,7 +84,7 @@ pub async fn rows(
             whole(&pipeline, entry.key, ReadOptions { at, ..read }).await
         }
     });
-    // One that was deleted since has no row.
+    // A key that was deleted in the meantime has no row.
     let rows = rows.buffered(GETS_IN_FLIGHT_MAX);
     Ok(rows.filter_map(|row| std::future::ready(row.transpose())))
 }
@@ -95,7 +95,7 @@ fn names_eventual(read: &ReadOptions) -> bool {
     levels.any(|level| matches!(level, Level::Eventual { .. }))
 }
 
-/// The keys that have concurrent values now, in a keyspace with a log.
+/// Finds the keys that currently have siblings, in a keyspace with a log.
 async fn with_siblings(client: &Client, options: &ScanOptions) -> Result<Untold, ClientError> {
     let first = ScanOptions {
         limit: 1,
@@ -146,7 +146,7 @@ async fn whole(
     }))
 }
 
-/// All that a get tells of a key; none: there is no such key.
+/// Extracts the full content from a get response, or `None` if the key does not exist.
 pub fn content(got: Got) -> Option<Content> {
     let first = got.entry?;
     Some(match got.typed {

@@ -1,7 +1,6 @@
-//! Where an import reads from: a folder's files, or a file's lines, one after the other, in
-//! a thread of its own.
+//! Reads the input of an import sequentially on a separate thread: a directory's files or a file's lines.
 //!
-//! Memory is bounded by bytes: nothing is read before its share of the budget is free.
+//! Memory is bounded by a byte budget, from which each item must first acquire its share.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -21,39 +20,39 @@ use super::error::TransferError;
 use super::fields::{Parsed, parse};
 use super::{jsonl, path};
 
-/// Bytes of values that an import holds in memory.
+/// Maximum total size of the values that an import holds in memory.
 const IMPORT_BUDGET_BYTES: usize = 64 << 20;
-/// The budget is counted in this many bytes, so that a count fits the semaphore.
+/// Bytes per semaphore permit, chosen so that permit counts fit the semaphore.
 const BUDGET_UNIT_BYTES: usize = 1024;
-/// Items read ahead of their being sent.
+/// Maximum number of items to read ahead.
 const ITEMS_AHEAD_MAX: usize = 256;
 
-/// What to import.
+/// The source and options of an import.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
-    /// A folder or a `.jsonl` file.
+    /// A directory or a `.jsonl` file.
     pub path: PathBuf,
-    /// Goes in front of each key.
+    /// Prepended to each key.
     pub prefix: Bytes,
-    /// Import what symbolic links point to, instead of passing them over.
+    /// Whether to follow symbolic links instead of skipping them.
     pub follow_links: bool,
 }
 
-/// What is passed over, since it is no file.
+/// The kinds of items that an import skips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SkipKind {
     /// A symbolic link.
     SymbolicLink,
     /// A socket, pipe or device.
     SpecialFile,
-    /// A folder without anything in it: folders are no keys.
+    /// An empty directory, which has no corresponding key.
     EmptyFolder,
-    /// A key whose time has come.
+    /// A key that has expired.
     Expired,
 }
 
 impl SkipKind {
-    /// For people, one of them.
+    /// The singular display name.
     pub const fn singular(self) -> &'static str {
         match self {
             Self::SymbolicLink => "symbolic link",
@@ -63,7 +62,7 @@ impl SkipKind {
         }
     }
 
-    /// For people, as many of them.
+    /// The plural display name.
     pub const fn plural(self) -> &'static str {
         match self {
             Self::SymbolicLink => "symbolic links",
@@ -83,7 +82,7 @@ pub(super) struct Item {
     pub share: OwnedSemaphorePermit,
 }
 
-/// What the reading thread came across.
+/// An event from the reader thread.
 #[derive(Debug)]
 pub(super) enum Found {
     Item(Item),
@@ -92,7 +91,7 @@ pub(super) enum Found {
     Failed { name: String, problem: String },
 }
 
-/// How many files a folder has, or lines a file; none if it cannot be told.
+/// Counts the files in a directory or the lines in a file, or returns `None` if that fails.
 pub fn count_items(options: &ImportOptions) -> Option<u64> {
     if options.path.is_dir() {
         let files = walk(&options.path, options.follow_links)
@@ -111,7 +110,7 @@ pub fn count_items(options: &ImportOptions) -> Option<u64> {
 ///
 /// # Errors
 ///
-/// [`TransferError`] if the path is not there, or nothing that can be imported.
+/// [`TransferError`] if the path does not exist or cannot be imported.
 pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, TransferError> {
     let metadata = std::fs::metadata(&options.path)
         .map_err(|error| TransferError::file("import", &options.path, error))?;
@@ -134,7 +133,7 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, Tran
         runtime: Handle::current(),
     };
     tokio::task::spawn_blocking(move || {
-        // None: the import ended before the input did, which is no error here.
+        // `None` means that the import ended before the input did, which is not an error here.
         let _ended_early = match lines {
             Some(file) => reading.lines(&options, file),
             None => reading.folder(&options, &options.path),
@@ -143,7 +142,7 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, Tran
     Ok(receiver)
 }
 
-/// A folder and all below it, without what is behind a mounted volume.
+/// Walks a directory recursively, skipping the internals of mounted Kubernetes volumes.
 fn walk(path: &Path, follow_links: bool) -> impl Iterator<Item = Result<DirEntry, walkdir::Error>> {
     WalkDir::new(path)
         .follow_links(follow_links)
@@ -152,17 +151,17 @@ fn walk(path: &Path, follow_links: bool) -> impl Iterator<Item = Result<DirEntry
         .filter_entry(|entry| entry.depth() == 0 || !is_behind_volume(entry.path()))
 }
 
-/// Kubernetes mounts a ConfigMap or Secret as links through this one to a folder with a date for a
-/// name, so that all files change at once.
+/// Kubernetes mounts a ConfigMap or Secret as links through this one to a timestamped directory, so that all
+/// files change atomically.
 const VOLUME_LINK: &str = "..data";
 
-/// Whether it is what a volume's files are links to.
+/// Whether a path is an internal entry of a volume, which its visible files link to.
 fn is_behind_volume(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default();
     name.as_encoded_bytes().starts_with(b"..") && path.with_file_name(VOLUME_LINK).is_symlink()
 }
 
-/// Whether it is a file or folder that a volume shows.
+/// Whether a path is a visible file or directory of a volume.
 fn is_shown_by_volume(path: &Path) -> bool {
     let target = std::fs::read_link(path).unwrap_or_default();
     let mut parts = target.components();
@@ -187,11 +186,11 @@ impl Reading {
         self.tell(Found::Failed { name, problem })
     }
 
-    /// Waits until so many bytes may be held.
+    /// Waits until the memory budget has this many bytes available.
     fn share(&self, size_bytes: u64) -> Option<OwnedSemaphorePermit> {
         let size_bytes = usize::try_from(size_bytes).unwrap_or(usize::MAX);
         let units = size_bytes.min(VALUE_MAX_BYTES_CAP) / BUDGET_UNIT_BYTES + 1;
-        let units = u32::try_from(units).expect("the largest value has fewer units than 32 bits");
+        let units = u32::try_from(units).expect("the unit count of the largest value fits in 32 bits");
         let budget = Arc::clone(&self.budget);
         self.runtime.block_on(async {
             tokio::select! {
@@ -208,7 +207,7 @@ impl Reading {
                 Ok(entry) => entry.depth(),
                 Err(error) => error.depth(),
             };
-            // A folder with nothing deeper after it has nothing in it.
+            // A directory is empty if no deeper entry follows it.
             if let Some((name, folder_depth)) = bare.take()
                 && depth <= folder_depth
             {
@@ -216,7 +215,7 @@ impl Reading {
             }
             match entry {
                 Err(error) => self.walk_error(options, &error)?,
-                // The first one is the folder itself, also where a link leads to it.
+                // The first entry is the directory itself, even if it was reached through a link.
                 Ok(entry) if depth == 0 || entry.file_type().is_dir() => {
                     bare = Some((relative_name(options, entry.path()), depth));
                 }
@@ -240,7 +239,7 @@ impl Reading {
         );
         match error.io_error() {
             Some(cause) => self.fail(name, cause),
-            None => self.fail(name, "a symbolic link leads back to a folder above it"),
+            None => self.fail(name, "a symbolic link points to one of its parent directories"),
         }
     }
 
@@ -262,7 +261,7 @@ impl Reading {
         }
         let relative = entry.path().strip_prefix(&options.path).ok();
         let Some(key) = relative.and_then(|it| path::key_of(&options.prefix, it)) else {
-            return self.fail(name, "its path is no plain relative path");
+            return self.fail(name, "not a plain relative path");
         };
         let size_bytes = match std::fs::metadata(entry.path()) {
             Ok(metadata) => metadata.len(),
@@ -307,10 +306,10 @@ impl Reading {
                         left_out,
                     } = parsed;
                     let key = prefixed(&options.prefix, key);
-                    // Puts are in flight together: of two values for a key either could win.
+                    // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
                         let key = path::shown(&key);
-                        self.fail(name, format!("key {key:?} stands in an earlier line too"))?;
+                        self.fail(name, format!("key {key:?} already appears in an earlier line"))?;
                         continue;
                     }
                     if left_out > 0 {
@@ -350,7 +349,7 @@ fn relative_name(options: &ImportOptions, path: &Path) -> String {
 }
 
 fn too_long(size_bytes: u64) -> String {
-    format!("it has {size_bytes} bytes, and a value has at most {VALUE_MAX_BYTES_CAP}")
+    format!("size of {size_bytes} bytes exceeds the value limit of {VALUE_MAX_BYTES_CAP}")
 }
 
 fn read_value(path: &Path) -> Result<Bytes, String> {

@@ -1,7 +1,7 @@
-//! Where an export writes to: a folder, or a file of lines, beside its final name until all of
-//! it is there.
+//! The destination of an export: a directory or a JSON lines file, which has a temporary name until it is
+//! complete.
 //!
-//! Not here: reading the keys (see `export`).
+//! The keys are read in `export`.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -32,13 +32,13 @@ enum Form {
 }
 
 impl Target {
-    /// Prepares `wanted`: lines of JSON if its name ends in `.jsonl`, else a folder whose
-    /// files are named by what follows `prefix` in their keys.
+    /// Prepares an export to a path: JSON lines if it ends in `.jsonl`, otherwise a directory with files
+    /// named by their keys without `prefix`.
     ///
     /// # Errors
     ///
-    /// [`TransferError::TargetExists`] for anything but an empty folder where one is made;
-    /// [`TransferError::File`] where nothing can be made.
+    /// [`TransferError::TargetExists`] if the path exists, unless it is an empty directory for a directory
+    /// export. [`TransferError::File`] if it cannot be created.
     pub fn create(wanted: &Path, prefix: &[u8]) -> Result<Self, TransferError> {
         let name = wanted.file_name().ok_or_else(|| {
             let source = io::Error::from(io::ErrorKind::InvalidInput);
@@ -71,23 +71,23 @@ impl Target {
         })
     }
 
-    /// Writes one key with a value. The inner error is about this key alone.
+    /// Writes one key with a value. The inner error concerns only this key.
     ///
     /// # Errors
     ///
-    /// [`TransferError::File`] where the disk refuses.
+    /// [`TransferError::File`] on I/O errors.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<Result<(), Unfit>, TransferError> {
         let content = Bytes::copy_from_slice(value).into();
         let put = self.put_content(key, &content)?;
         Ok(put.map(|_| ()))
     }
 
-    /// Writes all that one key holds. The inner error is about this key alone; beside it, what of
-    /// the key has no place in a file.
+    /// Writes a key's full content. The inner result holds an error for this key only, or a note on content
+    /// that a file cannot store.
     ///
     /// # Errors
     ///
-    /// [`TransferError::File`] where the disk refuses.
+    /// [`TransferError::File`] on I/O errors.
     pub fn put_content(
         &mut self,
         key: &[u8],
@@ -120,11 +120,11 @@ impl Target {
         }
     }
 
-    /// Gives the export its name.
+    /// Renames the export to its final name.
     ///
     /// # Errors
     ///
-    /// [`TransferError::File`] where the disk refuses.
+    /// [`TransferError::File`] on I/O errors.
     pub fn finish(mut self) -> Result<(), TransferError> {
         if let Form::Lines(writer) = &mut self.form {
             writer
@@ -156,7 +156,7 @@ impl Drop for Target {
         if self.finished {
             return;
         }
-        // Best effort: the name says that it is a part, and of which process.
+        // Best effort: the name marks a leftover as partial, and identifies its process.
         let _ = match self.form {
             Form::Folder { .. } => fs::remove_dir_all(&self.partial),
             Form::Lines(_) => fs::remove_file(&self.partial),
@@ -164,7 +164,7 @@ impl Drop for Target {
     }
 }
 
-/// What of a key is not in its file; none: all of it is.
+/// Describes the content that a key's file omits, if any.
 fn left_out(first: &Held, others: usize) -> Option<String> {
     let others = (others > 0).then(|| format!("{others} concurrent value(s)"));
     let expires = first.expires_at.map(|_| "its time to live".to_owned());
@@ -176,7 +176,7 @@ fn check_free(wanted: &Path, lines: bool) -> Result<(), TransferError> {
     let metadata = match fs::symlink_metadata(wanted) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(TransferError::file("look at", wanted, error)),
+        Err(error) => return Err(TransferError::file("stat", wanted, error)),
     };
     let is_empty = || fs::read_dir(wanted).is_ok_and(|mut held| held.next().is_none());
     if !lines && metadata.is_dir() && is_empty() {
@@ -187,12 +187,12 @@ fn check_free(wanted: &Path, lines: bool) -> Result<(), TransferError> {
     })
 }
 
-/// Writes a new file. `made` is the folder that is known to exist: keys come in order, so the
-/// next one mostly lies in the same.
+/// Writes a new file. The last argument caches a directory that is known to exist: keys arrive in order, so
+/// the next file usually has the same parent.
 fn write_file(file: &Path, value: &[u8], made: &mut PathBuf) -> io::Result<()> {
     let parent = file
         .parent()
-        .expect("a file lies below the folder of the export");
+        .expect("a file is inside the export directory");
     if parent != made {
         fs::create_dir_all(parent)?;
         parent.clone_into(made);
@@ -204,7 +204,7 @@ fn write_file(file: &Path, value: &[u8], made: &mut PathBuf) -> io::Result<()> {
         .write_all(value)
 }
 
-/// Keys are unique, so what is in the way is a file where a folder should be, or the reverse.
+/// Keys are unique, so an existing path means a file where a directory is needed, or the reverse.
 fn is_conflict(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -71,5 +71,5 @@ async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
     fs::write(&file, text.replace("pay/1", "pay/2")).unwrap();
     let (code, said) = verify(&dir).await;
     assert_eq!(code, 7, "{said}");
-    assert!(said.contains("it was changed"), "{said}");
+    assert!(said.contains("the line was changed"), "{said}");
 }

@@ -117,7 +117,7 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
             &["--workload=register", "--level=eventual:one"][..],
             "register cannot be had at eventual",
         ),
-        (&["--nemesis=gremlin"], "no nemesis `gremlin`"),
+        (&["--nemesis=gremlin"], "unknown nemesis `gremlin`"),
         (&["--workload=set,gremlin"], "invalid value 'gremlin'"),
         (&["--nemesis=majority-ring", "--nodes=3"], "takes 4 nodes"),
         (

@@ -264,7 +264,7 @@ async fn a_command_is_started_anew_when_its_variables_change() {
         .expect(1, &["exec", "--prefix", "app/", "--", "true"])
         .await;
     assert!(
-        twice.stderr.contains("both the variable LEVEL"),
+        twice.stderr.contains("both map to the variable LEVEL"),
         "{twice:?}"
     );
     let mut nowhere = program();

@@ -301,7 +301,7 @@ async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
         cluster
             .node(1)
             .log_end()
-            .contains("the last ones still are")
+            .contains("keeping the previous ones")
     })
     .await;
     assert_eq!(run(&cluster, by_rsa, "put k v").await.code, 0);
@@ -342,7 +342,7 @@ async fn a_restored_cluster_knows_who_wrote_and_who_may() {
     .await;
     dev.done(None, "role grant app --all-keyspaces read").await;
     let partial = dev.done(ada, &format!("backup create {backups}-ada")).await;
-    assert!(partial.stderr.contains("not in it: users"), "{partial:?}");
+    assert!(partial.stderr.contains("not included: users"), "{partial:?}");
     dev.done(None, &format!("backup create {backups}")).await;
     let history = dev.done(ada, "history k --authors").await.text();
     assert_eq!(history.matches("ada").count(), 2, "{history}");

@@ -77,7 +77,7 @@ async fn taken_up(cluster: &Cluster, load: &Load, times: usize) {
         wait_until("new certificates in use", READY_MAX, async || {
             let log = cluster.dir().join(format!("node-{id}.log"));
             let log = fs::read_to_string(log).unwrap();
-            log.matches("new certificates are in use").count() >= times
+            log.matches("reloaded certificates").count() >= times
         })
         .await;
     }
@@ -151,7 +151,7 @@ async fn files_that_do_not_fit_leave_the_last_ones_in_use() {
     cluster.expect(0, &["put", "k", "v"]).await;
     fs::write(&path, &whole).unwrap();
     cluster.node(1).signal("HUP");
-    log(&mut cluster, "the certificates are those in use").await;
+    log(&mut cluster, "certificates are unchanged").await;
 
     let metrics = cluster.expect(0, &["metrics", "--output", "json"]).await;
     let ends = &metrics.json()["metrics"];

@@ -1,4 +1,4 @@
-//! `quorate auth`: whether rights are checked.
+//! `quorate auth`: enables and disables access control.
 
 use clap::Subcommand;
 use quorate_proto::v1::change_access_request::Change;
@@ -11,24 +11,25 @@ use crate::cli::global::Session;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum AuthCommand {
-    /// Check rights from now on
+    /// Enable access control
     #[command(after_help = "Example:
   quorate user add alice --role root
   quorate auth enable
 
-It is refused if nobody could switch it off again, or if you could not. What was set up before
-holds from then on: see `quorate user list` and `quorate token list` first.")]
+The command is rejected if you, or all users, would be unable to disable access control again.
+Existing users and tokens take effect immediately, so review `quorate user list` and
+`quorate token list` first.")]
     Enable,
-    /// Let everybody do everything
+    /// Disable access control, giving all clients full access
     #[command(after_help = "Example:
   quorate auth disable
 
-Users, roles and tokens stay. On a terminal it asks first, unless --yes is given.")]
+Users, roles and tokens are kept. On a terminal, asks for confirmation unless --yes is given.")]
     Disable {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Show whether rights are checked, and who you are
+    /// Show whether access control is enabled, and the current user
     #[command(after_help = "Example:\n  quorate auth status")]
     Status,
 }
@@ -39,16 +40,16 @@ pub(in crate::cli) async fn run(
 ) -> Result<(), CliError> {
     match command {
         AuthCommand::Enable => {
-            let done = "enabled: rights are checked";
+            let done = "enabled: permissions are checked";
             let object = json!({"enabled": true});
             change(&mut session, Change::Enable(true), done, object).await?;
         }
         AuthCommand::Disable { confirm } => {
-            let question = "Let everybody who can connect do everything?";
+            let question = "Give full access to every client that can connect?";
             if !confirm.agreed(&session.output, question)? {
                 return Ok(());
             }
-            let done = "disabled: everybody may do everything";
+            let done = "disabled: all clients have full access";
             let object = json!({"enabled": false});
             change(&mut session, Change::Enable(false), done, object).await?;
         }
@@ -61,12 +62,12 @@ pub(in crate::cli) async fn run(
                 output.json(&json!({"enabled": enabled, "user": user}))?;
             } else {
                 let checked = if enabled {
-                    "enabled: rights are checked"
+                    "enabled: permissions are checked"
                 } else {
-                    "disabled: everybody may do everything"
+                    "disabled: all clients have full access"
                 };
                 let user = match &*user {
-                    "" => "nobody that is known",
+                    "not authenticated" => "nobody that is known",
                     user => user,
                 };
                 output.line(format_args!("{checked}\nyou are {user}"))?;

@@ -1,4 +1,4 @@
-//! `quorate login`: saves where a cluster is, and who one is there.
+//! `quorate login`: saves a cluster's endpoints and the user's credentials as a context.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cli::global::{GlobalArgs, Session};
 use crate::cli::saved_context::{SavedContext, SavedContexts, SavedSession};
 use crate::connection::{AccessToken, Connection};
 
-/// A node that does not answer within this is not saved, unless it was named.
+/// A discovered node is saved only if it responds within this time.
 const LOOK_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
@@ -22,17 +22,19 @@ const LOOK_MAX: Duration = Duration::from_secs(1);
   quorate login --endpoints https://node-1.example:7450
   export QUORATE_ACCESS_TOKEN=$(quorate login alice --print)
 
-Later commands ask these nodes, and the others that answer, as this user, unless flags or variables
-say otherwise. With USER it asks for the password: the session ends after 12 hours, or with the next
-password. Without, the certificate or the access token says who you are; a token is not saved.
-`quorate context list` shows what is saved, in ~/.quorate/contexts.json.")]
+Later commands connect as this user to these endpoints and to the other nodes that responded,
+unless flags or environment variables override them. With USER, prompts for the password; the
+session expires after 12 hours or when the password changes. Without USER, the client certificate
+or access token identifies you; access tokens are not saved.
+
+Contexts are stored in ~/.quorate/contexts.json. List them with `quorate context list`.")]
 pub(in crate::cli) struct LoginArgs {
-    /// Who logs in with a password
+    /// User to log in as, with a password
     #[arg(value_name = "USER")]
     name: Option<String>,
     #[command(flatten)]
     password: PasswordArgs,
-    /// Print the session instead of saving anything: it is used as an access token is
+    /// Print the login token instead of saving a context; use it like an access token
     #[arg(long, requires = "name")]
     print: bool,
 }
@@ -57,7 +59,7 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
             context.user = Some(name.clone());
             name
         }
-        // Whether that is enough is better known now.
+        // Verify the credentials now, rather than at the first later command.
         None => client.admin().access().await?.user,
     };
     let others = other_nodes(&connection).await;
@@ -86,13 +88,13 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
         let until = ends.map_or(String::new(), |ends| format!(", until {ends}"));
         let nodes = context.endpoints.join(",");
         output.line(format_args!(
-            "commands ask {nodes}{who}{until} (context {name})"
+            "using {nodes}{who}{until} (context {name})"
         ))?;
     }
     output.flush()
 }
 
-/// Nodes that were not named, and can be reached from here: commands go on when those that were are gone.
+/// Discovers other reachable nodes, so that commands still work when the given endpoints are down.
 async fn other_nodes(connection: &Connection) -> Vec<String> {
     let named = &connection.options.endpoints;
     let scheme = named.first().and_then(|first| first.split_once("://"));
@@ -116,7 +118,7 @@ async fn other_nodes(connection: &Connection) -> Vec<String> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// The first node's name or address, without scheme and port.
+/// The host of the first endpoint, without scheme and port.
 fn host_of(context: &SavedContext) -> String {
     let first = context.endpoints.first().map_or("", String::as_str);
     let address = first

@@ -1,5 +1,4 @@
-//! Who may do what, on the command line: `quorate auth`, `user`, `role`, `token`, `login`. Names are
-//! those that etcd's users know.
+//! Access control commands: `quorate auth`, `user`, `role`, `token` and `login`. The names follow etcdctl.
 
 pub(super) mod auth;
 pub(super) mod login;
@@ -17,14 +16,14 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::global::Session;
 
-/// Users and roles, as the node that answers has them.
+/// Fetches users and roles as known to the responding node.
 async fn access(session: &mut Session) -> Result<v1::ShowAccessResponse, CliError> {
     let shown = session.client.admin().access().await?;
     session.output.admin_receipt(shown.receipt);
     Ok(shown)
 }
 
-/// Makes a change, and says so: as a line, or as a JSON object.
+/// Applies a change and prints the result as text or JSON.
 async fn change(
     session: &mut Session,
     change: Change,
@@ -35,16 +34,16 @@ async fn change(
     session.output.either(done, &object)
 }
 
-/// What is not there, or not for the caller to know.
+/// The error for an item that does not exist or is not visible to the caller.
 fn missing(kind: &str, name: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no {kind} {name}"),
-        format!("`quorate {kind} list` shows those that you may see"),
+        format!("`quorate {kind} list` shows those visible to you"),
     )
 }
 
-/// A grant's prefix, as text; in words, what etcd's clients have granted in its place.
+/// Formats a grant's prefix, or describes the single key or key range granted through the etcd API.
 fn prefix_shown(grant: &v1::Grant) -> String {
     match Keys::of_grant(grant) {
         Keys::Prefix(prefix) => String::from_utf8_lossy(&prefix).into_owned(),

@@ -1,5 +1,5 @@
-//! Where passwords come from: a terminal, which does not show them, or a file. Never an argument:
-//! those stand in the list of processes, and in the shell's history.
+//! Reads passwords from a terminal, without echo, or from a file. They are never taken as arguments, which
+//! would be visible in the process list and the shell history.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -10,37 +10,37 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use crate::cli::error::CliError;
 use crate::cli::input::read_text;
 
-/// Longest file with a password.
+/// Maximum size of a password file.
 const FILE_MAX_BYTES: u64 = 4096;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct PasswordArgs {
-    /// Read the password from the first line of a file; `-`: of standard input
+    /// Read the password from the first line of a file, or `-` for standard input
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
 
 impl PasswordArgs {
-    /// The password; a new one is asked for twice.
+    /// Reads the password. On a terminal, a new password must be entered twice.
     ///
     /// # Errors
     ///
-    /// There is neither a file nor a terminal, or two answers differ.
+    /// Fails if there is neither a file nor a terminal, or if the two entries differ.
     pub(super) fn read(&self, user: &str, is_new: bool) -> Result<String, CliError> {
         if let Some(path) = &self.password_file {
             return from_file(path);
         }
         if !io::stdin().is_terminal() {
             return Err(CliError::usage(
-                "there is no terminal to ask for the password",
-                "--password-file FILE reads it from a file, `-` from standard input",
+                "cannot prompt for a password: standard input is not a terminal",
+                "use --password-file FILE, or `--password-file -` for standard input",
             ));
         }
         let kind = if is_new { "New password" } else { "Password" };
-        let password = ask(&format!("{kind} of {user}: ")).map_err(CliError::Output)?;
-        if is_new && ask("The same again: ").map_err(CliError::Output)? != password {
+        let password = ask(&format!("{kind} for {user}: ")).map_err(CliError::Output)?;
+        if is_new && ask("Confirm password: ").map_err(CliError::Output)? != password {
             return Err(CliError::usage(
-                "the passwords differ",
+                "the passwords do not match",
                 "nothing was changed",
             ));
         }
@@ -48,13 +48,13 @@ impl PasswordArgs {
     }
 }
 
-/// The first line of a file; of `-`: of standard input.
+/// Reads the first line of a file, or of standard input if the path is `-`.
 pub(in crate::cli) fn from_file(path: &Path) -> Result<String, CliError> {
     let text = read_text(path, FILE_MAX_BYTES)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Shows again what is typed, however the question ends.
+/// Restores terminal echo on drop.
 struct Hidden(Termios);
 
 impl Drop for Hidden {

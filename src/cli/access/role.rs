@@ -1,4 +1,4 @@
-//! `quorate role`: what users may do together.
+//! `quorate role`: manages roles and their permissions.
 
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_proto::v1;
@@ -13,65 +13,66 @@ use crate::cli::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum RoleCommand {
-    /// Make a role, which allows nothing yet
+    /// Create a role with no permissions
     #[command(
         alias = "create",
         after_help = "Example:\n  quorate role add app-writer"
     )]
     Add {
-        /// Up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
+        /// Role name: up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
         name: String,
     },
     /// List all roles
     #[command(after_help = "Example:\n  quorate role list")]
     List,
-    /// Show what a role allows
+    /// Show a role's permissions
     #[command(
         alias = "get",
         after_help = "Example:\n  quorate role describe app-writer"
     )]
     Describe {
-        /// Which one
+        /// Role name
         name: String,
     },
-    /// Remove a role, from all users too
+    /// Delete a role and revoke it from all users
     #[command(
         aliases = ["delete", "drop"],
         after_help = "Example:
   quorate role remove app-writer
 
-On a terminal it asks first, unless --yes is given."
+On a terminal, asks for confirmation unless --yes is given."
     )]
     Remove {
-        /// Which one
+        /// Role name
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Let a role do something with keys of a prefix
+    /// Grant a role permissions on a key prefix
     #[command(after_help = "Example:
   quorate role grant app-writer --keyspace orders --prefix app/ read,write
   quorate role grant auditor --all-keyspaces read
 
-read: keys, values, history, watches. write: puts, deletes, leases. admin: the keyspace and its
-options; on all keys of all keyspaces also nodes, users and roles. None of them includes another.")]
+`read` allows reading keys, values and history, and watching. `write` allows puts, deletes and
+leases. `admin` allows managing the keyspace and its options; if granted on all keys of all
+keyspaces, it also allows managing nodes, users and roles. No permission implies another.")]
     Grant(GrantArgs),
-    /// Take permissions from a grant
+    /// Revoke permissions from a role
     #[command(after_help = "Example:
   quorate role revoke app-writer --keyspace orders --prefix app/ write
 
-Keyspace and prefix are those of the grant, as `quorate role describe` shows them.")]
+The keyspace and prefix must match a grant shown by `quorate role describe`.")]
     Revoke(GrantArgs),
 }
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct GrantArgs {
-    /// The role
+    /// Role name
     role: String,
-    /// What it may do
+    /// Comma-separated permissions
     #[arg(value_name = "PERMISSION,…", value_delimiter = ',', required = true)]
     permissions: Vec<Permission>,
-    /// Keys that begin with it [default: all]
+    /// Key prefix that the permissions apply to [default: all keys]
     #[arg(
         long,
         value_name = "PREFIX",
@@ -79,18 +80,18 @@ pub(in crate::cli) struct GrantArgs {
         hide_default_value = true
     )]
     prefix: String,
-    /// In all keyspaces, those included that are made later
+    /// Apply to all keyspaces, including those created later
     #[arg(long)]
     all_keyspaces: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Permission {
-    /// Seeing keys
+    /// Read keys
     Read,
-    /// Changing keys
+    /// Write keys
     Write,
-    /// Changing keyspaces
+    /// Manage keyspaces
     Admin,
 }
 
@@ -135,7 +136,7 @@ pub(in crate::cli) async fn run(
         RoleCommand::List => list(&mut session).await?,
         RoleCommand::Describe { name } => describe(&name, &mut session).await?,
         RoleCommand::Remove { name, confirm } => {
-            let question = format!("Remove the role {name}, also from all users that have it?");
+            let question = format!("Remove role {name} and revoke it from all users?");
             if !confirm.agreed(&session.output, &question)? {
                 return Ok(());
             }
@@ -150,7 +151,7 @@ pub(in crate::cli) async fn run(
         }
         RoleCommand::Revoke(args) => {
             let taken = args.grant(&keyspace);
-            let (done, object) = told(&taken, "has no more", "revoked");
+            let (done, object) = told(&taken, "no longer has", "revoked");
             change(&mut session, Change::Revoke(taken), &done, object).await?;
         }
     }
@@ -164,7 +165,7 @@ fn told(made: &RoleGrant, has: &str, what: &str) -> (String, Value) {
     object[what] = json!(true);
     let keys = match &*prefix_shown(&grant) {
         "" => "all keys".to_owned(),
-        prefix => format!("keys of {prefix}"),
+        prefix => format!("prefix {prefix}"),
     };
     let keyspace = match &*grant.keyspace {
         "*" => "all keyspaces".to_owned(),

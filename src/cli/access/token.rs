@@ -1,4 +1,4 @@
-//! `quorate token`: what programs show in place of a certificate's name.
+//! `quorate token`: manages access tokens, which applications use instead of client certificates.
 
 use std::time::Duration;
 
@@ -15,18 +15,19 @@ use crate::cli::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum TokenCommand {
-    /// Make an access token, and print it: nobody can show it again
+    /// Create an access token and print it; it cannot be shown again
     Create(CreateArgs),
-    /// List tokens, without what they are
+    /// List access tokens, without their secrets
     #[command(after_help = "Example:\n  quorate token list")]
     List,
-    /// End a token
+    /// Revoke an access token
     #[command(after_help = "Example:
   quorate token revoke 5f0c2a91d7e3
 
-Its connections are refused within a second. On a terminal it asks first, unless --yes is given.")]
+Connections that use the token are rejected within a second. On a terminal, asks for confirmation
+unless --yes is given.")]
     Revoke {
-        /// Which one, as `quorate token list` shows it
+        /// Token ID, as shown by `quorate token list`
         id: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -38,13 +39,13 @@ Its connections are refused within a second. On a terminal it asks first, unless
   quorate token create app --valid-for 90d --label 'orders, production' > token
   quorate get app/k --access-token-file token")]
 pub(in crate::cli) struct CreateArgs {
-    /// Whose [default: yours]
+    /// User that the token authenticates as [default: the current user]
     #[arg(value_name = "USER")]
     name: Option<String>,
-    /// How long it is valid
+    /// Lifetime of the token
     #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = parse_duration)]
     valid_for: Duration,
-    /// What it is for, in words
+    /// Description of the token's purpose
     #[arg(
         long,
         value_name = "TEXT",
@@ -62,7 +63,7 @@ pub(in crate::cli) async fn run(
         TokenCommand::Create(args) => create(&args, &mut session).await?,
         TokenCommand::List => list(&mut session).await?,
         TokenCommand::Revoke { id, confirm } => {
-            let question = format!("End the token {id}? Programs that use it are refused then.");
+            let question = format!("Revoke token {id}? Applications that use it will be rejected.");
             if !confirm.agreed(&session.output, &question)? {
                 return Ok(());
             }
@@ -77,7 +78,7 @@ pub(in crate::cli) async fn run(
 async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError> {
     if args.valid_for.is_zero() {
         let hint = "for example --valid-for 30d";
-        return Err(CliError::usage("a token is valid for some time", hint));
+        return Err(CliError::usage("--valid-for must be greater than zero", hint));
     }
     let admin = session.client.admin();
     let user = args.name.as_deref().unwrap_or_default();
@@ -94,7 +95,7 @@ async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError
             "secret": made.secret,
         }));
     }
-    let remark = format!("token {} of {}, valid until {ends}", token.id, made.user);
+    let remark = format!("token {} for user {}, valid until {ends}", token.id, made.user);
     session.output.remark(&remark);
     session.output.line(made.secret)
 }

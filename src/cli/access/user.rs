@@ -1,4 +1,4 @@
-//! `quorate user`: who is known, and with which roles; and `quorate login`.
+//! `quorate user`: manages users and their roles.
 
 use clap::{Args, Subcommand};
 use quorate_proto::v1::change_access_request::{AddUser, Change, SetLimits, SetPassword, UserRole};
@@ -14,84 +14,87 @@ use crate::cli::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum UserCommand {
-    /// Make a user
+    /// Create a user
     #[command(
         alias = "create",
         after_help = "Example:
   quorate user add alice --role root
   quorate user add app --role app-reader,app-writer
 
-Whoever has a client's certificate of that name is this user (`quorate cert create-client alice`).
-Programs show a token in its place (`quorate token create app`). The role root may do everything."
+A client certificate with the user's name authenticates as that user
+(`quorate cert create-client alice`). Applications can use an access token instead
+(`quorate token create app`). The root role has all permissions."
     )]
     Add {
-        /// Up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
+        /// User name: up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
         name: String,
-        /// Roles to begin with
+        /// Initial roles
         #[arg(long = "role", value_name = "ROLE,…", value_delimiter = ',')]
         roles: Vec<String>,
     },
     /// List all users
     #[command(after_help = "Example:\n  quorate user list")]
     List,
-    /// Show what a user may do
+    /// Show a user's permissions
     #[command(alias = "get", after_help = "Example:\n  quorate user describe alice")]
     Describe {
-        /// Which one
+        /// User name
         name: String,
     },
-    /// Remove a user, with tokens and sessions
+    /// Delete a user, including its tokens and sessions
     #[command(
         aliases = ["delete", "drop"],
         after_help = "Example:
   quorate user remove alice
 
-On a terminal it asks first, unless --yes is given."
+On a terminal, asks for confirmation unless --yes is given."
     )]
     Remove {
-        /// Which one
+        /// User name
         name: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Set a password
+    /// Set a user's password
     #[command(after_help = "Example:
   quorate user passwd alice
   quorate user passwd alice --password-file new.txt
 
-It is asked for, and not shown. An empty one is none any more. Sessions of the old one end.")]
+Prompts for the password without echoing it. An empty password removes the password. Sessions
+opened with the old password are ended.")]
     Passwd {
-        /// Whose
+        /// User name
         name: String,
         #[command(flatten)]
         password: PasswordArgs,
     },
-    /// Limit what a user takes of each node
+    /// Set a user's per-node rate and concurrency limits
     #[command(after_help = "Example:
   quorate user limit app --requests-per-second 500 --bytes-per-second 10000000
   quorate user limit app --requests-per-second 0
 
-0 lifts a limit, and one that is not named stays. Past a limit clients are told to retry.")]
+A value of 0 removes a limit; omitted limits are unchanged. Clients that exceed a limit are told
+to retry.")]
     Limit {
-        /// Whose
+        /// User name
         name: String,
         #[command(flatten)]
         limits: LimitArgs,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     #[command(after_help = "Example:\n  quorate user grant-role alice app-writer")]
     GrantRole {
-        /// The user
+        /// User name
         name: String,
-        /// The role
+        /// Role name
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     #[command(after_help = "Example:\n  quorate user revoke-role alice app-writer")]
     RevokeRole {
-        /// The user
+        /// User name
         name: String,
-        /// The role
+        /// Role name
         role: String,
     },
 }
@@ -99,16 +102,16 @@ It is asked for, and not shown. An empty one is none any more. Sessions of the o
 #[derive(Args, Debug)]
 #[group(required = true, multiple = true)]
 pub(in crate::cli) struct LimitArgs {
-    /// Requests a second; each operation of a batch or transaction is one
+    /// Maximum requests per second; each operation of a batch or transaction counts as one
     #[arg(long, value_name = "N")]
     requests_per_second: Option<u64>,
-    /// Bytes a second, sent and received
+    /// Maximum bytes per second, sent and received
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     bytes_per_second: Option<u64>,
-    /// Requests in progress at one time
+    /// Maximum number of in-flight requests
     #[arg(long, value_name = "N")]
     requests_in_flight: Option<u64>,
-    /// Bytes of those requests
+    /// Maximum total size of in-flight requests
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     bytes_in_flight: Option<u64>,
 }
@@ -128,7 +131,7 @@ pub(in crate::cli) async fn run(
         UserCommand::List => list(&mut session).await?,
         UserCommand::Describe { name } => describe(&name, &mut session).await?,
         UserCommand::Remove { name, confirm } => {
-            let question = format!("Remove the user {name}, and all tokens of that user?");
+            let question = format!("Remove user {name} and all of its tokens?");
             if !confirm.agreed(&session.output, &question)? {
                 return Ok(());
             }
@@ -143,7 +146,7 @@ pub(in crate::cli) async fn run(
             let done = if has_one {
                 format!("{name} has a new password")
             } else {
-                format!("{name} has no password any more")
+                format!("{name} no longer has a password")
             };
             let user = name;
             let set = Change::SetPassword(SetPassword { user, password });
@@ -158,7 +161,7 @@ pub(in crate::cli) async fn run(
         }
         UserCommand::RevokeRole { name, role } => {
             let object = json!({"name": name, "role": role, "revoked": true});
-            let done = format!("{name} has the role {role} no more");
+            let done = format!("{name} no longer has the role {role}");
             let user = name;
             let revoke = Change::RevokeRole(UserRole { user, role });
             change(&mut session, revoke, &done, object).await?;
@@ -185,7 +188,7 @@ async fn limit(user: String, args: &LimitArgs, session: &mut Session) -> Result<
     .await
 }
 
-/// The limits that are named.
+/// The limits that are set, with their names.
 fn each_limit(limits: Option<UserLimits>) -> impl Iterator<Item = (&'static str, u64)> {
     let limits = limits.unwrap_or_default();
     let all = [
@@ -204,7 +207,7 @@ fn limits_json(limits: Option<UserLimits>) -> Value {
 
 fn limits_text(limits: Option<UserLimits>) -> String {
     let texts = each_limit(limits).map(|(name, limit)| match limit {
-        0 => format!("any number of {name}"),
+        0 => format!("unlimited {name}"),
         limit => format!("{limit} {name}"),
     });
     texts.collect::<Vec<_>>().join(", ").replace('_', " ")

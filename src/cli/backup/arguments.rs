@@ -1,4 +1,4 @@
-//! What `quorate backup` is told.
+//! Arguments of `quorate backup`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -21,71 +21,72 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum BackupCommand {
-    /// Save all keyspaces as of one moment; after the first time only what has changed
+    /// Back up all keyspaces at one point in time; later runs are incremental
     #[command(after_help = "Example:
   quorate backup create /backups
   quorate backup create s3://bucket/quorate --key-file backup.key --keyspace orders
 
-Clients go on meanwhile. One that was broken off goes on when it is run again.")]
+The cluster keeps serving clients during a backup. Run the command again to resume an interrupted
+backup.")]
     Create {
         #[command(flatten)]
         save: SaveArgs,
-        /// Begin a new backup, which needs no earlier one
+        /// Start a new full backup, independent of earlier ones
         #[arg(long)]
         full: bool,
-        /// Do so where the last one was begun so long ago
+        /// Start a new full backup if the last one was started at least this long ago
         #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
         full_every: Duration,
     },
-    /// Keep saving, so that any moment can be restored
+    /// Back up continuously, for point-in-time recovery
     #[command(
-        after_help = "Example:\n  quorate backup follow s3://bucket/quorate\n\nIt runs until it is stopped. Started again within an hour, it leaves no gap."
+        after_help = "Example:\n  quorate backup follow s3://bucket/quorate\n\nRuns until stopped. A restart within an hour leaves no gap in the backup."
     )]
     Follow {
         #[command(flatten)]
         save: SaveArgs,
-        /// How often changes are saved
+        /// Interval at which changes are saved
         #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_interval)]
         every: Duration,
-        /// How often a new backup begins, so that old ones can expire
+        /// Interval between full backups, which let older ones expire
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_interval)]
         full_every: Duration,
     },
-    /// List the backups in a place
+    /// List the backups in a location
     #[command(after_help = "Example:\n  quorate backup list /backups")]
     List {
         #[command(flatten)]
         place: Place,
     },
-    /// Show what a backup has, and which moments it can restore
+    /// Show a backup's contents and the points in time that it can restore
     #[command(after_help = "Example:\n  quorate backup describe /backups")]
     Describe {
         #[command(flatten)]
         place: Place,
-        /// Which one [default: the latest]
+        /// Backup ID [default: the latest]
         id: Option<String>,
     },
-    /// Read all of the backups back, and check it; no cluster is needed
+    /// Read backups in full and verify their integrity; needs no cluster
     #[command(
-        after_help = "Example:\n  quorate backup verify /backups\n\nIt names what is damaged, and ends with exit code 7 then."
+        after_help = "Example:\n  quorate backup verify /backups\n\nIf any file is corrupt, reports it and exits with code 7."
     )]
     Verify {
         #[command(flatten)]
         place: Place,
-        /// Which one [default: all]
+        /// Backup ID [default: all]
         id: Option<String>,
     },
-    /// Bring keyspaces back: into a new cluster, or beside what is there
+    /// Restore keyspaces into a new cluster, or alongside existing keyspaces
     Restore(RestoreArgs),
-    /// Remove old backups; the newest always stays
+    /// Remove old backups; the newest is always kept
     #[command(after_help = "Example:\n  quorate backup expire /backups --older-than 30d")]
     Expire {
         #[command(flatten)]
         place: Place,
-        /// Those whose last moment is older than this
+        /// Remove backups whose latest restore point is older than this
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         older_than: Duration,
-        /// Say what would go, and remove nothing
+        /// Show what would be removed, without removing it
         #[arg(long)]
         dry_run: bool,
     },
@@ -93,9 +94,9 @@ Clients go on meanwhile. One that was broken off goes on when it is run again.")
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct Place {
-    /// A folder, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    /// Backup location: a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
     url: String,
-    /// The backups are encrypted with the key in this file: a line of 32 or more random characters
+    /// File with the backup encryption key: one line of at least 32 random characters
     #[arg(long, value_name = "FILE", env = "QUORATE_BACKUP_KEY_FILE")]
     key_file: Option<PathBuf>,
 }
@@ -119,7 +120,7 @@ pub(in crate::cli) struct SaveArgs {
     pub(super) place: Place,
     #[command(flatten)]
     keyspaces: TypedKeyspaces,
-    /// Read at most so many MiB a second; 0: no limit
+    /// Read rate limit in MiB per second, or 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     rate: u32,
 }
@@ -155,25 +156,26 @@ impl SaveArgs {
   quorate backup restore /backups --dry-run
   quorate backup restore /backups --at 2026-12-24T12:15:00Z --keyspace orders=orders-before
 
-A keyspace that has keys is never written to: give the copy another name, or drop what is there.
-Clients are refused until it is whole. Their tokens, contexts and watches from before stay refused.")]
+A restore never writes to a keyspace that contains keys: restore under another name, or drop the
+existing keyspace. Client requests are rejected until the restore is complete. Session tokens,
+causal contexts and watches from before the restore remain invalid.")]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
     pub(super) place: Place,
-    /// Which backup [default: the latest that has the moment]
+    /// Backup ID [default: the latest that covers the restore point]
     id: Option<String>,
-    /// A time with its zone, a revision, or how long ago: -10m [default: the last moment]
+    /// Restore point: a time with a time zone, a revision, or a relative time such as -10m [default: latest]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_moment)]
     at: Option<Timestamp>,
     #[command(flatten)]
     keyspaces: TypedKeyspaces,
-    /// The name that the one keyspace gets
+    /// New name for the restored keyspace; requires exactly one --keyspace
     #[arg(long = "as", value_name = "NEW", hide = true)]
     new_name: Option<String>,
-    /// Only keys that begin with this
-    #[arg(long, value_name = "P")]
+    /// Restore only keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Check all that is needed, say what would be made, and change nothing
+    /// Run all checks and show what would be restored, without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
 }
@@ -182,8 +184,8 @@ impl RestoreArgs {
     pub(super) fn choice(&self) -> Result<Choice, CliError> {
         if self.new_name.is_some() && self.keyspaces.0.len() != 1 {
             return Err(CliError::usage(
-                "--as names one keyspace",
-                "say which one: --keyspace OLD=NEW",
+                "--as requires exactly one keyspace",
+                "use --keyspace OLD=NEW",
             ));
         }
         let keyspaces = self.keyspaces.0.iter().map(|typed| {
@@ -213,13 +215,13 @@ fn checked(name: &str) -> Result<String, CliError> {
 fn parse_interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text).map_err(|error| error.to_string())?;
     if interval < INTERVAL_MIN {
-        return Err(format!("it is at least {INTERVAL_MIN:?}"));
+        return Err(format!("the minimum is {INTERVAL_MIN:?}"));
     }
     Ok(interval)
 }
 
-/// `--keyspace` where none means all of them: what stands in the environment, and what is usual, does
-/// not count.
+/// `--keyspace` for commands that default to all keyspaces. Only values given on the command line count; the
+/// environment variable and the default keyspace are ignored.
 #[derive(Debug, Default)]
 struct TypedKeyspaces(Vec<String>);
 
@@ -248,7 +250,8 @@ impl Args for TypedKeyspaces {
                 .value_name("NAME")
                 .action(ArgAction::Append)
 
-                .help("This keyspace alone, in a restore also OLD=NEW; may be repeated [default: all]"),
+                .help("Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
+                    [default: all]"),
         )
     }
 

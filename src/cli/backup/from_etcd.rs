@@ -20,19 +20,19 @@ const PEM_MAX_BYTES: u64 = 1 << 20;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct EtcdArgs {
-    /// Copy a living etcd into keyspace `etcd`, and keep up with it until Ctrl-C or SIGTERM
+    /// Copy a running etcd cluster into keyspace `etcd`, and follow its changes until Ctrl-C or SIGTERM
     #[arg(long, value_name = "ENDPOINT")]
     from_etcd: Option<String>,
-    /// Switch by itself once nothing has changed in etcd for so long
+    /// Switch over automatically once etcd has had no changes for this long
     #[arg(long, value_name = "DURATION", requires = "from_etcd", value_parser = parse_duration)]
     switch_after: Option<Duration>,
-    /// etcd's certificate authority, as etcdctl takes it
+    /// CA certificate for verifying etcd, as in etcdctl
     #[arg(long, value_name = "FILE", requires = "from_etcd")]
     cacert: Option<PathBuf>,
-    /// A client's certificate for etcd
+    /// Client certificate for etcd
     #[arg(long, value_name = "FILE", requires_all = ["from_etcd", "key"])]
     cert: Option<PathBuf>,
-    /// Its key
+    /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
 }
@@ -41,11 +41,11 @@ fn pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
     let Some(path) = path else { return Ok(None) };
     let text = quorate_documents::into_text(input::read_file(&path, PEM_MAX_BYTES)?);
     text.map(Some).map_err(|error| {
-        CliError::usage(format!("{}: {error}", path.display()), "it is to be in PEM")
+        CliError::usage(format!("{}: {error}", path.display()), "the file must be in PEM format")
     })
 }
 
-/// Until then a signal ends the import, as it ends any command.
+/// Waits for the signal to switch over. Before this is called, a signal aborts the import as usual.
 async fn told_to_switch(meter: &Meter) {
     let Ok(mut signals) = StopSignals::listen() else {
         return std::future::pending().await;
@@ -87,7 +87,8 @@ pub(in crate::cli) async fn run(
     };
     drop(meter);
     let text = format!(
-        "keyspace {keyspace} has etcd's keys as of revision {revision}, and {leases} lease(s); not its users"
+        "imported etcd's keys as of revision {revision} and {leases} lease(s) into keyspace {keyspace}; \
+         users were not imported"
     );
     output.either(
         text,

@@ -1,4 +1,4 @@
-//! How far a backup or a restore is, on a terminal.
+//! Terminal progress bar for backups and restores.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,20 +9,20 @@ use quorate_backup::Observer;
 use crate::cli::table;
 use crate::cli::transfer::DRAW_PAUSE;
 
-/// A bar, until it is dropped.
+/// A progress bar, which is cleared on drop.
 pub(super) struct Meter {
     bar: ProgressBar,
     bytes: AtomicU64,
 }
 
 impl Meter {
-    /// `total`: the versions of keys that there are to do, where that is known.
+    /// `total` is the number of key versions to process, if known.
     pub(super) fn show(doing: &'static str, total: Option<u64>) -> Meter {
         let template = match total {
             Some(_) => "{prefix} {bar:30} {human_pos}/{human_len} versions, {msg}, {eta} left",
             None => "{spinner} {prefix} {human_pos} versions, {msg} ({elapsed})",
         };
-        let style = ProgressStyle::with_template(template).expect("the template is written as one");
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr())
             .with_style(style)
             .with_prefix(doing);
@@ -43,7 +43,7 @@ impl Observer for Meter {
     }
 
     fn remark(&self, text: &str) {
-        // Without a standard error there is nobody left to tell.
+        // A failed write to standard error cannot be reported.
         let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate backup`, and the other commands whose work is in `quorate-backup`.
+//! `quorate backup`, and the other commands implemented by `quorate-backup`.
 
 mod arguments;
 pub(super) mod from_etcd;
@@ -134,7 +134,7 @@ async fn verify(
         output.json(&json!({"good": good, "problems": problems}))?;
     } else {
         good.iter().try_for_each(|id| {
-            output.line(format_args!("{id}: all files are as they were written"))
+            output.line(format_args!("{id}: all files are intact"))
         })?;
         problems.iter().for_each(|problem| output.remark(problem));
     }

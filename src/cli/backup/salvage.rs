@@ -1,4 +1,4 @@
-//! `quorate salvage`: runs new nodes on loopback for as long as it takes to fill them.
+//! `quorate salvage`: runs temporary nodes on loopback and loads the salvaged data into them.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -23,23 +23,23 @@ use crate::dev::{DEV_NODES_MAX, Topology};
 
 const START_MAX: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// What the new nodes say while they are filled.
+/// Log file of the new nodes while they are being loaded.
 const LOG_NAME: &str = "nodes.log";
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
   quorate salvage /mnt/node-1 /mnt/node-4 --to salvaged
 
-Stop the nodes that are left first. Their folders are only read.
-It says for each range what may be lost.")]
+Stop the surviving nodes first. Their data directories are not modified. The command reports what
+each range may have lost.")]
 pub(in crate::cli) struct SalvageArgs {
-    /// All folders of nodes that are left
+    /// Data directories of all surviving nodes
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
-    /// A new folder, which gets one for each new node: node-1, node-2, …
+    /// New directory for the new nodes' data directories: node-1, node-2, …
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// How many nodes the new cluster has [default: as many as the old one, 9 at most]
+    /// Number of nodes in the new cluster [default: same as the old cluster, at most 9]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(DEV_NODES_MAX)))]
     nodes: Option<u16>,
 }
@@ -51,7 +51,7 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
         return Err(CliError::refused(
             Exit::Condition,
             format!("{} is not empty", to.display()),
-            "name a new folder",
+            "specify a new directory",
         ));
     }
     let around = std::path::absolute(to)
@@ -65,12 +65,12 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
         .any(|dir| dir.canonicalize().is_ok_and(|dir| around.starts_with(dir)))
     {
         return Err(CliError::usage(
-            "--to lies within a folder that is salvaged",
-            "name one outside",
+            "--to is inside a directory that is being salvaged",
+            "specify a directory outside of it",
         ));
     }
     fs::create_dir_all(to).map_err(failed)?;
-    // No folder has its name before all are whole.
+    // The node directories get their final names only once all of them are complete.
     let work = tempfile::TempDir::with_prefix_in("unfinished-", to).map_err(failed)?;
     let meter = Meter::show("salvaging", None);
     let salvage = Salvage::open(&args.dirs, &work.path().join("copies"), &meter).await?;
@@ -90,10 +90,10 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
     let children = start(&topology, &cluster, work.path()).map_err(failed)?;
     let filled = tokio::select! {
         filled = async { Ok(salvage.fill(&ready(&topology, work.path()).await?, &meter).await?) } => filled,
-        () = signals.next() => Err(CliError::refused(Exit::Failed, "interrupted", "nothing was made")),
+        () = signals.next() => Err(CliError::refused(Exit::Failed, "interrupted", "nothing was created")),
     };
     for mut child in children {
-        // This closes its standard input, at which it stops.
+        // Waiting closes the child's standard input, which makes it shut down.
         child.wait().await.map_err(failed)?;
     }
     let (losses, may_lack_keyspaces) = (salvage.losses(), salvage.may_lack_keyspaces());
@@ -125,7 +125,7 @@ fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec
                 .filter(|one| !one.starts_with("--cluster=")),
         );
         command.args(["--stdin-watch", &format!("--cluster={cluster}")]);
-        // What the environment says is meant for other nodes.
+        // Variables in the environment are meant for other nodes.
         command
             .env_clear()
             .stdin(Stdio::piped())
@@ -151,7 +151,7 @@ async fn ready(topology: &Topology, work: &Path) -> Result<Admin, CliError> {
         let said = fs::read_to_string(work.join(LOG_NAME)).unwrap_or_default();
         return Err(CliError::refused(
             Exit::Failed,
-            format!("the new nodes do not start:\n{said}"),
+            format!("the new nodes failed to start:\n{said}"),
             "",
         ));
     }
@@ -208,12 +208,12 @@ fn report(
     ];
     if losses.iter().any(|loss| loss.writes_after.is_some()) {
         lines.push(
-            "Where writes are lost, a transaction over several ranges may be there in part."
+            "Where writes were lost, a multi-range transaction may be partially applied."
                 .to_owned(),
         );
     }
     if may_lack_keyspaces {
-        lines.push("The last changes of keyspaces and users may be missing.".to_owned());
+        lines.push("The latest changes to keyspaces and users may be missing.".to_owned());
     }
     let dir = to.display();
     lines.push(match cluster {

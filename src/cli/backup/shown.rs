@@ -1,4 +1,4 @@
-//! What `quorate backup` prints.
+//! Output of `quorate backup`.
 
 use quorate_backup::restore::{Plan, Target};
 use quorate_backup::{Archive, Backup, BackupError, Listed, Saved};
@@ -9,7 +9,7 @@ use crate::cli::error::CliError;
 use crate::cli::output::Output;
 use crate::cli::table::{bytes, table};
 
-/// As `--at` takes it.
+/// Formats a revision as a time that `--at` accepts.
 fn time(revision: u64) -> String {
     Timestamp(revision).to_rfc3339()
 }
@@ -44,9 +44,9 @@ pub(super) fn saved(
     let (last, earlier) = (&backup.last, before.clone().unwrap_or_default());
     last.left_out
         .iter()
-        .for_each(|what| output.remark(&format!("not in it: {what}")));
+        .for_each(|what| output.remark(&format!("not included: {what}")));
     let text = format!(
-        "saved {} keyspace(s) as of {} to {}/{}: {} {}version(s) of keys, {}",
+        "saved {} keyspace(s) as of {} to {}/{}: {} {}key version(s), {}",
         backup.catalog.keyspaces.len(),
         time(last.through),
         archive.url(),
@@ -102,7 +102,7 @@ pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliEr
         .collect();
     let mut lines = vec![
         format!(
-            "backup {id} of cluster {}: {} version(s) of keys, {}",
+            "backup {id} of cluster {}: {} key version(s), {}",
             catalog.cluster,
             last.rows,
             bytes(last.bytes)
@@ -115,7 +115,7 @@ pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliEr
             .map(|span| match span.through - span.from {
                 0 => format!("restores {}", time(span.from)),
                 _ => format!(
-                    "restores any moment from {} to {}",
+                    "restores any point in time from {} to {}",
                     time(span.from),
                     time(span.through)
                 ),
@@ -124,12 +124,12 @@ pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliEr
     lines.extend(
         last.left_out
             .iter()
-            .map(|what| format!("not in it: {what}")),
+            .map(|what| format!("not included: {what}")),
     );
     output.either(lines.join("\n"), &as_json(backup))
 }
 
-/// `users`: how many were added; none: it was a dry run.
+/// `users` is the number of users added, or `None` for a dry run.
 pub(super) fn restored(
     plan: &Plan<'_>,
     users: Option<u32>,
@@ -149,10 +149,10 @@ pub(super) fn restored(
     for planned in &plan.keyspaces {
         let (name, rows) = (&planned.keyspace.name, planned.rows);
         let step = match planned.target {
-            Target::New => "is made",
-            Target::Empty => "takes the place of an empty one",
-            Target::Begun => "takes the place of one whose restore was broken off",
-            Target::Done => "was restored before, and stays as it is",
+            Target::New => "is created",
+            Target::Empty => "replaces an empty keyspace",
+            Target::Begun => "replaces an interrupted restore",
+            Target::Done => "is already restored and is left unchanged",
         };
         let keys = planned
             .keys()

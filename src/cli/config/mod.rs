@@ -1,7 +1,6 @@
-//! `quorate config`: bundles of keys that change in one step, their history, and the way back.
+//! `quorate config`: atomic updates of bundles of keys, with history and rollback.
 //!
-//! What a step is lies in `quorate_client::config`; how folders and files become keys in
-//! `crate::config`.
+//! Steps are implemented in `quorate_client::config`. `crate::config` converts directories and files to keys.
 
 mod preview;
 mod quota;
@@ -23,40 +22,40 @@ use super::exit::Exit;
 use super::global::Session;
 use crate::config::{Bundle, SourceError, read_bundle};
 
-/// What can be done with configuration.
+/// Subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Show what applying a folder or file would change
+    /// Show what applying a directory or file would change
     Diff(step::DiffArgs),
-    /// Make a folder's files, or a document's entries, the keys of a prefix, in one step
+    /// Atomically apply a directory's files or a document's entries to a prefix, as one step
     Apply(step::ApplyArgs),
-    /// List the steps of a prefix, newest first
+    /// List the steps applied to a prefix, newest first
     History(read::HistoryArgs),
-    /// Go back to an earlier state, by a new step
+    /// Restore an earlier state, as a new step
     Rollback(step::RollbackArgs),
-    /// Show the values of a prefix
+    /// Show the values under a prefix
     Show(read::ShowArgs),
-    /// Write the values of a prefix as a folder, or as one document
+    /// Export the values under a prefix to a directory or a single document
     Export(read::ExportArgs),
-    /// Have values fit JSON Schemas
+    /// Manage JSON Schemas that validate values
     #[command(subcommand)]
     Schema(schema::SchemaCommand),
-    /// Limit what the keys of a prefix may take
+    /// Manage quotas on the keys under a prefix
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
 }
 
-/// What becomes the keys of a prefix.
+/// The bundle to apply, and its target prefix.
 #[derive(Args, Debug)]
 struct BundleArgs {
-    /// A folder of keys: `app` and `app/` are the same
+    /// Key prefix; `app` and `app/` are equivalent
     prefix: OsString,
-    /// A folder (one key a file, its path is the key), or a .yaml, .yml, .toml or .json file
+    /// A directory (each file's path becomes a key), or a .yaml, .yml, .toml or .json file
     path: PathBuf,
-    /// Remove keys of the prefix that are not in the bundle, instead of keeping them
+    /// Delete keys under the prefix that are not in the bundle
     #[arg(long)]
     prune: bool,
-    /// Take a folder's files as they are, also where a .yaml, .toml or .json file is none
+    /// Skip the syntax check of .yaml, .toml and .json files in a directory
     #[arg(long)]
     no_check: bool,
 }
@@ -88,7 +87,7 @@ pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), 
 
 fn config(client: &Client, prefix: &OsString) -> Result<Config, CliError> {
     let Some(prefix) = prefix.to_str() else {
-        return Err(CliError::usage("the prefix is no UTF-8 text", ""));
+        return Err(CliError::usage("the prefix is not valid UTF-8", ""));
     };
     client.config(prefix).map_err(CliError::from)
 }
@@ -116,7 +115,7 @@ impl From<ConfigError> for CliError {
             ConfigError::Key { ref source, .. } => {
                 let hint = match source.reason() {
                     Some(Reason::SchemaViolated) => {
-                        "`quorate config schema show` shows what is wanted"
+                        "`quorate config schema show` shows the schema"
                     }
                     Some(Reason::ValueTooLong) => {
                         "`quorate keyspace alter NAME --value-max-bytes N` sets the limit"
@@ -127,18 +126,18 @@ impl From<ConfigError> for CliError {
             }
             ConfigError::Spread { .. } => (
                 Exit::Usage,
-                "`quorate keyspace create NAME --mode strong` makes one for configuration",
+                "`quorate keyspace create NAME --mode strong` creates a keyspace for configuration",
             ),
             ConfigError::Invalid(_) => (Exit::Usage, ""),
             ConfigError::TooLarge { .. } => {
-                (Exit::Usage, "apply its parts under prefixes of their own")
+                (Exit::Usage, "split it and apply the parts under separate prefixes")
             }
             ConfigError::Moved { .. } => (
                 Exit::Condition,
-                "nothing was changed; look at `quorate config diff`, and apply again",
+                "nothing was changed; review `quorate config diff` and apply again",
             ),
             ConfigError::NoStep { .. } => {
-                (Exit::NotFound, "`quorate config history PREFIX` lists them")
+                (Exit::NotFound, "`quorate config history PREFIX` lists the steps")
             }
             ConfigError::Damaged { .. } => (Exit::DataLoss, ""),
         };

@@ -1,4 +1,4 @@
-//! A plan as people and programs read it.
+//! Prints a plan as a text diff or as JSON.
 
 use quorate_client::config::{Change, Plan};
 use serde_json::{Map, Value};
@@ -10,14 +10,14 @@ use super::super::output::Output;
 use crate::config::{LineChange, line_changes};
 use crate::transfer::shown;
 
-/// Lines of differences that one key shows; the others are counted.
+/// Maximum diff lines shown per key. The remaining lines are only counted.
 const LINES_SHOWN_MAX: usize = 40;
-/// Longest line that is shown whole.
+/// Longer lines are truncated.
 const LINE_SHOWN_CHARACTERS: usize = 160;
-/// Keys that are shown with their lines; beyond, one line each.
+/// If more keys than this change, only their names are shown.
 const KEYS_WITH_LINES_MAX: usize = 50;
 
-/// Writes what a plan would change: a line a key, with the lines that differ.
+/// Prints each key that a plan would change, followed by its diff.
 pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
     if output.is_json() {
         for (key, change) in &plan.changes {
@@ -41,7 +41,7 @@ pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
     output.line(summary(plan))
 }
 
-/// In words, how much a plan would change.
+/// A one-line summary of a plan's changes.
 pub(super) fn summary(plan: &Plan) -> String {
     let (added, changed, removed) = plan.counts();
     let (unchanged, kept) = (plan.unchanged.len(), plan.kept.len());
@@ -49,7 +49,7 @@ pub(super) fn summary(plan: &Plan) -> String {
         "{added} to add, {changed} to change, {removed} to remove, {unchanged} as they are"
     );
     if kept > 0 {
-        text.push_str(&format!(", {kept} not in the bundle kept"));
+        text.push_str(&format!(", {kept} kept (not in the bundle)"));
     }
     text
 }
@@ -62,14 +62,14 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
     let (Some(before), Some(after)) = (text(change.before()), text(change.after())) else {
         let bytes = |value: Option<&bytes::Bytes>| value.map_or(0, bytes::Bytes::len);
         let (before, after) = (bytes(change.before()), bytes(change.after()));
-        return output.line(paint.faint(format_args!("    no text: {before} B to {after} B")));
+        return output.line(paint.faint(format_args!("    binary: {before} B to {after} B")));
     };
     let changes = line_changes(&before, &after);
     if changes
         .iter()
         .all(|one| matches!(one, LineChange::Same(_) | LineChange::Skipped(_)))
     {
-        return output.line(paint.faint("    only line ends differ"));
+        return output.line(paint.faint("    only line endings differ"));
     }
     for change in changes.iter().take(LINES_SHOWN_MAX) {
         output.line(match change {
@@ -85,7 +85,7 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
     }
 }
 
-/// A line without what a terminal would obey.
+/// Truncates a line and replaces its control characters.
 fn short(line: &str) -> String {
     let visible = |c: char| {
         if c.is_control() && c != '\t' {

@@ -1,4 +1,4 @@
-//! `quorate config quota`: what the keys of a prefix may take.
+//! `quorate config quota`: limits on the keys under a prefix.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use super::super::output::Output;
 use super::super::table::table;
 use super::schema::prefix_of;
 
-/// A range's leader takes a quota up within moments; later ones are waited for no longer.
+/// Maximum time to wait for a range's leader to enforce a quota, which normally takes moments.
 const IN_FORCE_MAX: Duration = Duration::from_secs(5);
 const IN_FORCE_POLL: Duration = Duration::from_millis(20);
 
-/// What can be done with quotas.
+/// Subcommands of `quorate config quota`.
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum QuotaCommand {
-    /// Limit the keys of a prefix, in number and bytes
+    /// Limit the number and total size of the keys under a prefix
     Set(SetArgs),
-    /// Show what the keys of prefixes with quotas take, and may take
+    /// Show quotas and their current usage
     Show(ShowArgs),
-    /// Let the keys of a prefix take what they want
+    /// Remove the quota of a prefix
     Drop(DropArgs),
 }
 
@@ -36,19 +36,21 @@ pub(in crate::cli) enum QuotaCommand {
 #[command(after_help = "Example:
   quorate config quota set app --max-keys 1000 --max-bytes 1048576
 
-What a strong write would make of the prefix is counted at its place in the log, so two writers at
-the limit cannot both pass. A write that would grow past it is refused (exit code 1); one that does
-not grow passes, and so does every delete. What is not named has no limit from then on. Keys and
-values count with their bytes; old versions do not. Writes at eventual levels are counted once the
-log has them, and never refused. In ordered keyspaces of mode strong and mixed. While nodes are
-upgraded, set none: one that does not know quotas of prefixes yet would decide otherwise.")]
+Strong writes are checked against the quota in log order, so two concurrent writers cannot both
+pass at the limit. A write that would grow the prefix beyond its quota is rejected (exit code 1).
+Deletes and writes that do not increase usage always succeed. An omitted limit is removed. Size
+counts keys and current values, not old versions. Eventual writes are never rejected, and are
+counted once they are committed to the log.
+
+Quotas require an ordered keyspace in strong or mixed mode. Do not set one during an upgrade: a
+node without support for prefix quotas would apply writes differently.")]
 pub(in crate::cli) struct SetArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// Most keys
+    /// Maximum number of keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_keys: Option<u64>,
-    /// Most bytes of keys and values
+    /// Maximum total size of keys and values
     #[arg(
         long,
         value_name = "BYTES",
@@ -63,7 +65,7 @@ pub(in crate::cli) struct SetArgs {
   quorate config quota show
   quorate config quota show app")]
 pub(in crate::cli) struct ShowArgs {
-    /// A folder of keys; none: all quotas of the keyspace
+    /// Key prefix [default: all quotas of the keyspace]
     prefix: Option<OsString>,
 }
 
@@ -71,7 +73,7 @@ pub(in crate::cli) struct ShowArgs {
 #[command(after_help = "Example:
   quorate config quota drop app")]
 pub(in crate::cli) struct DropArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
 }
 
@@ -85,7 +87,7 @@ pub(super) async fn run(command: QuotaCommand, session: Session) -> Result<(), C
     output.flush()
 }
 
-/// As the leaders of the keyspace's ranges count.
+/// Fetches quota usage as counted by the leaders of the keyspace's ranges.
 async fn uses(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     let ranges = client.admin().ranges(client.keyspace_name(), false).await?;
     Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
@@ -101,7 +103,7 @@ async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<(),
     Ok(())
 }
 
-/// Waits until a quota is counted, or is no more; what its keys take, once it is counted.
+/// Waits until a quota is enforced or removed. Returns its usage if it is enforced.
 async fn in_force(
     client: &Client,
     prefix: &str,
@@ -135,7 +137,7 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
     match in_force(client, &prefix, Some(quota)).await? {
         Some(one) => print(output, &[one]),
         None => {
-            output.remark("it is kept, and not in force yet: its range has no leader that counts");
+            output.remark("the quota is saved but not enforced yet: its range has no leader tracking it");
             Ok(())
         }
     }
@@ -182,8 +184,8 @@ fn as_json(one: &PrefixUse) -> Value {
 fn no_quota(prefix: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
-        format!("no quota of {prefix:?}"),
-        "`quorate config quota show` shows all",
+        format!("no quota for {prefix:?}"),
+        "`quorate config quota show` lists all quotas",
     )
 }
 
@@ -194,6 +196,6 @@ async fn remove(args: DropArgs, client: &Client, output: &mut Output) -> Result<
     }
     change(client, &prefix, PrefixQuota::default()).await?;
     in_force(client, &prefix, None).await?;
-    let done = format!("keys under {prefix:?} take what they want");
+    let done = format!("removed the quota for {prefix:?}");
     output.either(done, &json!({"prefix": prefix}))
 }

@@ -1,4 +1,4 @@
-//! `quorate config history`, `show` and `export`: what was made, what is there, and back to files.
+//! `quorate config history`, `show` and `export`: the commands that only read configuration.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,11 +28,11 @@ use crate::transfer::{Target, shown};
   quorate config history app
   quorate config history app --limit 5 --output json
 
-The time is that of the clock of who made the step.")]
+Times are taken from the clock of the client that applied the step.")]
 pub(in crate::cli) struct HistoryArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// So many at most; 0: all
+    /// Maximum number of steps to list, or 0 for all
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     limit: usize,
 }
@@ -43,19 +43,20 @@ pub(in crate::cli) struct HistoryArgs {
   quorate config show app --step 12 --output json
   quorate config show app --layers base,env/prod,host/web-1 --explain
 
-A key and its value a line. A value of several lines stands below its key. Layers are folders of the
-prefix that are read as one, in one snapshot: a key's value is that of the last layer which has it.
---explain says which one that is, and what it hides.")]
+Prints one key and value per line. Multi-line values are printed below their key.
+
+Layers are subdirectories of the prefix that are read in one snapshot and merged: each key takes
+its value from the last layer that defines it. --explain shows that layer and the values it hides.")]
 pub(in crate::cli) struct ShowArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// As it was after this step, not as it is now
+    /// Show the state after this step instead of the current state
     #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
     step: Option<u64>,
-    /// Folders of the prefix that are read as one, the weakest first
+    /// Subdirectories of the prefix to merge, from lowest to highest precedence
     #[arg(long, value_name = "LAYER,…", value_delimiter = ',')]
     layers: Vec<String>,
-    /// Say which layer each value comes from, and what it hides
+    /// Show which layer each value comes from, and which values it hides
     #[arg(long, requires = "layers")]
     explain: bool,
 }
@@ -66,17 +67,17 @@ pub(in crate::cli) struct ShowArgs {
   quorate config export app app.yaml
   quorate config export app app.json --step 12
 
-A folder's files are the values, byte for byte. A name that ends in .yaml, .toml or .json makes one
-document. If the last step was made of a document, that one comes back, with the changes since.
-What no document has said becomes nested maps, where a value that reads as a number, a truth, a
-list or a map is that, all others are strings. Nothing has the final name before all of it is
-there.")]
+Exporting to a directory writes each value to a file, byte for byte. A path that ends in .yaml,
+.toml or .json produces a single document. If the last step was applied from a document, that
+document is reproduced with any later changes. Other keys become nested maps: values that parse as
+a number, boolean, list or map get that type, and all others are strings. The output gets its
+final name only once it is complete.")]
 pub(in crate::cli) struct ExportArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// A folder, or a .yaml, .yml, .toml or .json file; it is not there yet
+    /// Directory, or .yaml, .yml, .toml or .json file to create; must not exist
     path: PathBuf,
-    /// As it was after this step, not as it is now
+    /// Export the state after this step instead of the current state
     #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
     step: Option<u64>,
 }
@@ -89,7 +90,7 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
         return Err(CliError::refused(
             Exit::NotFound,
             format!("nothing was applied under {:?}", config.prefix().as_str()),
-            "`quorate config apply PREFIX DIR` makes the first step",
+            "`quorate config apply PREFIX DIR` applies the first step",
         ));
     }
     if output.is_json() {
@@ -133,7 +134,7 @@ fn step_json(step: &StepInfo) -> serde_json::Value {
     })
 }
 
-/// Values of a prefix by relative key, and what is known of each one's write.
+/// Reads the values under a prefix by relative key, each with its revision if known.
 async fn values(
     config: &Config,
     step: Option<u64>,
@@ -154,7 +155,7 @@ fn nothing(config: &Config) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no keys under {:?}", config.prefix().as_str()),
-        "`quorate scan` lists what is there",
+        "`quorate scan` lists the existing keys",
     )
 }
 
@@ -233,7 +234,7 @@ fn print_value(output: &mut Output, key: &[u8], value: &[u8]) -> Result<(), CliE
                 .try_for_each(|line| output.line(format_args!("    {line}")))
         }
         Ok(text) => output.line(format_args!("{key} = {}", text.trim_end_matches('\n'))),
-        Err(_) => output.line(format_args!("{key} = {} B that are no text", value.len())),
+        Err(_) => output.line(format_args!("{key} = {} B of binary data", value.len())),
     }
 }
 
@@ -266,20 +267,20 @@ fn export_folder(
         if let Err(unfit) = target.put(key, value)? {
             return Err(CliError::refused(
                 Exit::Failed,
-                format!("the key {:?} cannot be a file: {unfit}", shown(key)),
-                "`quorate export PREFIX --to FILE.jsonl` takes any key",
+                format!("cannot export key {:?} as a file: {unfit}", shown(key)),
+                "`quorate export PREFIX --to FILE.jsonl` supports all keys",
             ));
         }
     }
     Ok(target.finish()?)
 }
 
-/// What is kept of a document beside its values: its form, and its text below.
+/// Encodes a source document for storage with its step: a line with the format name, then the text.
 pub(super) fn kept_document((form, text): (Form, String)) -> Bytes {
     Bytes::from(format!("{}\n{text}", form.name()))
 }
 
-/// The document that a step's values came from, as it was written; none: nobody knows.
+/// The original document that a step was applied from, if known.
 async fn source(
     config: &Config,
     step: Option<u64>,
@@ -321,10 +322,10 @@ fn export_document(
     let source = source.map(|(_, _, document)| document);
     let keys = values.iter().map(|(key, (value, _))| (key, value));
     let document = nest(keys, source.as_ref()).map_err(|error| {
-        CliError::refused(Exit::Failed, error.to_string(), "export to a folder")
+        CliError::refused(Exit::Failed, error.to_string(), "export to a directory instead")
     })?;
     let text = write(&document, form).map_err(|error| {
-        let hint = "export to .json, or to a folder";
+        let hint = "export to a .json file or a directory instead";
         CliError::refused(Exit::Failed, error.to_string(), hint)
     })?;
     write_file(path, text.as_bytes())

@@ -1,4 +1,4 @@
-//! `quorate config schema`: what values of a prefix must be.
+//! `quorate config schema`: JSON Schemas for the values under a prefix.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,14 +15,14 @@ use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::input;
 
-/// What can be done with schemas.
+/// Subcommands of `quorate config schema`.
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum SchemaCommand {
-    /// Have every write under a prefix fit a JSON Schema
+    /// Validate all writes under a prefix against a JSON Schema
     Set(SetArgs),
-    /// Show the schema of a prefix, or of all
+    /// Show the schema of a prefix, or all schemas
     Show(ShowArgs),
-    /// Take values under a prefix as they are
+    /// Remove the schema of a prefix
     Drop(DropArgs),
 }
 
@@ -33,16 +33,16 @@ with service.json:
   {"type": "object", "required": ["port"],
    "properties": {"port": {"type": "integer", "minimum": 1, "maximum": 65535}}}
 
-From then on every put, compare-and-set, transaction and batch whose value does not fit is refused,
-with the path in the value and the reason; what is there already stays. A value is taken as JSON, or
-else as a text: 5432 is a number, web a text; that of a key which ends in .yaml or .yml must be a
-document of YAML. A key must fit the schemas of all its prefixes. A node
-learns of a change within moments, not in the same instant. A schema that names another one by an
-address is refused: nothing is fetched."#)]
+A put, compare-and-set, transaction or batch with an invalid value is rejected, with the path in
+the value and the reason. Existing values are not checked. A value is parsed as JSON if possible
+and is a string otherwise: 5432 is a number, web is a string. If the key ends in .yaml or .yml,
+the value must be a YAML document. A value must match the schemas of all prefixes of its key.
+Schema changes reach the nodes after a short delay. Remote schemas are never fetched, so a schema
+that references one by URL is rejected."#)]
 pub(in crate::cli) struct SetArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// A JSON Schema; `-`: standard input
+    /// JSON Schema file, or `-` for standard input
     file: PathBuf,
 }
 
@@ -51,7 +51,7 @@ pub(in crate::cli) struct SetArgs {
   quorate config schema show
   quorate config schema show app/services")]
 pub(in crate::cli) struct ShowArgs {
-    /// A folder of keys; none: all schemas of the keyspace
+    /// Key prefix [default: all schemas of the keyspace]
     prefix: Option<OsString>,
 }
 
@@ -59,7 +59,7 @@ pub(in crate::cli) struct ShowArgs {
 #[command(after_help = "Example:
   quorate config schema drop app/services")]
 pub(in crate::cli) struct DropArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn run(command: SchemaCommand, session: Session) -> Result<(), 
 
 pub(super) fn prefix_of(text: &OsString) -> Result<String, CliError> {
     let text = text.to_str();
-    let text = text.ok_or_else(|| CliError::usage("the prefix is no UTF-8 text", ""))?;
+    let text = text.ok_or_else(|| CliError::usage("the prefix is not valid UTF-8", ""))?;
     let prefix = ConfigPrefix::new(text).map_err(|error| CliError::usage(error.to_string(), ""))?;
     Ok(prefix.as_str().to_owned())
 }
@@ -82,7 +82,7 @@ async fn schemas(client: &Client) -> Result<Vec<(String, String)>, CliError> {
     let name = client.keyspace_name();
     let keyspace = client.admin().keyspace(name).await?;
     let keyspace = keyspace.ok_or_else(|| {
-        let hint = "`quorate keyspace list` shows all";
+        let hint = "`quorate keyspace list` shows all keyspaces";
         CliError::refused(Exit::NotFound, format!("no keyspace `{name}`"), hint)
     })?;
     let schemas = keyspace.options.unwrap_or_default().schemas.into_iter();
@@ -104,8 +104,8 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let prefix = prefix_of(&args.prefix)?;
     let text = input::read_file_or_stdin(&args.file, SCHEMA_MAX_BYTES as u64)?;
     let name = args.file.display();
-    let no_json = |error: String| CliError::usage(format!("{name} is no JSON: {error}"), "");
-    // Said here with line and column; whether it is a schema the cluster says.
+    let no_json = |error: String| CliError::usage(format!("{name} is not valid JSON: {error}"), "");
+    // Parse locally to report syntax errors with line and column. The cluster validates the schema itself.
     let text = text_of(&text).map_err(|error| no_json(error.to_string()))?;
     let schema = parse(&text, Form::Json).map_err(|error| no_json(error.to_string()))?;
     let schema = line(&schema);
@@ -114,7 +114,7 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         output.line(as_json(&prefix, &schema))?;
     } else {
         output.line(format_args!(
-            "values under {prefix:?} fit {name} from now on"
+            "values under {prefix:?} must now match {name}"
         ))?;
     }
     output.flush()
@@ -140,7 +140,7 @@ async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     output.flush()
 }
 
-/// One line; the schema's numbers as they are.
+/// Formats one line of JSON, preserving the schema's numbers exactly.
 fn as_json(prefix: &str, schema: &str) -> String {
     format!(r#"{{"prefix":{},"schema":{schema}}}"#, json!(prefix))
 }
@@ -148,8 +148,8 @@ fn as_json(prefix: &str, schema: &str) -> String {
 fn no_schema(prefix: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
-        format!("no schema of {prefix:?}"),
-        "`quorate config schema show` shows all",
+        format!("no schema for {prefix:?}"),
+        "`quorate config schema show` lists all schemas",
     )
 }
 
@@ -165,7 +165,7 @@ async fn remove(args: DropArgs, session: Session) -> Result<(), CliError> {
         output.json(&json!({"prefix": prefix}))?;
     } else {
         output.line(format_args!(
-            "values under {prefix:?} are taken as they are"
+            "values under {prefix:?} are no longer validated"
         ))?;
     }
     output.flush()

@@ -1,4 +1,4 @@
-//! `quorate config diff`, `apply` and `rollback`: plans, and steps made of them.
+//! `quorate config diff`, `apply` and `rollback`: computing plans and applying them as steps.
 
 use std::ffi::OsString;
 
@@ -18,16 +18,16 @@ use super::{BundleArgs, config, preview};
   quorate config diff app ./conf.d
   quorate config diff app app.yaml --prune --exit-code
 
-`+` is added, `~` changed, `-` removed. Keys that are not in the bundle are kept, unless --prune is
-given. A document's nested maps become paths: `db: {host: x}` is the key db/host. A value is kept as
-it was written, without quotes (YAML's `True` is true, `~` null); a list, and an empty map, as one
-line of JSON.
+`+` marks added keys, `~` changed keys and `-` removed keys. Keys that are not in the bundle are
+kept unless --prune is given. Nested maps in a document become paths: `db: {host: x}` is the key
+db/host. Scalars are stored as written, without quotes (YAML's `True` becomes true, and `~` null).
+Lists and empty maps are stored as one line of JSON.
 
-With --output json, one object for each key that differs.")]
+With --output json, prints one object per changed key.")]
 pub(in crate::cli) struct DiffArgs {
     #[command(flatten)]
     bundle: BundleArgs,
-    /// End with exit code 4 if anything differs
+    /// Exit with code 4 if there are differences
     #[arg(long)]
     exit_code: bool,
 }
@@ -38,13 +38,13 @@ pub(in crate::cli) struct DiffArgs {
   quorate config apply app app.yaml --prune --yes
   quorate config apply app ./conf.d --dry-run
 
-All keys change in one transaction: whoever reads, and whatever is killed meanwhile, sees all of the
-step or nothing of it. Only what differs is written. The step is refused (exit code 4) if any key of
-the bundle, or the last step, has changed since the preview was made. One step holds up to 9,984
-keys, and 20 MiB of what differs; the keyspace must be an ordered one (as `default` is). Steps older
-than --keep-history says go in the same transaction, with the values that no other step needs.
+All keys change in one transaction, so readers see either the whole step or none of it, even if a
+process crashes. Only changed keys are written. The step is rejected (exit code 4) if a key of the
+bundle or the latest step has changed since the preview. A step can hold up to 9,984 keys and 20
+MiB of changes. The keyspace must be ordered, as `default` is. Steps beyond --keep-history are
+deleted in the same transaction, along with the values that no other step needs.
 
-On a terminal it asks before it writes, unless --yes is given.")]
+On a terminal, asks for confirmation unless --yes is given.")]
 pub(in crate::cli) struct ApplyArgs {
     #[command(flatten)]
     bundle: BundleArgs,
@@ -57,32 +57,32 @@ pub(in crate::cli) struct ApplyArgs {
   quorate config rollback app                # to before the last step
   quorate config rollback app 12 -m 'the new limits were too low'
 
-Makes a new step which restores what was there after STEP, byte for byte, keys that came by hand
-included; without STEP, what the last step changed is as it was before. Keys that never came with a
-bundle are kept, unless --prune is given. A roll-back is a step like others, and can be rolled back.")]
+Creates a new step that restores the state after STEP byte for byte, including manually written
+keys. Without STEP, reverts the changes of the last step. Keys that were never part of a bundle
+are kept unless --prune is given. A rollback is an ordinary step and can itself be rolled back.")]
 pub(in crate::cli) struct RollbackArgs {
-    /// A folder of keys
+    /// Key prefix
     prefix: OsString,
-    /// A number that `quorate config history` shows [default: before the last step]
+    /// Step number, as shown by `quorate config history` [default: revert the last step]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     step: Option<u64>,
-    /// Remove all keys that were not there after STEP
+    /// Delete all keys that did not exist after STEP
     #[arg(long, requires = "step")]
     prune: bool,
     #[command(flatten)]
     signed: SignedArgs,
 }
 
-/// Who makes a step, why, and whether it is made at all.
+/// Options shared by the commands that create a step.
 #[derive(Args, Debug)]
 struct SignedArgs {
-    /// Who makes the step
+    /// Author to record for the step
     #[arg(long, env = "USER", default_value = "unknown", hide_env_values = true)]
     author: String,
-    /// What the step is for
+    /// Description of the step
     #[arg(long, short, default_value = "", hide_default_value = true)]
     message: String,
-    /// How many steps are kept, this one included; older ones go with it
+    /// Number of steps to keep, including this one; older steps are deleted
     #[arg(
         long,
         value_name = "N",
@@ -92,7 +92,7 @@ struct SignedArgs {
     keep_history: u64,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Show what would change, and end
+    /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -138,9 +138,9 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
     print_step(&mut output, &plan, &made)
 }
 
-/// Shows the plan; whether a step is to be made of it.
+/// Shows the plan and returns whether to apply it.
 fn agreed(output: &mut Output, plan: &Plan, signed: &SignedArgs) -> Result<bool, CliError> {
-    // As JSON, one object tells what was done; what differs is `config diff`'s to tell.
+    // JSON output is a single object with the result. `config diff` provides the differences.
     if !output.is_json() || signed.dry_run {
         preview::print(output, plan)?;
     }
@@ -157,7 +157,7 @@ fn agreed(output: &mut Output, plan: &Plan, signed: &SignedArgs) -> Result<bool,
         output.flush()?;
         return Ok(false);
     }
-    signed.confirm.agreed(output, "Make this step?")
+    signed.confirm.agreed(output, "Apply these changes?")
 }
 
 fn counts(plan: &Plan) -> Map<String, Value> {

@@ -1,4 +1,4 @@
-//! Where a feed has come to, as one word, and the line that carries it.
+//! A feed's cursor, its encoding as a token, and the `resolved` line (checkpoint) that carries it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,10 +10,10 @@ use quorate_client::WatchPosition;
 use quorate_types::{RangeId, Revision, stable_hash};
 use serde::{Deserialize, Serialize};
 
-/// What every mark begins with, and no other line.
+/// The prefix that identifies a checkpoint line.
 const MARK: &str = r#"{"type":"resolved","#;
 
-/// Which keys a feed is of. A keyspace that is made again has another id.
+/// The keys that a feed covers. A recreated keyspace has a different ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Keys {
     pub(super) keyspace: String,
@@ -21,11 +21,11 @@ pub(super) struct Keys {
     pub(super) prefix: Bytes,
 }
 
-/// A place behind which a feed can go on.
+/// A position after which a feed can resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
     pub(super) keys: Keys,
-    /// All changes up to it lie before the place.
+    /// All changes up to this revision precede the position.
     pub(super) resolved: Revision,
     ranges: Vec<(RangeId, Revision, Option<Bytes>)>,
 }
@@ -54,7 +54,7 @@ impl Cursor {
             .collect()
     }
 
-    /// Its line in a feed.
+    /// Formats the cursor as a checkpoint line.
     pub(super) fn mark(&self) -> String {
         format!(
             "{MARK}\"revision\":{},\"cursor\":\"{self}\"}}\n",
@@ -62,7 +62,7 @@ impl Cursor {
         )
     }
 
-    /// Of a line with its end; none: it is no whole mark.
+    /// Parses a checkpoint line, including its newline. Returns `None` for other or incomplete lines.
     pub(super) fn of_mark(line: &[u8]) -> Option<Cursor> {
         if !line.starts_with(MARK.as_bytes()) || !line.ends_with(b"\n") {
             return None;
@@ -73,7 +73,7 @@ impl Cursor {
 }
 
 impl fmt::Display for Cursor {
-    /// JSON and its hash, in base64: one that was changed would leave changes out.
+    /// Encodes JSON and its hash in base64. The hash detects altered cursors, which could skip changes.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = serde_json::to_vec(self).map_err(|_| fmt::Error)?;
         bytes.extend(stable_hash(&bytes).to_be_bytes());
@@ -92,6 +92,6 @@ impl FromStr for Cursor {
                 .ok()
                 .filter(|_| stable_hash(json).to_be_bytes() == *hash)
         };
-        read().ok_or("it is not the `cursor` of a feed's `resolved` line, or is damaged")
+        read().ok_or("the cursor is corrupt, or is not the `cursor` of a feed's `resolved` line")
     }
 }

@@ -1,4 +1,4 @@
-//! An HTTP endpoint that a feed posts its lines to, again and again until they are taken.
+//! An HTTP sink for a feed. Lines are posted with retries until they are accepted.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Before the next attempt: it doubles.
+/// Initial retry delay, which doubles after each attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// One endpoint.
+/// An HTTP endpoint and its client.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     uri: Uri,
@@ -30,7 +30,7 @@ pub(super) struct Endpoint {
 impl Endpoint {
     /// # Errors
     ///
-    /// It is no address of plain HTTP.
+    /// Fails if the address is not an `http://` URL.
     pub(super) fn new(address: &str) -> Result<Endpoint, CliError> {
         let uri = address
             .parse::<Uri>()
@@ -48,11 +48,11 @@ impl Endpoint {
         })
     }
 
-    /// Returns once the endpoint has said that it has the lines.
+    /// Posts the lines, and returns once the endpoint has acknowledged them.
     ///
     /// # Errors
     ///
-    /// It has given an answer that would be the same next time.
+    /// Fails if the endpoint responds with a non-retryable status.
     pub(super) async fn post(&self, lines: Bytes, output: &Output) -> Result<(), CliError> {
         let (uri, mut pause) = (&self.uri, PAUSE_FIRST);
         loop {
@@ -65,18 +65,18 @@ impl Endpoint {
             let problem = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
                 Ok(Ok(answer)) if answer.status().is_success() => return Ok(()),
                 Ok(Ok(answer)) if !may_pass(answer.status()) => {
-                    let problem = format!("{uri} answers {}", answer.status());
+                    let problem = format!("{uri} responded with {}", answer.status());
                     return Err(CliError::refused(
                         Exit::Failed,
                         problem,
-                        "it is to take a POST of JSON lines",
+                        "the endpoint must accept a POST of JSON lines",
                     ));
                 }
                 Ok(Ok(answer)) => answer.status().to_string(),
                 Ok(Err(error)) => chain(&error),
-                Err(_) => format!("no answer within {ANSWER_TIMEOUT:?}"),
+                Err(_) => format!("no response within {ANSWER_TIMEOUT:?}"),
             };
-            output.remark(&format!("{uri}: {problem}; again in {pause:?}"));
+            output.remark(&format!("{uri}: {problem}; retrying in {pause:?}"));
             tokio::time::sleep(pause).await;
             pause = (2 * pause).min(PAUSE_MAX);
         }

@@ -1,5 +1,5 @@
-//! A file that a feed appends to. Its last mark says how far it is: what a crash has left behind that is cut
-//! off and written again, so that the file has each change once.
+//! A file sink for a feed. The last checkpoint line records its progress. Anything that a crash left after
+//! that line is truncated and rewritten, so the file contains each change exactly once.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,24 +8,24 @@ use std::path::Path;
 
 use super::cursor::Cursor;
 
-/// How much of a file's end is searched for a mark: first, and at most.
+/// Initial and maximum size of the file's tail that is searched for a checkpoint.
 const TAIL_MIN_BYTES: u64 = 64 << 10;
 const TAIL_MAX_BYTES: u64 = 1 << 30;
 
-/// An open one, which no other feed can have.
+/// An open, exclusively locked feed file.
 #[derive(Debug)]
 pub(super) struct FeedFile {
     file: File,
-    /// Where its last mark ends, until the first write.
+    /// The end of the last checkpoint, at which the first write truncates the file.
     cut_at: Option<u64>,
 }
 
 impl FeedFile {
-    /// Opens or makes it, and says how far it is. It changes nothing in it.
+    /// Opens or creates the file and returns its last cursor, without modifying its contents.
     ///
     /// # Errors
     ///
-    /// The system's; it is in use, or holds something else.
+    /// Fails on I/O errors, or if the file is in use or is not a feed.
     pub(super) fn open(path: &Path) -> io::Result<(FeedFile, Option<Cursor>)> {
         let file = File::options()
             .read(true)
@@ -33,7 +33,7 @@ impl FeedFile {
             .create(true)
             .open(path)?;
         file.try_lock().map_err(|error| match error {
-            std::fs::TryLockError::WouldBlock => io::Error::other("another feed writes to it"),
+            std::fs::TryLockError::WouldBlock => io::Error::other("another feed is writing to the file"),
             std::fs::TryLockError::Error(error) => error,
         })?;
         if let Some(folder) = path.canonicalize()?.parent() {
@@ -43,7 +43,7 @@ impl FeedFile {
         Ok((FeedFile { file, cut_at }, cursor))
     }
 
-    /// Returns once changes and mark are on disk, the mark never without the changes.
+    /// Appends and syncs the changes, then the checkpoint, so that a checkpoint never outlives its changes.
     pub(super) fn append(&mut self, changes: &str, mark: &str) -> io::Result<()> {
         if let Some(length) = self.cut_at.take() {
             self.file.set_len(length)?;
@@ -59,7 +59,7 @@ impl FeedFile {
     }
 }
 
-/// The last mark, and where it ends; none: the file is empty.
+/// Returns the end offset and cursor of the last checkpoint, or `None` if the file is empty.
 fn last_mark(file: &File) -> io::Result<Option<(u64, Cursor)>> {
     let length = file.metadata()?.len();
     if length == 0 {
@@ -79,6 +79,6 @@ fn last_mark(file: &File) -> io::Result<Option<(u64, Cursor)>> {
         }
     }
     Err(io::Error::other(
-        "it holds something else than a feed: name a new file",
+        "the file does not contain a feed; specify a new file",
     ))
 }

@@ -1,5 +1,5 @@
-//! `quorate feed`: a watch for other systems, which goes on where it was after a restart. Changes are
-//! delivered in portions, each with a mark at its end, and the cursor is saved after that.
+//! `quorate feed`: a change feed for other systems, which resumes after a restart. Changes are delivered in
+//! batches that end with a checkpoint line, and the cursor is saved after each delivery.
 
 mod cursor;
 mod endpoint;
@@ -26,7 +26,7 @@ use super::output::{Output, write_file};
 use super::signal::StopSignals;
 use super::{input, json};
 
-/// A portion ends once it has so much, or so long after the one before it.
+/// A batch is delivered once it reaches this size, or at the interval below.
 const PORTION_BYTES: usize = 512 << 10;
 const PORTION_TIME: Duration = Duration::from_millis(200);
 const CURSOR_MAX_BYTES: u64 = 64 << 20;
@@ -37,24 +37,25 @@ const CURSOR_MAX_BYTES: u64 = 64 << 20;
   quorate feed orders/ --to http://127.0.0.1:8080/changes --cursor orders.cursor
   quorate feed --from 1762000000000000 | jq .
 
-Each change is a line of JSON, in order for each key. A `resolved` line says up to which revision
-all have come. The same command goes on where it was, as long as the keyspace keeps its history.")]
+Each change is a line of JSON, in order per key. A `resolved` line gives the revision up to which
+all changes have been delivered. Running the same command again resumes the feed, as long as the
+keyspace still has the necessary history.")]
 pub(super) struct FeedArgs {
-    /// Keys that start with this; none: all
+    /// Key prefix [default: all keys]
     prefix: Option<OsString>,
-    /// A file to append to, or http://HOST:PORT/PATH to post to [default: standard output]
+    /// File to append to, or http://HOST:PORT/PATH to post to [default: standard output]
     #[arg(long, value_name = "FILE|URL")]
     to: Option<String>,
-    /// Keep in this file how far the feed is, and go on from there
+    /// File in which to save the feed's position, and from which to resume
     #[arg(long, value_name = "FILE")]
     cursor: Option<PathBuf>,
-    /// Where a new feed begins: behind the cursor of a `resolved` line, or at a revision [default: now]
+    /// Start a new feed after the cursor of a `resolved` line, or at a revision [default: now]
     #[arg(long, value_name = "CURSOR|REVISION", value_parser = parse_start)]
     from: Option<Start>,
-    /// How often a `resolved` line comes while nothing changes
+    /// Interval between `resolved` lines while there are no changes
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     resolved: Duration,
-    /// With each change the value that it replaced
+    /// Include the previous value with each change
     #[arg(long)]
     previous: bool,
 }
@@ -73,7 +74,7 @@ fn parse_start(text: &str) -> Result<Start, &'static str> {
     }
 }
 
-/// Where lines go.
+/// The destination of a feed.
 enum Sink {
     Output,
     File(PathBuf, FeedFile),
@@ -81,7 +82,7 @@ enum Sink {
 }
 
 impl Sink {
-    /// With how far it is, where it knows that by itself.
+    /// Opens the sink, and returns its cursor if it stores one.
     fn open(to: Option<&str>) -> Result<(Sink, Option<Cursor>), CliError> {
         Ok(match to {
             None | Some("-") => (Sink::Output, None),
@@ -135,7 +136,7 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
             ..options
         })
         .await?;
-    // The first portion is empty: from its mark on nothing is missed.
+    // The first batch is empty. Its checkpoint marks the point from which no change is missed.
     let mut changes = String::new();
     loop {
         let cursor = Cursor::new(keys.clone(), resolved, watch.positions());
@@ -172,7 +173,7 @@ async fn keys_of(client: &Client, args: &FeedArgs) -> Result<Keys, CliError> {
         return Err(CliError::refused(
             Exit::NotFound,
             format!("no keyspace {name}"),
-            "`quorate keyspace list` shows what is there",
+            "`quorate keyspace list` shows all keyspaces",
         ));
     };
     Ok(Keys {
@@ -186,7 +187,7 @@ async fn keys_of(client: &Client, args: &FeedArgs) -> Result<Keys, CliError> {
     })
 }
 
-/// The cursor in a file; none: there is no such file yet.
+/// Loads the cursor file, or returns `None` if it does not exist yet.
 fn saved(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
     let Some(path) = path.filter(|path| !matches!(path.try_exists(), Ok(false))) else {
         return Ok(None);
@@ -195,13 +196,13 @@ fn saved(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
     let refused = |why| {
         CliError::usage(
             format!("{}: {why}", path.display()),
-            "without the file the feed begins anew",
+            "delete the file to start a new feed",
         )
     };
     text.parse().map(Some).map_err(refused)
 }
 
-/// The watch that a feed begins with, and what is resolved before it.
+/// Returns the options of the feed's watch and the initial resolved revision.
 fn beginning(keys: &Keys, start: Option<Start>) -> Result<(WatchOptions, Revision), CliError> {
     let options = WatchOptions {
         progress_interval: Some(PORTION_TIME),
@@ -225,8 +226,8 @@ fn beginning(keys: &Keys, start: Option<Start>) -> Result<(WatchOptions, Revisio
             } = cursor.keys;
             let prefix = prefix.escape_ascii();
             let problem =
-                format!("the cursor is of other keys: `{prefix}` in keyspace {keyspace} (id {id})");
-            Err(CliError::usage(problem, "each feed needs files of its own"))
+                format!("the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})");
+            Err(CliError::usage(problem, "use separate files for each feed"))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate jepsen check`: holds a recorded history against a model.
+//! `quorate jepsen check`: checks a recorded history against a model.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -23,39 +23,38 @@ use crate::cli::output::Output;
   quorate jepsen check --model cas-register --independent --output json history.json
   quorate jepsen check --model mutex --report report.html history.edn
 
-Exit codes: 0 valid, 1 invalid, 2 not known, or the file is no history of the model.")]
+Exit codes: 0 valid, 1 invalid, 2 unknown result or the file is not a history of the model.")]
 pub(in crate::cli) struct CheckArgs {
-    /// What the history is held against: cas-register, append-kv, mutex, list-append,
-    /// rw-register, set, set-full, counter, bank, long-fork, sessions, bounded, causal, mixed, watch
+    /// Model to check the history against: cas-register, append-kv, mutex, list-append, rw-register, set,
+    /// set-full, counter, bank, long-fork, sessions, bounded, causal, mixed, watch
     #[arg(long, value_name = "MODEL")]
     model: Model,
-    /// Check each key by itself: values are [KEY VALUE], or events have a `key`
+    /// Check each key separately; values must be [KEY VALUE], or events must have a `key`
     #[arg(long)]
     independent: bool,
-    /// What transactions promise [default: strict-serializable]; or `linearizable` for sets that
-    /// must not show stale reads
+    /// Consistency model for transactions [default: strict-serializable]; for sets, `linearizable` forbids
+    /// stale reads
     #[arg(long, value_name = "CONSISTENCY")]
     consistency: Option<String>,
-    /// Nobody else writes: reads of what the history does not write are wrong
+    /// Assume no other writers: reading a value that the history did not write is an error
     #[arg(long)]
     closed: bool,
-    /// Accounts of a bank may go below zero
+    /// Allow negative account balances in the bank model
     #[arg(long)]
     negative_balances: bool,
-    /// Keys that each read of the long-fork model takes
+    /// Number of keys per read in the long-fork model
     #[arg(long, value_name = "N", default_value_t = Options::default().group_size_keys)]
     group_size: usize,
-    /// How long to search before the answer is: not known
+    /// Time limit for the search, after which the result is unknown
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_deadline)]
     deadline: Duration,
-    /// How much memory to search in before the answer is: not known
+    /// Memory limit for the search, above which the result is unknown
     #[arg(long, value_name = "MIB", default_value_t = 4096)]
     memory_mib: usize,
-    /// Write a page with pictures of what is wrong
+    /// Write an HTML report with diagrams of the anomalies
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
-    /// The recorded history: EDN, JSON, JSON lines, or what Jepsen prints (its console, jepsen.log,
-    /// history.txt)
+    /// History file: EDN, JSON, JSON lines, or Jepsen output (console output, jepsen.log, history.txt)
     file: PathBuf,
 }
 
@@ -88,7 +87,7 @@ fn checked(args: &CheckArgs) -> Result<Report, CliError> {
     let path = args.file.display();
     let unreadable = |what: String| CliError::refused(Exit::Usage, format!("{path}: {what}"), "");
     if args.file.is_dir() {
-        let what = "this is a folder: name the history.edn, history.txt or jepsen.log in it";
+        let what = "is a directory; specify the history.edn, history.txt or jepsen.log in it";
         return Err(unreadable(what.to_owned()));
     }
     let file = File::open(&args.file).map_err(|error| unreadable(error.to_string()))?;

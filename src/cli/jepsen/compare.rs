@@ -1,4 +1,4 @@
-//! `quorate jepsen compare`: arguments, progress, and the table.
+//! `quorate jepsen compare`: arguments, progress bar and result table.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -31,32 +31,33 @@ const DRAW_PAUSE: Duration = Duration::from_millis(200);
   quorate jepsen compare --beside earlier/results.json
   quorate jepsen compare --regions   # nine nodes, oceans apart, and one region cut off
 
-Five nodes are cut in two: three go on hearing each other, and so do two. On both sides the same
-clients make the same calls, one stream for each level of reads and writes: linearizable, bounded,
-session, stale, eventual (one, quorum, all; sloppy and strict), and ladders. What you get to see,
-for each level and side: how many calls were served before, during and after the cut, how fast, how
-long none was, how old what was read was against what had been acknowledged anywhere, and in the
-end, whether any acknowledged write is lost, what came to conflicts, and what it took to bring both
-sides together again.
+Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
+with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,
+quorum, all; sloppy and strict) and ladders. For each level and side, the report shows how many
+requests were served before, during and after the partition, their latency, the time without
+service, and the staleness of reads relative to all acknowledged writes. It also shows lost
+acknowledged writes, conflicts, and the cost of reconciling both sides.
 
-By default the keys have three replicas, of which the smaller side has one, the leader: the others
-must elect one first. It also has a node without a replica, which can stand in for one (not where a
-level says strict). --leader majority leaves the leader with the larger side, --cut leader takes it
-away alone.
+By default the keys have three replicas. The minority side has one, the leader, so the majority
+must first elect a new leader. The minority also has a node without a replica, which can act as a
+stand-in except at strict levels. --leader majority puts the leader on the majority side, and
+--cut leader isolates only the leader.
 
-etcd is put through the same cut for what it has: linearizable puts and gets, and serializable gets.
-It takes --hosts netns, and its program: named, in ETCD, or in PATH.
+etcd is tested under the same partition with the operations it supports: linearizable puts and
+gets, and serializable gets. This requires --hosts netns and an etcd binary, which is taken from
+--etcd-binary, ETCD or PATH.
 
-The folder holds report.html (look at this one), its pictures as SVG and its numbers as CSV,
-results.json, samples.jsonl (each call) and the nodes' logs. Several stores, cuts and sides run one
-after the other, each on a new cluster and in a folder of its own, and share one report.
+The output directory contains report.html (start here), its charts as SVG and its data as CSV,
+results.json, samples.jsonl (one line per request) and the node logs. Multiple stores, partitions
+and leader sides run sequentially, each on a new cluster in its own directory, and share one
+report.
 
-Hosts: netns (Linux, root, with `ip` and `nft`: the kernel drops packets), or proxy (anywhere:
-relays that stall).
+Hosts: netns (the kernel drops packets; needs Linux, root, `ip` and `nft`) or proxy (relays stall
+the traffic; works anywhere).
 
-Exit codes: 0 no promise was broken and all came back, 1 not so, 2 the run does not tell.")]
+Exit codes: 0 all guarantees held and the cluster recovered, 1 failed, 2 inconclusive.")]
 pub(in crate::cli) struct CompareArgs {
-    /// The store: quorate or etcd
+    /// Store to test: quorate or etcd
     #[arg(
         long,
         value_name = "STORE[,…]",
@@ -64,19 +65,19 @@ pub(in crate::cli) struct CompareArgs {
         value_delimiter = ','
     )]
     target: Vec<TargetKind>,
-    /// Nine nodes in three regions instead: latency by level and region, and one region cut off
+    /// Run nine nodes in three regions instead: measure latency by level and region, and isolate one region
     #[arg(long, conflicts_with_all = ["target", "nodes", "replication", "cut", "leader", "hosts", "beside"])]
     regions: bool,
-    /// etcd's program [default: the first in PATH]
+    /// Path to the etcd binary [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     nodes: usize,
-    /// Replicas of the keys [default: 3; etcd has one on each node]
+    /// Replication factor [default: 3; etcd has a replica on every node]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
-    /// How nodes are cut in two: halves, or leader (it alone)
+    /// Shape of the partition: halves, or leader to isolate the leader
     #[arg(
         long,
         value_name = "CUT[,…]",
@@ -84,7 +85,7 @@ pub(in crate::cli) struct CompareArgs {
         value_delimiter = ','
     )]
     cut: Vec<CutShape>,
-    /// On which side the leader is then: minority or majority
+    /// Side of the partition that has the leader: minority or majority
     #[arg(
         long,
         value_name = "SIDE[,…]",
@@ -92,34 +93,34 @@ pub(in crate::cli) struct CompareArgs {
         value_delimiter = ','
     )]
     leader: Vec<LeaderSide>,
-    /// How long all is whole before
+    /// Time to run before the partition
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     before: Duration,
-    /// How long it is cut
+    /// Duration of the partition
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
     cut_time: Duration,
-    /// How long calls go on after it was healed
+    /// Time to run after the partition heals
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration)]
     after: Duration,
-    /// Calls a second, all levels and both sides together
+    /// Total requests per second, across all levels and both sides
     #[arg(long, value_name = "N", default_value_t = 300.0)]
     rate: f64,
-    /// How long a call may take; it has one attempt
+    /// Timeout of each request; requests are not retried
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
     call_timeout: Duration,
-    /// Which choices are made; the same ones for the same seed, races aside
+    /// Random seed; the same seed makes the same choices, apart from races
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// Where nodes live: netns or proxy [default: netns where it can be had]
+    /// How nodes are isolated: netns or proxy [default: netns if available]
     #[arg(long, value_name = "HOSTS")]
     hosts: Option<HostsKind>,
-    /// Folder of report, results, samples and logs [default: quorate-jepsen/compare-STORE-SEED]
+    /// Directory for the report, results, samples and logs [default: quorate-jepsen/compare-STORE-SEED]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Keep the nodes' data also where all went well
+    /// Keep the nodes' data even if the run succeeds
     #[arg(long)]
     keep_data: bool,
-    /// Show earlier comparisons beside this one in the report
+    /// Include the results of earlier comparisons in the report
     #[arg(long, value_name = "RESULTS.json[,…]", value_delimiter = ',')]
     beside: Vec<PathBuf>,
 }
@@ -135,7 +136,7 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
     }
     let cases = cases(&args);
     let first = options(args)?;
-    // What cannot run is refused before anything has.
+    // Validate all cases before running any of them.
     let mut plans = Vec::new();
     for &(target, cut, leader) in &cases {
         let mut options = CompareOptions {
@@ -208,12 +209,12 @@ async fn in_regions(
     end(figures.outcome())
 }
 
-/// Each store with each cut, once.
+/// Every distinct combination of store, partition shape and leader side.
 fn cases(args: &CompareArgs) -> Vec<(TargetKind, CutShape, LeaderSide)> {
     let mut cases = Vec::new();
     for &cut in &args.cut {
         for &side in &args.leader {
-            // A leader that is cut off alone has no choice of side.
+            // An isolated leader is always in the minority.
             let side = if cut == CutShape::Leader {
                 LeaderSide::Minority
             } else {
@@ -247,7 +248,7 @@ fn show(
     output.flush()
 }
 
-/// Of the first store and cut.
+/// The options for the first case.
 fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     let program = std::env::current_exe();
     let program =
@@ -283,7 +284,7 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     })
 }
 
-/// Runs it with a bar on a terminal that says what is going on.
+/// Runs `work` with a terminal progress bar that shows the current stage.
 async fn watched<T>(
     load: Duration,
     work: impl AsyncFnOnce(&dyn Fn(Stage)) -> Result<T, LabError>,
@@ -324,11 +325,11 @@ fn bar(load: Duration) -> ProgressBar {
 
 fn words(stage: Stage) -> &'static str {
     match stage {
-        Stage::Starting => "nodes start",
-        Stage::Before => "all is whole",
-        Stage::Cut => "cut apart",
+        Stage::Starting => "starting nodes",
+        Stage::Before => "before the partition",
+        Stage::Cut => "partitioned",
         Stage::After => "healed",
-        Stage::Recovering => "nodes come to rest",
-        Stage::Reading => "all keys are read",
+        Stage::Recovering => "waiting for nodes to settle",
+        Stage::Reading => "reading all keys",
     }
 }

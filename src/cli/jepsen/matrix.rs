@@ -1,4 +1,4 @@
-//! `quorate jepsen run --matrix`: one run after the other, or some side by side; a row each.
+//! `quorate jepsen run --matrix`: executes runs sequentially or in parallel, and prints a row for each.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,13 +18,13 @@ use crate::cli::table::table;
 
 use super::run::told;
 
-/// Largest file of a matrix.
+/// Maximum size of a matrix file.
 const MATRIX_MAX_BYTES: u64 = 1 << 20;
 const HEADS: [&str; 10] = [
     "run", "workload", "nemesis", "level", "mode", "outcome", "calls", "answered", "faults", "said",
 ];
 
-/// A matrix by its name, or from a file.
+/// Loads a built-in matrix by name, or a matrix file.
 pub(super) fn read(name: &str) -> Result<Matrix, CliError> {
     let file;
     let text = match name {
@@ -39,13 +39,13 @@ pub(super) fn read(name: &str) -> Result<Matrix, CliError> {
     matrix::parse(text).map_err(told)
 }
 
-/// How the runs of a matrix are made.
+/// Options for running a matrix.
 pub(super) struct How {
-    /// How long clients work, instead of what the matrix says.
+    /// Workload duration, overriding that of the matrix.
     pub(super) time: Option<Duration>,
-    /// Runs that go on side by side.
+    /// Number of parallel runs.
     pub(super) jobs: usize,
-    /// What all runs have in common.
+    /// Options shared by all runs.
     pub(super) base: PlanOptions,
 }
 
@@ -70,8 +70,7 @@ impl How {
     }
 }
 
-/// Runs all cells, and prints their rows in order; a cell that does not tell is tried once more, with
-/// another seed.
+/// Runs all cells and prints their rows in order. An inconclusive cell is retried once with another seed.
 pub(super) async fn run(
     matrix: Matrix,
     how: How,
@@ -126,7 +125,7 @@ pub(super) async fn run(
     if !output.is_json() {
         output.line("")?;
         output.line(table(&HEADS, rows))?;
-        // Last, since of a long output the end is what one sees.
+        // Print the details last, because the end of a long output is the most visible part.
         for run in not_held {
             output.line(format!("\n{run}"))?;
         }
@@ -135,7 +134,7 @@ pub(super) async fn run(
     end(worst)
 }
 
-/// All that is known of a run that did not hold, and where its files are.
+/// The full results and output directory of a failed or inconclusive run.
 fn in_full(number: usize, ran: &Result<Results, LabError>) -> String {
     match ran {
         Ok(results) => {
@@ -146,7 +145,7 @@ fn in_full(number: usize, ran: &Result<Results, LabError>) -> String {
     }
 }
 
-/// `None`: it was not begun, since all is to stop. `seeds`: how far the other seed is away.
+/// Runs a cell, retrying with its seed plus `seeds` if inconclusive. Returns `None` if already stopped.
 async fn one_or_two(
     mut options: PlanOptions,
     seeds: u64,
@@ -163,7 +162,7 @@ async fn one_or_two(
     Some(one(options, stopped).await)
 }
 
-/// The exit of an outcome.
+/// Maps an outcome to an exit code.
 pub(super) fn end(outcome: Outcome) -> Result<(), CliError> {
     match outcome {
         Outcome::Held => Ok(()),
@@ -172,14 +171,14 @@ pub(super) fn end(outcome: Outcome) -> Result<(), CliError> {
     }
 }
 
-/// An error of the lab is told in its row, and the next run goes on.
+/// Executes one run. A lab error is shown in its row and does not stop later runs.
 async fn one(
     options: PlanOptions,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<Results, LabError> {
     let plan = Plan::new(options).await?;
     let stop = async move {
-        // It is never dropped while there are runs.
+        // The sender outlives all runs.
         let _ = stopped.wait_for(|stopped| *stopped).await;
     };
     quorate_lab::run(plan, stop).await

@@ -1,5 +1,4 @@
-//! `quorate jepsen`: a cluster through faults, its levels through one cut, and histories held against
-//! models.
+//! `quorate jepsen`: fault injection tests, comparison of levels under a partition, and history checking.
 
 mod check;
 mod compare;
@@ -13,15 +12,15 @@ use super::output::Output;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum JepsenCommand {
-    /// Say whether a recorded history fits a model
+    /// Check a recorded history against a consistency model
     Check(check::CheckArgs),
-    /// Start a cluster, make faults, record what clients see, and check it
+    /// Start a cluster, inject faults, record the clients' history and check it
     Run(run::RunArgs),
-    /// Print the mistakes that servers can be told to make, a line each
+    /// List the planted bugs that servers can enable, one per line
     #[cfg(feature = "planted-faults")]
     #[command(hide = true)]
     Plants,
-    /// Put the same clients on both sides of one cut, at every level, and show who is served what
+    /// Compare the consistency levels on both sides of a network partition
     Compare(compare::CompareArgs),
 }
 

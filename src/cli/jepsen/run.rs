@@ -1,4 +1,4 @@
-//! `quorate jepsen run`: arguments, and what is said of a run.
+//! `quorate jepsen run`: arguments and result output.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,71 +27,73 @@ const TIME_DEFAULT: Duration = Duration::from_secs(60);
   quorate jepsen run --node './store serve' --client './store speak' --nemesis halves,kill
 
 Workloads: register, append, batch, bank, set, counter, sessions, bounded, expiring, siblings,
-mixed, fence, ladders, lock, lease-lock, watch, index; and sessions-control, fence-control,
-lock-control, lease-lock-control, watch-control, bank-control and index-control, which break the
-promise by intent and must be found out.
+mixed, fence, ladders, lock, lease-lock, watch, index. The workloads sessions-control,
+fence-control, lock-control, lease-lock-control, watch-control, bank-control and index-control
+violate their guarantee on purpose, and the checker must detect that.
+
 Nemeses: none, halves, minority, majority-ring, bridge, one-way, isolate-leader, isolate-region,
 flapping, kill, kill-leader, kill-majority, kill-all, pause, pause-leader, pause-all,
-rolling-restart, transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe; of
-disks: power-cut, power-cut-all, disk-slow, disk-full, fsync-error, bit-flip; of links: delay,
-slow-link, loss, reset.
-Hosts: netns (Linux, root, with `ip` and `nft`: the kernel drops packets), or proxy (anywhere:
-relays that stall). Both cut pairs of nodes, both ways or one way, limit bandwidth, and reset
-connections. Only proxy delays; only netns loses packets. What the hosts cannot do is refused
-before anything starts.
+rolling-restart, transfer-leader, move, split, drain, join, upgrade, clock-skew, clock-strobe.
+Disk faults: power-cut, power-cut-all, disk-slow, disk-full, fsync-error, bit-flip. Link faults:
+delay, slow-link, loss, reset.
 
-Exit codes: 0 the promise held and all came back, 1 it did not, 2 the run does not tell.")]
+Hosts: netns (the kernel drops packets; needs Linux, root, `ip` and `nft`) or proxy (relays stall
+the traffic; works anywhere). Both can partition pairs of nodes in one or both directions, limit
+bandwidth and reset connections. Only proxy can add delay, and only netns can add packet loss.
+Unsupported faults are rejected before the run starts.
+
+Exit codes: 0 the guarantee held and the cluster recovered, 1 failed, 2 inconclusive.")]
 pub(in crate::cli) struct RunArgs {
-    /// What clients do; with commas, a run for each
+    /// Client workload; a comma-separated list starts one run for each
     #[arg(long, value_name = "WORKLOAD[,…]", default_value = "register")]
     #[arg(value_delimiter = ',', action = clap::ArgAction::Set)]
     workload: Vec<WorkloadKind>,
-    /// Many runs, each of another workload, nemesis, level and mode: quick, nightly, or a file
+    /// Run a matrix of workloads, nemeses, levels and modes: quick, nightly, or a file
     #[arg(long, value_name = "FILE|quick|nightly")]
     #[arg(conflicts_with_all = ["workload", "nemesis", "level", "mode"])]
     matrix: Option<String>,
-    /// Runs of a matrix that go on side by side. Each has a cluster of its own and takes about a third
-    /// of two processors
+    /// Number of matrix runs to execute in parallel. Each has its own cluster and uses about a third of two
+    /// CPUs
     #[arg(long, value_name = "N", requires = "matrix", default_value = "1")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=16))]
     jobs: u8,
-    /// What is done to the nodes, several at once with commas; or none
+    /// Comma-separated faults to inject together, or none
     #[arg(long, value_name = "NEMESIS[,…]", default_value = "none")]
     nemesis: String,
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     nodes: usize,
-    /// How long clients work [default: 60s, or what the matrix says]
+    /// Duration of the workload [default: 60s, or as set by the matrix]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time: Option<Duration>,
-    /// Which choices are made; the same ones for the same seed, races aside
+    /// Random seed; the same seed makes the same choices, apart from races
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// The level of calls [default: the workload's own]
+    /// Consistency level of requests [default: depends on the workload]
     #[arg(long, value_name = "LEVEL")]
     level: Option<Ladder>,
-    /// The mode of the keyspace [default: mixed]
+    /// Keyspace mode [default: mixed]
     #[arg(long, value_name = "MODE")]
     mode: Option<Mode>,
-    /// Where nodes live: netns or proxy [default: netns where it can be had]
+    /// How nodes are isolated: netns or proxy [default: netns if available]
     #[arg(long, value_name = "HOSTS")]
     hosts: Option<HostsKind>,
-    /// Folder of history, results, report and logs [default: quorate-jepsen/WORKLOAD-SEED]
+    /// Directory for the history, results, report and logs [default: quorate-jepsen/WORKLOAD-SEED]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// How many clients work at once
+    /// Number of concurrent clients
     #[arg(long, value_name = "N", default_value_t = 10)]
     clients: usize,
-    /// Calls a second, all clients together
+    /// Total requests per second, across all clients
     #[arg(long, value_name = "N", default_value_t = 200.0)]
     rate: f64,
-    /// Primaries of each range [default: 3]
+    /// Replication factor [default: 3]
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
-    /// A run in which a smaller share of calls was answered does not count
+    /// Minimum percentage of requests that must be served for the run to count
     #[arg(long, value_name = "PERCENT", default_value_t = 25)]
     served_min: u8,
-    /// Another store: the command of a node, run by a shell where the node lives
+    /// Test another store: shell command that starts a node, run on the node's host
     #[arg(
         long,
         value_name = "COMMAND",
@@ -99,36 +101,36 @@ pub(in crate::cli) struct RunArgs {
         conflicts_with = "matrix"
     )]
     node: Option<String>,
-    /// Another store: the command of a client, which speaks JSON lines
+    /// Test another store: command that starts a client, which communicates in JSON lines
     #[arg(long, value_name = "COMMAND", requires = "node")]
     client: Option<String>,
-    /// Keep the nodes' data also where all went well
+    /// Keep the nodes' data even if the run succeeds
     #[arg(long)]
     keep_data: bool,
-    /// Ranges that the workload bank begins with under the nemesis split, and never has fewer of
+    /// Initial and minimum number of ranges for the bank workload with the split nemesis
     #[arg(long, value_name = "N", default_value = "1")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=32))]
     ranges: u8,
-    /// Send eventual writes again whose answer is lost. Only a coordinator that still knows them
-    /// makes one write of both: so with as many primaries as nodes, and nodes that are not killed
+    /// Retry eventual writes whose response was lost. Only a coordinator that still remembers the write
+    /// deduplicates it, so use this with as many primaries as nodes, and without killing nodes
     #[arg(long)]
     retries: bool,
-    /// Nodes and clients connect with TLS, by certificates of the run's own
+    /// Use TLS for nodes and clients, with certificates generated for the run
     #[arg(long, conflicts_with = "node")]
     secure: bool,
-    /// Nodes are in three regions, 20, 80 and 150 ms apart; the keyspace survives the loss of one
+    /// Place the nodes in three regions, 20, 80 and 150 ms apart; the keyspace survives the loss of one
     #[arg(long, conflicts_with_all = ["node", "upgrade_from"])]
     regions: bool,
-    /// Leaders serve linearizable reads by a lease, trusting the clocks to 250 ms
+    /// Serve linearizable reads under a read lease, assuming at most 250 ms of clock offset
     #[arg(long, requires = "regions")]
     lease_reads: bool,
-    /// The program of the release before, which nodes run until the nemesis upgrade changes that
+    /// Binary of the previous release, which nodes run until the upgrade nemesis replaces it
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["node", "matrix"])]
     upgrade_from: Option<PathBuf>,
-    /// Entries that nodes keep of each range's log: whoever was away for more gets a snapshot
+    /// Log entries that each range retains; a node that falls further behind gets a snapshot
     #[arg(long, value_name = "N")]
     kept_entries: Option<u64>,
-    /// Have the nodes make a mistake on purpose
+    /// Enable a planted bug in the nodes
     #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", hide = true, value_parser = plant)]
     plant: Option<String>,
@@ -138,13 +140,13 @@ fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| error.to_string())
 }
 
-/// The name of a mistake that can be made.
+/// Validates the name of a planted bug.
 #[cfg(feature = "planted-faults")]
 fn plant(name: &str) -> Result<String, String> {
     crate::planted::named(name).map(|_| name.to_owned())
 }
 
-/// What the nodes are told beside what all are.
+/// Extra command-line arguments for the nodes.
 fn node_arguments(args: &RunArgs) -> Vec<String> {
     let kept = args
         .kept_entries
@@ -156,19 +158,19 @@ fn node_arguments(args: &RunArgs) -> Vec<String> {
     kept.into_iter().collect()
 }
 
-/// Names with commas between them; `none` for none.
+/// Parses a comma-separated list of nemeses, or `none`.
 fn nemeses(text: &str) -> Result<Vec<Nemesis>, CliError> {
     if text == "none" {
         return Ok(Vec::new());
     }
     let parse = |name: &str| {
         name.parse()
-            .map_err(|known: String| CliError::usage(format!("no nemesis `{name}`"), known))
+            .map_err(|known: String| CliError::usage(format!("unknown nemesis `{name}`"), known))
     };
     text.split(',').map(parse).collect()
 }
 
-/// The runs that are asked for; none: it is a single one.
+/// The requested matrix, or `None` for a single run.
 fn many_runs(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
     if let Some(name) = &args.matrix {
         return matrix::read(name).map(Some);
@@ -257,7 +259,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
     })
 }
 
-/// An error of the lab: the run does not tell.
+/// Converts a lab error, which makes the run inconclusive.
 pub(super) fn told(error: LabError) -> CliError {
     let hint = error.hint().to_owned();
     CliError::refused(Exit::Usage, chain(&error), hint)

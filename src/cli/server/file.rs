@@ -1,4 +1,4 @@
-//! The options of a node as a TOML file.
+//! A node's TOML configuration file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::cli::error::CliError;
 use crate::cli::input;
 use crate::server::PeerOptions;
 
-/// Largest configuration file that is read, bytes.
+/// Maximum size of a configuration file.
 const CONFIG_MAX_BYTES: u64 = 1 << 20;
 
-/// The options of a node as a file has them.
+/// The contents of a configuration file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct ServerFile {
@@ -57,7 +57,7 @@ pub(super) struct ServerFile {
     pub(super) jwt_user_claim: Option<String>,
 }
 
-/// Another node, as the file has it.
+/// An entry of the `peers` table.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct PeerEntry {
@@ -81,12 +81,12 @@ impl From<PeerEntry> for PeerOptions {
     }
 }
 
-/// As the flag has it.
+/// Parses a region name with the same rules as the flag.
 fn region<'de, D: Deserializer<'de>>(text: D) -> Result<String, D::Error> {
     locality::region(&String::deserialize(text)?).map_err(D::Error::custom)
 }
 
-/// As the flag has it.
+/// Parses an audit policy with the same syntax as the flag.
 fn audit<'de, D>(text: D) -> Result<Option<AuditPolicy>, D::Error>
 where
     D: Deserializer<'de>,
@@ -95,7 +95,7 @@ where
     policy.map(Some).map_err(D::Error::custom)
 }
 
-/// As the flag has it.
+/// Parses an interval with the same syntax as the flag.
 fn progress_interval<'de, D>(text: D) -> Result<Option<Duration>, D::Error>
 where
     D: Deserializer<'de>,
@@ -104,19 +104,19 @@ where
     interval.map(Some).map_err(D::Error::custom)
 }
 
-/// Reads the file.
+/// Reads and parses a configuration file.
 pub(super) fn read(path: &Path) -> Result<ServerFile, CliError> {
     let text = input::read_file(path, CONFIG_MAX_BYTES)?;
     let text = into_text(text).map_err(|error| {
         CliError::usage(
             format!("{}: {error}", path.display()),
-            "a configuration file is TOML",
+            "the configuration file must be TOML",
         )
     })?;
     toml::from_str(&text).map_err(|error| {
         CliError::usage(
             format!("{}: {}", path.display(), error.to_string().trim_end()),
-            "names are those of the flags without dashes in front, as in `http-listen`",
+            "keys are the flag names without the leading dashes, for example `http-listen`",
         )
     })
 }

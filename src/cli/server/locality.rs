@@ -1,27 +1,27 @@
-//! Where a node stands: `region=eu,zone=a`.
+//! A node's locality, such as `region=eu,zone=a`.
 
 use std::str::FromStr;
 
 use serde::Deserialize;
 
-const WANTED: &str = "wanted: region=REGION[,zone=ZONE], as in region=eu,zone=a";
+const WANTED: &str = "expected region=REGION[,zone=ZONE], for example region=eu,zone=a";
 
-/// A node's region and zone, as far as they are named.
+/// A node's region and zone. Both are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Locality {
-    /// Empty: none.
+    /// Empty if no region is set.
     pub region: String,
-    /// Within the region.
+    /// The failure domain within the region.
     pub zone: Option<String>,
 }
 
-/// A region's name. Two spellings of one would count as two regions, so there is one case.
+/// Validates a region name. Only lower case is allowed, as two spellings would count as two regions.
 pub(super) fn region(name: &str) -> Result<String, String> {
     let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-');
     if name.is_empty() || name == "auto" || !name.chars().all(is_allowed) {
         return Err(format!(
-            "`{name}` is no region: a name of a-z 0-9 . _ -, and not `auto`"
+            "invalid region `{name}`: use only a-z 0-9 . _ - (`auto` is reserved)"
         ));
     }
     Ok(name.to_owned())
@@ -43,7 +43,7 @@ impl FromStr for Locality {
                 Some(("zone", name)) if locality.zone.is_none() && !name.is_empty() => {
                     locality.zone = Some(name.to_owned())
                 }
-                _ => return Err(format!("`{part}` is not known, or said twice; {WANTED}")),
+                _ => return Err(format!("unknown or duplicate setting `{part}`; {WANTED}")),
             }
         }
         Ok(locality)

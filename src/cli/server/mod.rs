@@ -1,6 +1,6 @@
 //! `quorate server`: the options of one node, from flags and from a TOML file.
 //!
-//! Flags win over the file. What a node does with its options is in `crate::server`.
+//! Flags override the file. `crate::server` runs the node with the resulting options.
 
 mod check;
 mod file;
@@ -23,11 +23,11 @@ use crate::address::HostPort;
 use crate::jwt_keys::{self, JwtSource};
 use crate::server::{PeerOptions, ServerOptions};
 
-/// The zone of nodes that name none.
+/// Default zone of a node.
 pub const ZONE_DEFAULT: &str = "default";
-/// The cluster's name where none is given.
+/// Default cluster name.
 pub const CLUSTER_DEFAULT: &str = "quorate";
-/// The keyspace that etcd's clients see.
+/// Default keyspace served to etcd clients.
 pub const ETCD_KEYSPACE_DEFAULT: &str = "etcd";
 const LISTEN_DEFAULT: &str = "127.0.0.1:7450";
 const ELECTION_DEFAULT_MS: u64 = 300;
@@ -40,154 +40,152 @@ pub const EXAMPLE: &str = "Example:
     --peer 2=127.0.0.1:7452 --peer 3=127.0.0.1:7454
   quorate server --config node-1.toml
 
-QUORATE_LOG sets what is logged: error, warn, info, debug, or by part, as in
-info,quorate_raft=debug.";
+QUORATE_LOG sets the log level: error, warn, info or debug. Levels can be set per module, for
+example info,quorate_raft=debug.";
 
-/// What is logged where `QUORATE_LOG` says nothing. openraft warns of each message that does not arrive, range
-/// by range, and two of its parts call it an error that a replica has been stopped. Every move does both.
+/// Log filter used if `QUORATE_LOG` is unset. openraft warns about every undelivered message of every range,
+/// and two of its modules log an error when a replica is stopped. Both happen in every move.
 const LOG_DEFAULT: &str = "info,openraft=error,openraft::core::heartbeat=off,openraft::raft=off";
 const LOG_VARIABLE: &str = "QUORATE_LOG";
 
 /// Flags of `quorate server`.
 #[derive(Args, Clone, Debug, Default)]
 pub struct ServerArgs {
-    /// Options as a TOML file, named as the flags; flags win
+    /// TOML configuration file, with keys named like the flags; flags take precedence
     #[arg(long, value_name = "FILE.toml")]
     pub config: Option<PathBuf>,
-    /// This node's id, from 1, never used by another node
+    /// Unique ID of this node, 1 or higher; never reuse an ID
     #[arg(long, value_name = "N")]
     pub id: Option<u64>,
-    /// Take the id from a name: one more than the number at its end, 3 for quorate-2. The --peer of
-    /// this id is left out, so that all nodes can have the same options
+    /// Derive the ID from a name: its trailing number plus one (3 for quorate-2). The --peer with this ID is
+    /// ignored, so that all nodes can use the same options
     #[arg(long, value_name = "NAME", value_parser = parse_numbered_name, conflicts_with = "id")]
     pub id_from_name: Option<u64>,
-    /// Folder of this node's data
+    /// Path to the data directory
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Address for gRPC: clients and other nodes [default: 127.0.0.1:7450]
+    /// Address to listen on for gRPC traffic from clients and peers [default: 127.0.0.1:7450]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<HostPort>,
-    /// Address at which other nodes and clients reach this one's gRPC port [default: as --listen]
+    /// gRPC address to advertise to peers and clients [default: same as --listen]
     #[arg(long, value_name = "HOST:PORT", env = "QUORATE_ADVERTISE")]
     pub advertise: Option<HostPort>,
-    /// Address for metrics and health over HTTP [default: the gRPC port plus one]
+    /// Address to listen on for HTTP metrics and health checks [default: the gRPC port plus one]
     #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<HostPort>,
-    /// Address for etcd's clients, which see one keyspace [default: none]
+    /// Address to listen on for etcd clients, which are served one keyspace [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     pub etcd_listen: Option<HostPort>,
-    /// The keyspace that etcd's clients see; `keyspace create NAME --api etcd` makes it
-    /// [default: etcd]
+    /// Keyspace served to etcd clients; create it with `keyspace create NAME --api etcd` [default: etcd]
     #[arg(long, value_name = "NAME")]
     pub etcd_keyspace: Option<String>,
-    /// How often watches of etcd's clients without events say how far they have come, where the
-    /// client wants that [default: 10m]
-    #[arg(long, value_name = "TIME", value_parser = parse_progress_interval)]
+    /// Interval between progress notifications on idle etcd watches that request them [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_progress_interval)]
     pub etcd_watch_progress_notify_interval: Option<Duration>,
-    /// Another node, may be given many times
+    /// Another node of the cluster; may be repeated
     #[arg(long = "peer", value_name = "ID=HOST:PORT[,region=R][,zone=Z][,weight=W]", value_parser = parse_peer)]
     pub peers: Vec<PeerOptions>,
-    /// Dial that node at a relay, whatever the cluster says of it, may be given many times
+    /// Dial a node through a relay instead of at its advertised address; may be repeated
     #[arg(long = "detour", value_name = "ID=HOST:PORT", value_parser = parse_detour, hide = true)]
     pub detours: Vec<(u64, HostPort)>,
-    /// A file with a number of milliseconds by which this node's clock is to be wrong, for tests
+    /// File with an offset in milliseconds to apply to this node's clock (for tests)
     #[arg(long, value_name = "FILE", hide = true)]
     pub clock_offset_file: Option<PathBuf>,
-    /// A file that says what is wrong with this node's disk (words on lines: `sync-ms N`, `full`,
-    /// `sync-error`, `write-back PERCENT`), and a tally beside it; what is not synced is lost when
-    /// the process is killed. For tests
+    /// File that lists disk faults to inject, one per line: `sync-ms N`, `full`, `sync-error`,
+    /// `write-back PERCENT`. Counters are written next to it, and unsynced data is lost when the process is
+    /// killed (for tests)
     #[arg(long, value_name = "FILE", hide = true)]
     pub disk_fault_file: Option<PathBuf>,
-    /// Entries that a range's log keeps for late followers; those that are later get a snapshot
+    /// Log entries that each range retains for lagging followers; those further behind get a snapshot
     #[arg(long, value_name = "N", hide = true)]
     pub kept_entries: Option<u64>,
-    /// Make a mistake on purpose, for tests that must find it
+    /// Enable a planted bug (for tests that must detect it)
     #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", env = "QUORATE_PLANT", hide = true)]
     #[arg(value_parser = crate::planted::named)]
     pub plant: Option<quorate_types::planted::Bug>,
-    /// Where this node stands: keyspaces spread over regions and zones, and requests stay near
+    /// Region and zone of this node, used to spread replicas and to route requests to nearby nodes
     #[arg(long, value_name = "region=R[,zone=Z]", env = "QUORATE_LOCALITY")]
     pub locality: Option<Locality>,
-    /// Bytes a second that snapshots, repair and hand-over send to other regions [default: 16 MiB]
+    /// Rate limit for snapshots, repair and hinted handoff to other regions [default: 16 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub region_bytes_per_second: Option<u64>,
-    /// This node's failure domain [default: that of --locality, or default]
+    /// Failure domain of this node [default: the zone in --locality, or "default"]
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// This node's share of the ring, relative to the others' [default: 1]
+    /// This node's share of the ring, relative to other nodes [default: 1]
     #[arg(long, value_name = "W")]
     pub weight: Option<u32>,
-    /// The cluster's name; a node refuses data of another one [default: quorate]
+    /// Cluster name; a node rejects data from a different cluster [default: quorate]
     #[arg(long, value_name = "NAME")]
     pub cluster: Option<String>,
-    /// Join the peers' cluster as a new node, instead of founding one with them
+    /// Join the peers' existing cluster instead of bootstrapping a new one with them
     #[arg(long)]
     pub join: bool,
-    /// Folder with this node's certificate, from `--certs-dir`, which all commands take
+    /// Directory with this node's certificate, copied from the global `--certs-dir` flag
     #[arg(skip)]
     pub certs_dir: Option<PathBuf>,
-    /// Allow addresses outside loopback without certificates
+    /// Allow listening on non-loopback addresses without certificates
     #[arg(long)]
     pub insecure: bool,
-    /// Stop when standard input ends, as on SIGTERM
+    /// Shut down gracefully when standard input is closed
     #[arg(long)]
     pub stdin_watch: bool,
-    /// Milliseconds without a leader before a follower stands for election [default: 300]
+    /// Election timeout: milliseconds without a leader before a follower campaigns [default: 300]
     #[arg(long, value_name = "MS")]
     pub election_ms: Option<u64>,
-    /// Phi above which a silent node is taken to be away; higher is slower, and errs less
-    /// [default: 8]
+    /// Failure detector threshold above which a silent node is considered down; higher values detect failures
+    /// later, with fewer false positives [default: 8]
     #[arg(long, value_name = "PHI")]
     pub phi_max: Option<f64>,
-    /// Bytes of memory for the engine's tables [default: 128 MiB]
+    /// Memory limit for the storage engine's tables [default: 128 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub engine_memory_max_bytes: Option<u64>,
-    /// Bytes of a range past which it is cut in two, in keyspaces with `--split auto` [default: 256 MiB]
+    /// Size above which a range is split, in keyspaces with `--split auto` [default: 256 MiB]
     #[arg(long, value_name = "BYTES", env = "QUORATE_RANGE_MAX_BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub range_max_bytes: Option<u64>,
-    /// Requests a second of a range past which it is cut in two, in such keyspaces [default: 2500]
+    /// Requests per second above which a range is split, in keyspaces with `--split auto` [default: 2500]
     #[arg(long, value_name = "N")]
     pub range_max_requests: Option<u64>,
-    /// Bytes of requests in work at once; past them clients are told to retry [default: 64 MiB]
+    /// Maximum total size of in-flight requests; above it, clients are told to retry [default: 64 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub in_flight_max_bytes: Option<u64>,
-    /// Who did what goes to DIR/audit: off, admin, writes or all, also for one keyspace or prefix,
-    /// such as `admin,orders=writes,orders/pay/=all` [default: off]
-    #[arg(long, value_name = "WHAT[,KEYSPACE[/PREFIX]=WHAT…]")]
+    /// Operations to record in the audit log in DIR/audit: off, admin, writes or all. Can be set per keyspace
+    /// or prefix, for example `admin,orders=writes,orders/pay/=all` [default: off]
+    #[arg(long, value_name = "LEVEL[,KEYSPACE[/PREFIX]=LEVEL…]")]
     pub audit: Option<AuditPolicy>,
-    /// Accept JWTs as access tokens: the public keys of their issuer, as a JSON Web Key Set
+    /// Accept JWTs as access tokens, verified with the issuer's public keys in this JSON Web Key Set
     #[arg(long, value_name = "FILE")]
     pub jwt_keys: Option<PathBuf>,
-    /// What such a token must have as `iss`
+    /// Required `iss` claim of a JWT
     #[arg(long, value_name = "ISSUER")]
     pub jwt_issuer: Option<String>,
-    /// What it must have in `aud` [default: quorate]
+    /// Audience that the `aud` claim of a JWT must contain [default: quorate]
     #[arg(long, value_name = "AUDIENCE")]
     pub jwt_audience: Option<String>,
-    /// Its claim with the name of the user [default: sub]
+    /// JWT claim that holds the user name [default: sub]
     #[arg(long, value_name = "CLAIM")]
     pub jwt_user_claim: Option<String>,
-    /// Logs as text or JSON lines, on standard error
+    /// Format of the log, which is written to standard error
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
 }
 
-/// How a node writes its log.
+/// Format of a node's log output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Runs one node until it is told to stop.
+/// Runs one node until it is asked to shut down.
 ///
 /// # Errors
 ///
-/// [`CliError`] for options that do not fit, or a node that cannot start or go on.
+/// [`CliError`] if the options are invalid, or the node fails to start or fails while running.
 pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     #[cfg(feature = "planted-faults")]
     if let Some(bug) = args.plant {
@@ -201,17 +199,17 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Read by the allocator when a process starts.
+/// Controls transparent huge pages. The allocator reads it at process start.
 const HUGE_PAGES_VARIABLE: &str = "MIMALLOC_ALLOW_THP";
-/// The same: how long it keeps memory that was freed, milliseconds.
+/// Milliseconds for which the allocator retains freed memory. Also read at process start.
 const PURGE_DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
-/// Longer than a table in memory takes to fill again under load: with the allocator's own 10 ms
-/// each one's pages go back to the system, and are cleared and mapped anew (8 % of a put's time).
+/// Longer than a memtable takes to refill under load. With the allocator's default of 10 ms, each memtable's
+/// pages are returned to the OS, then zeroed and mapped again (8 % of a put's time).
 const PURGE_DELAY_MS: &str = "1000";
 
-/// Starts this process once more, under its own id, with an allocator that asks for no huge pages:
-/// with them an idle node takes 80 MB instead of 47, and each range of it 2 MB. The allocator can
-/// only be told by the environment, before it has begun. Whoever sets the variable, decides.
+/// Re-executes this process, keeping its PID, with huge pages disabled in the allocator. With huge pages an
+/// idle node uses 80 MB instead of 47, and 2 MB per range. The allocator can only be configured through the
+/// environment, before it starts. Does nothing if the variable is already set.
 fn with_small_pages() {
     if std::env::var_os(HUGE_PAGES_VARIABLE).is_some() {
         return;
@@ -226,7 +224,7 @@ fn with_small_pages() {
     if std::env::var_os(PURGE_DELAY_VARIABLE).is_none() {
         again.env(PURGE_DELAY_VARIABLE, PURGE_DELAY_MS);
     }
-    // It returns only if it failed: then the node goes on as it is.
+    // `exec` returns only on failure, in which case the node runs with the current settings.
     let error = std::os::unix::process::CommandExt::exec(&mut again);
     drop(error);
 }
@@ -236,13 +234,13 @@ fn log_to_stderr(format: LogFormat) -> Result<(), CliError> {
     let filter = EnvFilter::try_new(&directives).map_err(|error| {
         CliError::usage(
             format!("{LOG_VARIABLE}={directives}: {error}"),
-            "as in `info`, or `info,quorate_raft=debug`",
+            "for example `info` or `info,quorate_raft=debug`",
         )
     })?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())
-        // It would tell of them on standard error, and panic where that cannot be written.
+        // Internal errors would be printed to standard error, which panics if the write fails.
         .log_internal_errors(false)
         .with_writer(std::io::stderr);
     match format {
@@ -253,11 +251,11 @@ fn log_to_stderr(format: LogFormat) -> Result<(), CliError> {
 }
 
 impl ServerArgs {
-    /// Joins flags and file, and checks what can be checked before anything is opened.
+    /// Merges the flags with the configuration file and validates the result, before the node opens anything.
     ///
     /// # Errors
     ///
-    /// [`CliError`] that names the option, and what is wanted instead.
+    /// [`CliError`] that names the invalid option and the expected value.
     pub fn resolve(self) -> Result<ServerOptions, CliError> {
         let file = match &self.config {
             Some(path) => file::read(path)?,
@@ -266,7 +264,7 @@ impl ServerArgs {
         let listen = self.listen.or(file.listen).unwrap_or_else(|| {
             LISTEN_DEFAULT
                 .parse()
-                .expect("the default address is written as one")
+                .expect("the default address is valid")
         });
         let mut peers = if self.peers.is_empty() {
             file.peers.into_iter().map(PeerOptions::from).collect()
@@ -371,7 +369,7 @@ fn jwt_source(
     audience: Option<String>,
     user_claim: Option<String>,
 ) -> Result<Option<JwtSource>, CliError> {
-    const HINT: &str = "as in `--jwt-keys jwks.json --jwt-issuer https://issuer.example`";
+    const HINT: &str = "for example `--jwt-keys jwks.json --jwt-issuer https://issuer.example`";
     let (file, issuer) = match (file, issuer) {
         (Some(file), Some(issuer)) => (file, issuer),
         (None, None) if audience.is_none() && user_claim.is_none() => return Ok(None),
@@ -407,24 +405,24 @@ fn next_port(listen: &HostPort) -> Result<HostPort, CliError> {
     }
     let port = listen.port().checked_add(1).ok_or_else(|| {
         CliError::usage(
-            format!("no port is left after {listen} for HTTP"),
-            "name it with --http-listen",
+            format!("no port after {listen} is available for HTTP"),
+            "set the address with --http-listen",
         )
     })?;
     Ok(listen.at_port(port))
 }
 
-/// The id of a node whose name ends with a number, counted from 0 as Kubernetes does.
+/// Derives a node ID from a name that ends in a zero-based ordinal, as Kubernetes pod names do.
 fn parse_numbered_name(name: &str) -> Result<u64, String> {
     let before = name.trim_end_matches(|end: char| end.is_ascii_digit());
     let number: Option<u64> = name[before.len()..].parse().ok();
     let id = number.and_then(|number| number.checked_add(1));
-    id.ok_or_else(|| "wanted: a name with a number at its end, as in quorate-0".to_owned())
+    id.ok_or_else(|| "expected a name that ends in a number, such as quorate-0".to_owned())
 }
 
 /// Parses `2=127.0.0.1:7452,zone=b,weight=2`.
 fn parse_peer(text: &str) -> Result<PeerOptions, String> {
-    const WANTED: &str = "wanted: ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
+    const WANTED: &str = "expected ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
     let mut parts = text.split(',');
     let (id, address) = parts
         .next()
@@ -433,7 +431,7 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
     let mut peer = PeerOptions {
         id: id
             .parse()
-            .map_err(|_| format!("`{id}` is no node id; {WANTED}"))?,
+            .map_err(|_| format!("invalid node ID `{id}`; {WANTED}"))?,
         address: address
             .parse()
             .map_err(|problem| format!("{problem}; {WANTED}"))?,
@@ -448,9 +446,9 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
             Some(("weight", weight)) => {
                 peer.weight = weight
                     .parse()
-                    .map_err(|_| format!("`{weight}` is no weight; {WANTED}"))?;
+                    .map_err(|_| format!("invalid weight `{weight}`; {WANTED}"))?;
             }
-            _ => return Err(format!("`{part}` is not known; {WANTED}")),
+            _ => return Err(format!("unknown setting `{part}`; {WANTED}")),
         }
     }
     Ok(peer)
@@ -461,7 +459,7 @@ fn parse_progress_interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text).map_err(|error| error.to_string())?;
     if interval < PROGRESS_INTERVAL_MIN {
         Err(format!(
-            "the shortest is {}",
+            "the minimum is {}",
             format_duration(PROGRESS_INTERVAL_MIN)
         ))
     } else {
@@ -613,7 +611,7 @@ mod tests {
             ..args()
         };
         let error = too_short.resolve().unwrap_err().to_string();
-        assert!(error.contains("the shortest is 100ms"), "{error}");
+        assert!(error.contains("the minimum is 100ms"), "{error}");
         std::fs::write(&path, "etcd-watch-progress-notify-interval = \"5s\"").unwrap();
         let often = ServerArgs {
             config: Some(path.clone()),

@@ -1,6 +1,6 @@
-//! What `quorate simulate` may be asked for, and the command that asks for a plan again.
+//! Arguments of `quorate simulate`, and formatting of the command that replays a plan.
 //!
-//! Not here: what comes of it.
+//! Running the simulations and reporting their results is left to the parent module.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,53 +19,51 @@ const NODES: std::ops::RangeInclusive<usize> = 3..=7;
   quorate simulate --seeds 0..200 --scenario crashes --work mixed
   quorate simulate --seeds 17 --trace
 
-Scenarios: all (of which each seed takes some), calm, network, crashes, disks, clocks,
-topology, regions.
-Work: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an eventual
-keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring, index,
-eventual-index, unique; some of them, as the seed has it.
+Scenarios: all (each seed picks some), calm, network, crashes, disks, clocks, topology, regions.
 
-The same seed plays the same course: what fails is made smaller, and the command that replays it is
-printed. docs/SIMULATION.md tells how to chase a seed.
+Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
+eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,
+index, eventual-index, unique. By default, each seed picks some of them.
 
-Exit codes: 0 nothing was found, 1 something was, 2 wrong usage.")]
+Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
+command that replays it is printed. See docs/SIMULATION.md for how to debug a seed.
+
+Exit codes: 0 no problems found, 1 problems found, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
-    /// Which seeds: A..B without B, or one
+    /// Seeds to run: a range A..B that excludes B, or a single seed
     #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = seeds)]
     pub(super) seeds: Range<u64>,
-    /// What befalls nodes
+    /// Kind of faults to inject
     #[arg(long, value_name = "NAME", default_value = "all", value_parser = Family::named)]
     scenario: Family,
-    /// Only this work
+    /// Run only these workloads
     #[arg(long, value_name = "WORK[,…]", value_delimiter = ',', value_parser = Work::named)]
     work: Vec<Work>,
-    /// How many nodes, 3 to 7 [default: the seed's]
+    /// Number of nodes, from 3 to 7 [default: chosen by the seed]
     #[arg(long, value_name = "N", value_parser = nodes)]
     nodes: Option<usize>,
-    /// How many clients [default: the seed's]
+    /// Number of clients [default: chosen by the seed]
     #[arg(long, value_name = "N")]
     clients: Option<usize>,
-    /// How long clients work, of simulated time [default: 8s]
+    /// Duration of the workload, in simulated time [default: 8s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time: Option<Duration>,
-    /// Only these faults of the seed's, by their numbers, if need be with when they begin and how
-    /// long they last; `none` for none
-    #[arg(long, value_name = "N[@AT][+LASTS][,…]", value_parser = faults)]
+    /// Inject only these of the seed's faults, by number, with optional start time and duration; or `none`
+    #[arg(long, value_name = "N[@START][+DURATION][,…]", value_parser = faults)]
     faults: Option<Faults>,
-    /// How the cluster and its clients are set up [default: the seed's]
+    /// Cluster and client settings [default: chosen by the seed]
     #[arg(long, value_name = "NAME=N[,…]", value_delimiter = ',', value_parser = Setting::parse)]
     settings: Vec<(&'static Setting, u64)>,
-    /// What happens by chance follows from this number instead of the seed
+    /// Separate seed for random choices during the run [default: the seed]
     #[arg(long, value_name = "N")]
     course: Option<u64>,
-    /// Compare replicas all the time, not only at the end
+    /// Compare replicas continuously, not only at the end
     #[arg(long)]
     thorough: bool,
-    /// Play each seed twice, and hold the two courses against each other
+    /// Run each seed twice and check that both runs are identical
     #[arg(long)]
     pub(super) twice: bool,
-    /// Print what happened, line by line: all of it, or what concerns the first problem; of one
-    /// seed
+    /// Print the trace of a single seed: all events, or only those relevant to the first problem
     #[arg(
         long,
         value_name = "WHICH",
@@ -74,27 +72,27 @@ pub(in crate::cli) struct SimulateArgs {
         default_missing_value = "all"
     )]
     pub(super) trace: Option<Traced>,
-    /// Do not make what fails smaller
+    /// Do not shrink failing runs
     #[arg(long)]
     pub(super) no_shrink: bool,
-    /// How long each seed that fails is made smaller
+    /// Time limit for shrinking each failing seed
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
     pub(super) shrink_time: Duration,
-    /// How many seeds are played at once [default: one for each processor]
+    /// Number of seeds to run in parallel [default: the number of CPUs]
     #[arg(long, value_name = "N")]
     pub(super) jobs: Option<usize>,
-    /// Have the nodes make a mistake on purpose
+    /// Enable a planted bug in the nodes
     #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", hide = true, value_parser = plant)]
     plant: Option<String>,
 }
 
-/// Which lines of a trace.
+/// Selects the lines of a trace to print.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Traced {
-    /// All that is kept.
+    /// All recorded events.
     All,
-    /// Those that concern what is wrong.
+    /// Only events relevant to the problem.
     Telling,
 }
 
@@ -104,14 +102,14 @@ struct Faults(Vec<Chosen>);
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| {
         let parsed: Result<u64, _> = text.parse();
-        parsed.map_err(|_| format!("`{text}` is no number; such as 0..300, or 17"))
+        parsed.map_err(|_| format!("`{text}` is not a number; use for example 0..300 or 17"))
     };
     let range = match text.split_once("..") {
         Some((first, end)) => number(first)?..number(end)?,
         None => number(text)?..number(text)?.saturating_add(1),
     };
     if range.is_empty() {
-        Err("there is no seed in it; such as 0..300, or 17".to_owned())
+        Err("the range is empty; use for example 0..300 or 17".to_owned())
     } else {
         Ok(range)
     }
@@ -119,7 +117,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 
 fn nodes(text: &str) -> Result<usize, String> {
     let parsed = text.parse().ok().filter(|nodes| NODES.contains(nodes));
-    parsed.ok_or_else(|| "wanted: a number from 3 to 7".to_owned())
+    parsed.ok_or_else(|| "expected a number from 3 to 7".to_owned())
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -134,7 +132,7 @@ fn faults(text: &str) -> Result<Faults, String> {
     Ok(Faults(chosen?))
 }
 
-/// A fault's number, perhaps with `@` when it begins and `+` how long it lasts.
+/// Parses a fault number with an optional `@START` and `+DURATION`.
 fn fault(text: &str) -> Result<Chosen, String> {
     let (rest, lasts) = match text.split_once('+') {
         Some((rest, lasts)) => (rest, Some(duration(lasts)?)),
@@ -145,12 +143,12 @@ fn fault(text: &str) -> Result<Chosen, String> {
         None => (rest, None),
     };
     let number = number.parse().map_err(|_| {
-        "wanted: numbers with commas, such as 3,7 or 3@500ms+200ms; or none".to_owned()
+        "expected comma-separated numbers such as 3,7 or 3@500ms+200ms, or none".to_owned()
     })?;
     Ok(Chosen { number, at, lasts })
 }
 
-/// A fault as it is asked for, where the seed has it otherwise.
+/// Formats a fault for `--faults`, with its start and duration if they differ from the generated ones.
 fn asked(fault: &Planned, drawn: &Planned) -> String {
     let mut text = fault.number.to_string();
     if fault.at != drawn.at {
@@ -187,7 +185,7 @@ impl SimulateArgs {
         };
         #[cfg(feature = "planted-faults")]
         if let Some(name) = &self.plant {
-            // A process writes late; a simulated disk can lie.
+            // A real process delays the write. The simulated equivalent is a disk that lies about syncs.
             let planted = crate::planted::named(name).ok().map(|bug| match bug {
                 Bug::AcknowledgeBeforeWrite => Bug::LyingSyncs,
                 bug => bug,
@@ -200,7 +198,7 @@ impl SimulateArgs {
         options
     }
 
-    /// A number of a fault that none of the seeds has, and how many faults the first of them has.
+    /// Returns a requested fault number that none of the seeds has, with the first seed's fault count.
     pub(super) fn missing_fault(&self) -> Option<(usize, usize)> {
         let chosen = &self.faults.as_ref()?.0;
         let all = Options {
@@ -215,8 +213,7 @@ impl SimulateArgs {
         is_missing.then(|| (most, count(self.seeds.start)))
     }
 
-    /// The command that plays a plan of one of these seeds again: it says what the seed alone does
-    /// not.
+    /// Formats the command that replays a plan, with only the flags that differ from the seed's defaults.
     pub(super) fn command(&self, plan: &Plan) -> String {
         let drawn = |nodes| {
             let options = Options {
@@ -226,7 +223,7 @@ impl SimulateArgs {
             };
             Plan::of(plan.seed, &options)
         };
-        // Fewer nodes have fewer replicas: that need not be said.
+        // A smaller replica count follows from the node count and needs no flag.
         let whole = drawn((plan.nodes != drawn(None).nodes).then_some(plan.nodes));
         let mut words = vec![format!("quorate simulate --seeds {}", plan.seed)];
         let mut say = |differs: bool, word: &dyn Fn() -> String| {
@@ -255,7 +252,7 @@ impl SimulateArgs {
             if plan.faults.is_empty() {
                 "--faults none".to_owned()
             } else {
-                // A longer run has them all.
+                // The full-length run contains all of the faults.
                 let drawn = |fault: &Planned| {
                     let same = |one: &&Planned| one.number == fault.number;
                     let drawn = whole.faults.iter().find(same);
@@ -343,7 +340,7 @@ mod tests {
         }
     }
 
-    /// Changes a plan as making it smaller does, one thing after another.
+    /// Applies one shrinking step to a plan.
     fn smaller(plan: &mut Plan, step: u64) {
         let setting = &quorate_simulate::SETTINGS[(plan.seed + step) as usize % 10];
         plan.settings = plan.settings.with_plain(setting);

@@ -1,7 +1,6 @@
-//! What is told of a seed that failed: what was wrong, and the smallest run found in which the same
-//! kind of thing is.
+//! Reports a failed seed: its problems, and the smallest run found that has the same kind of problem.
 //!
-//! Not here: how a plan is made smaller, which is `quorate-simulate`.
+//! The shrinking algorithm is in `quorate-simulate`.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -12,11 +11,11 @@ use quorate_simulate::{Budget, Plan, Running, Spent};
 use super::{HANGS_AFTER, Played, SimulateArgs};
 use crate::cli::output::Output;
 
-/// Runs that are tried for a seed that fails.
+/// Maximum number of runs spent on shrinking one seed.
 const RUNS_MAX: u64 = 4_000;
 const TICK: Duration = Duration::from_millis(200);
 
-/// Tells of a seed that failed.
+/// Prints the problems of a failed seed, then shrinks it.
 pub(super) fn tell(args: &SimulateArgs, played: &Played, output: &Output) {
     let plan = Plan::of(played.seed, &args.options());
     let problems = &played.outcome.problems;
@@ -50,19 +49,19 @@ fn smallest(args: &SimulateArgs, plan: &Plan, problems: &[String], output: &Outp
         ProgressBar::new_spinner()
     };
     bar.enable_steady_tick(TICK);
-    bar.set_message("making it smaller");
+    bar.set_message("shrinking");
     let budget = Budget { runs_max: RUNS_MAX };
     let play = |plan: &Plan| play(plan, deadline);
     let better = |plan: &Plan, runs: u64| {
         bar.set_message(format!(
-            "making it smaller: {} after {runs} runs",
+            "shrinking: {} after {runs} runs",
             size(plan)
         ));
     };
     let shrunk = quorate_simulate::shrink(plan, problems, budget, play, better);
     bar.finish_and_clear();
     output.remark(&format!(
-        "made smaller in {} runs and {:.0} s: {} -> {}",
+        "shrunk in {} runs and {:.0} s: {} -> {}",
         shrunk.runs,
         begun.elapsed().as_secs_f64(),
         size(plan),
@@ -81,7 +80,7 @@ fn size(plan: &Plan) -> String {
     )
 }
 
-/// What is wrong with a plan, on a thread that is left alone if it hangs; nothing once time is up.
+/// Runs a plan on a thread, which is abandoned if it hangs. Returns its problems, or `None` on timeout.
 fn play(plan: &Plan, deadline: Instant) -> Option<Vec<String>> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
@@ -91,7 +90,7 @@ fn play(plan: &Plan, deadline: Instant) -> Option<Vec<String>> {
     let plan = plan.clone();
     std::thread::spawn(move || {
         let outcome = quorate_simulate::run(&plan, &Running::new(false));
-        // Whoever asked may have gone on.
+        // The receiver may have timed out.
         let _ = sender.send(outcome.problems);
     });
     played.recv_timeout(left.min(HANGS_AFTER)).ok()

@@ -1,4 +1,4 @@
-//! `quorate sql`: statements from the command line or a file, a shell, or a port for Postgres' clients.
+//! `quorate sql`: runs statements from arguments, a file or a shell, or serves PostgreSQL clients.
 
 mod print;
 mod shell;
@@ -21,9 +21,9 @@ use crate::address::HostPort;
 use crate::connection::Connection;
 use crate::server::{ServerError, listen};
 
-/// Longest file of statements.
+/// Maximum size of a SQL script.
 const SCRIPT_MAX_BYTES: u64 = 16 << 20;
-/// With less, a sort fails before it goes to disk.
+/// With less memory, a sort fails before it can spill to disk.
 const MEMORY_MIN_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
@@ -36,20 +36,20 @@ const MEMORY_MIN_BYTES: u64 = 64 << 20;
 
 Each keyspace is a table, with the columns key, value, revision, and the fields of its JSON values.")]
 pub(super) struct SqlArgs {
-    /// Statements, with ; between them; none: a shell, or those on standard input
+    /// Statements, separated by `;` [default: start a shell, or read standard input]
     #[arg(conflicts_with_all = ["file", "listen", "password_file", "insecure"])]
     query: Option<String>,
     /// Read the statements from a file
     #[arg(short, long, value_name = "FILE", conflicts_with = "listen")]
     file: Option<PathBuf>,
-    /// Consistency: linearizable, bounded:5s, stale, eventual:one|quorum|all|2, or several with
-    /// budgets, 'linearizable@200ms > stale' [default: each keyspace's]
+    /// Consistency level: linearizable, bounded:5s, stale, eventual:one|quorum|all|2, or a fallback list with
+    /// timeouts such as 'linearizable@200ms > stale' [default: each keyspace's level]
     #[arg(long, value_name = "LEVEL")]
     level: Option<String>,
-    /// As of a revision, a time with its zone, or so long ago (-10s)
+    /// Read as of a revision, a time with a time zone, or a relative time such as -10s
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     at: Option<String>,
-    /// Memory for all queries together; one that needs more is ended
+    /// Memory limit shared by all queries; a query that exceeds it is aborted
     #[arg(
         long,
         value_name = "BYTES",
@@ -57,13 +57,13 @@ pub(super) struct SqlArgs {
         value_parser = crate::cli::size::parse_from::<MEMORY_MIN_BYTES>
     )]
     memory_max_bytes: u64,
-    /// Serve Postgres' protocol here, until stopped
+    /// Serve the PostgreSQL protocol on this address until stopped
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<HostPort>,
-    /// Postgres' clients must send the password in the first line of this file
+    /// Require PostgreSQL clients to send the password in the first line of this file
     #[arg(long, value_name = "FILE", requires = "listen")]
     password_file: Option<PathBuf>,
-    /// Listen outside loopback, though this port has no TLS
+    /// Allow listening on non-loopback addresses, although this port has no TLS
     #[arg(long, requires = "listen")]
     insecure: bool,
 }
@@ -85,15 +85,15 @@ pub(super) async fn run(
     if let Some(address) = &args.listen {
         if has_credentials && args.password_file.is_none() {
             return Err(CliError::usage(
-                "whoever reaches the port would read with your credentials",
-                "--password-file FILE names a password for it",
+                "any client that can reach the port would read with your credentials",
+                "set a password with --password-file FILE",
             ));
         }
         return serve(address, &args, session, &output).await;
     }
     if output.format == Format::Parquet && output.is_terminal() {
-        let hint = "send it to a file: … --output parquet > result.parquet";
-        return Err(CliError::usage("Parquet is not for a terminal", hint));
+        let hint = "redirect it to a file: … --output parquet > result.parquet";
+        return Err(CliError::usage("cannot write Parquet to a terminal", hint));
     }
     let text = match (args.query, args.file) {
         (Some(query), _) => query,
@@ -110,7 +110,7 @@ async fn execute(text: &str, session: &mut Session, output: &mut Output) -> Resu
     for statement in Statement::parse(text)? {
         if let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? {
             if std::mem::replace(&mut has_result, true) && output.format == Format::Parquet {
-                let hint = "the first one was written; run `quorate sql` once for each";
+                let hint = "the first result was written; run `quorate sql` once per query";
                 return Err(CliError::usage("a Parquet file holds one result", hint));
             }
             print::rows(&mut rows, output).await?;
@@ -134,15 +134,15 @@ async fn serve(
     if password.as_deref() == Some("") {
         return Err(CliError::usage(
             "the password is empty",
-            "it stands in the file's first line",
+            "the password must be in the first line of the file",
         ));
     }
     let mut stop = StopSignals::listen()?;
     let listener = listen(address, args.insecure).await.map_err(|error| match error {
         ServerError::Exposed { .. } => CliError::usage(
             format!("{address} is outside loopback, and this port has no TLS"),
-            "run `quorate sql --listen` on the machine of its clients; if the network is trusted, say \
-             so with --insecure",
+            "run `quorate sql --listen` on the same machine as its clients, or use --insecure on a \
+             trusted network",
         ),
         other => other.into(),
     })?;

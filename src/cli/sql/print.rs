@@ -1,4 +1,4 @@
-//! A result as a table for people, as lines of JSON, as CSV or as Parquet, each written as its rows come.
+//! Streams a result set as a text table, JSON lines, CSV or Parquet.
 
 use quorate_sql::{Cell, Column, KeyspaceRead, Kind, ParquetFile, QueryReceipt, Row, Rows};
 use serde_json::{Map, Value, json};
@@ -92,13 +92,13 @@ fn receipt_json(receipt: &QueryReceipt) -> Value {
 struct Layout {
     format: Format,
     columns: Vec<Column>,
-    /// Of a table, by its first rows.
+    /// Column widths of a text table, computed from the first batch of rows.
     widths: Vec<usize>,
 }
 
 impl Layout {
     fn new(format: Format, mut columns: Vec<Column>, first: &[Row]) -> Self {
-        // A reader of JSON keeps one of two members with the same name.
+        // Make names unique, because JSON parsers keep only one of two members with the same name.
         for at in (0..columns.len()).filter(|_| format == Format::Json) {
             while columns[..at]
                 .iter()
@@ -155,7 +155,7 @@ fn plain(cell: &Cell, column: &Column) -> String {
     }
 }
 
-/// On one line, and without anything that a terminal would obey.
+/// Formats a cell on one line, with control characters escaped.
 fn for_people(cell: &Cell, column: &Column) -> String {
     if *cell == Cell::Null {
         return "NULL".to_owned();
@@ -171,7 +171,7 @@ fn for_people(cell: &Cell, column: &Column) -> String {
     shown
 }
 
-/// As RFC 4180 has it. NULL is nothing, and empty text is `""`, as in Postgres.
+/// Quotes a field according to RFC 4180. As in PostgreSQL, NULL is empty and an empty string is `""`.
 fn csv_field((cell, column): (&Cell, &Column)) -> String {
     let text = plain(cell, column);
     if *cell == Cell::Text(String::new()) || text.contains([',', '"', '\r', '\n']) {
@@ -188,7 +188,7 @@ fn json_member((cell, column): (&Cell, &Column)) -> String {
         (Cell::Null, _) => format!("{name}:null"),
         (Cell::Integer(_), _) => format!("{name}:{}", plain(cell, column)),
         (Cell::Real(number), _) if number.is_finite() => format!("{name}:{cell}"),
-        // Valid JSON has line ends only between its tokens.
+        // In valid JSON, line breaks occur only between tokens.
         (Cell::Text(json), Kind::Json) if is_of_column => {
             format!("{name}:{}", json.replace(['\r', '\n'], " "))
         }

@@ -1,5 +1,5 @@
-//! `quorate sql` at a terminal: statements over several lines, the lines typed before, and Tab for
-//! keywords, tables and columns. Ctrl-C ends a query, not the shell.
+//! The interactive SQL shell, with multi-line statements, history, and Tab completion of keywords, tables and
+//! columns. Ctrl-C cancels the query without exiting the shell.
 
 use quorate_sql::{Outcome, Session, Statement, is_complete, quote_name};
 use rustyline::completion::Completer;
@@ -19,12 +19,12 @@ SHOW TABLES;          or \\d
 DESCRIBE TABLE;       or \\d TABLE: its columns
 EXPLAIN SELECT …;     which keys a query reads
 SET level = 'stale';  SET at = '-10s';  RESET ALL;
-SHOW receipt;         what the last query was delivered
+SHOW receipt;         how the last query was served
 \\q                    or Ctrl-D";
 const KEYWORDS: &str = "SELECT DISTINCT FROM JOIN LEFT WHERE BETWEEN LIKE GROUP HAVING ORDER LIMIT \
                         OFFSET UNION WITH EXPLAIN DESCRIBE SHOW TABLES SET RESET CREATE VIEW";
 
-/// What a line asks for.
+/// A parsed line of input.
 #[derive(Debug, PartialEq, Eq)]
 enum Typed {
     Quit,
@@ -33,7 +33,7 @@ enum Typed {
 }
 
 impl Typed {
-    /// None: it goes on in the next line.
+    /// Returns `None` if the statement continues on the next line.
     fn of(line: &str) -> Option<Typed> {
         let words: Vec<&str> = line.trim_end_matches(';').split_whitespace().collect();
         Some(match words[..] {
@@ -50,7 +50,7 @@ pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), 
     let failed = |error: ReadlineError| {
         CliError::refused(
             Exit::Failed,
-            format!("cannot read the terminal: {error}"),
+            format!("failed to read from the terminal: {error}"),
             "",
         )
     };
@@ -59,7 +59,7 @@ pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), 
         .completion_type(CompletionType::List);
     let mut editor =
         Editor::<Names, DefaultHistory>::with_config(config.build()).map_err(failed)?;
-    output.remark("Statements end with a semicolon. Tab completes names; `help` has the rest.");
+    output.remark("End statements with a semicolon. Press Tab to complete names, or type `help`.");
     loop {
         editor.set_helper(Some(Names(session.clone())));
         let line = match tokio::task::block_in_place(|| editor.readline("quorate> ")) {
@@ -75,7 +75,7 @@ pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), 
                 continue;
             }
             Some(Typed::Sql(text)) => text,
-            // A terminal that cannot edit gives line by line.
+            // A terminal without line editing returns one line at a time.
             None => line,
         };
         let done = tokio::select! {
@@ -87,12 +87,11 @@ pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), 
     }
 }
 
-/// Completes words by asking a session.
+/// Completes table and column names by querying a session.
 struct Names(Session);
 
 impl Names {
-    /// The first column of a statement's result. Where the cluster does not answer there is nothing
-    /// to complete.
+    /// Returns the first column of a statement's result, or nothing if the cluster does not respond.
     fn ask(&self, text: &str) -> Vec<String> {
         let asked = async {
             let statement = Statement::parse(text).ok()?.pop()?;
@@ -123,14 +122,14 @@ impl Completer for Names {
     }
 }
 
-/// Where the last word begins, and what it may become.
+/// Returns the start of the last word and its completions.
 fn candidates(before: &str, names: &[String]) -> (usize, Vec<String>) {
     let is_of_word = |c: char| c.is_alphanumeric() || c == '_';
     let start = before.trim_end_matches(is_of_word).len();
     let word = before[start..].to_lowercase();
     let all = names.iter().map(String::as_str).chain(KEYWORDS.split(' '));
     let fitting = all.filter(|name| name.to_lowercase().starts_with(&word));
-    // Whoever can write a value chooses the names of fields: none may steer the terminal.
+    // Any writer can choose field names, so control characters must not reach the terminal.
     let fitting = fitting.filter(|name| !name.contains(char::is_control));
     let written = |name: &str| {
         let is_plain = name.chars().all(is_of_word) && !name.starts_with(char::is_numeric);

@@ -1,4 +1,4 @@
-//! Single keys from a terminal, without Enter. The terminal is as it was once this is dropped.
+//! Reads single key presses from a terminal, and restores its settings on drop.
 
 use std::io::{Read, stdin};
 use std::thread;
@@ -6,12 +6,12 @@ use std::thread;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
-/// Keys that nobody has read yet.
+/// Maximum number of unread key presses.
 const KEYS_MAX: usize = 16;
-/// What one key sends at most.
+/// Maximum length of one key's escape sequence.
 const KEY_BYTES: usize = 8;
 
-/// What a key asks for.
+/// The action that a key is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     NextColumn,
@@ -39,13 +39,13 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// From now on each key is told at once, and not shown. Where standard input is no terminal none comes.
+    /// Disables line buffering and echo. If standard input is not a terminal, no keys are reported.
     pub(super) fn listen() -> Keys {
         let (sender, pressed) = mpsc::channel(KEYS_MAX);
         let before = tcgetattr(stdin()).ok();
         if let Some(before) = &before {
             let mut silent = before.clone();
-            // Ctrl-C goes on to be a signal.
+            // Ctrl-C still raises a signal.
             silent.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             if tcsetattr(stdin(), OptionalActions::Now, &silent).is_ok() {
                 thread::spawn(move || read(&sender));
@@ -54,7 +54,7 @@ impl Keys {
         Keys { before, pressed }
     }
 
-    /// The next key; never, where none can come.
+    /// Waits for the next key. Never returns if there is no keyboard.
     pub(super) async fn next(&mut self) -> Key {
         match self.pressed.recv().await {
             Some(key) => key,
@@ -66,7 +66,7 @@ impl Keys {
 impl Drop for Keys {
     fn drop(&mut self) {
         if let Some(before) = &self.before {
-            // A terminal that is gone needs nothing.
+            // A closed terminal does not need to be restored.
             let _ = tcsetattr(stdin(), OptionalActions::Now, before);
         }
     }

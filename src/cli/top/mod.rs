@@ -1,4 +1,4 @@
-//! `quorate top`: what the nodes do right now, again and again.
+//! `quorate top`: a live view of node activity.
 
 mod keys;
 mod sample;
@@ -26,7 +26,7 @@ use crate::connection::AccessToken;
 use keys::{Key, Keys};
 use sample::{Rates, Sample};
 
-/// Another screen, on which what stood in the terminal is not lost, and back.
+/// Escape sequences to enter and leave the alternate screen, which preserves the terminal's contents.
 const SCREEN: (&str, &str) = ("\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l");
 const CLEAR: &str = "\x1b[H\x1b[2J";
 const MEMORY: &str = "quorate_engine_memory_bytes";
@@ -38,16 +38,16 @@ const IN_FLIGHT: &str = "quorate_gateway_requests_in_flight";
   quorate top --sort write-p99 --interval 5s
   quorate top --count 1 --output json
 
-Rates and latencies are those of the last interval. On a terminal: ← and → pick the column that
-nodes are sorted by, r turns the order, q ends.")]
+Rates and latencies cover the last interval. On a terminal, ← and → select the sort column, r
+reverses the order and q quits.")]
 pub(super) struct TopArgs {
-    /// The column that nodes are sorted by
+    /// Column to sort nodes by
     #[arg(long, value_name = "COLUMN", value_enum, default_value_t = Column::Node)]
     sort: Column,
-    /// Between two looks
+    /// Refresh interval
     #[arg(long, value_name = "DURATION", value_parser = interval, default_value = "2s")]
     interval: Duration,
-    /// End after so many [default: on a terminal none, else 1]
+    /// Exit after this many samples [default: unlimited on a terminal, otherwise 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
 }
@@ -58,11 +58,11 @@ fn interval(text: &str) -> Result<Duration, String> {
     if (least..=most).contains(&interval) {
         Ok(interval)
     } else {
-        Err("from 200ms to 1h".to_owned())
+        Err("must be from 200ms to 1h".to_owned())
     }
 }
 
-/// What is shown of a node.
+/// A column of the node table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Column {
     Node,
@@ -113,12 +113,12 @@ impl Column {
 struct Row {
     node: NodeStatus,
     sample: Option<Sample>,
-    /// None: this is the first look, or it did not answer.
+    /// `None` for the first sample, or if the node did not respond.
     rates: Option<Rates>,
 }
 
 impl Row {
-    /// What a column says, as a number to sort by; the highest first, but for names.
+    /// A column's numeric value, for sorting in descending order. Node IDs are negated so that they ascend.
     fn number(&self, column: Column) -> f64 {
         let rates = self.rates.unwrap_or_default();
         let gauge = |name| {
@@ -220,10 +220,10 @@ impl Order {
     }
 }
 
-/// How pages of the nodes are asked for.
+/// Credentials for fetching the nodes' metrics pages.
 type Way = (Option<Arc<Credentials>>, Option<AccessToken>);
 
-/// The nodes, and what they said last.
+/// Polls the nodes and keeps their latest samples.
 struct Nodes {
     client: Client,
     way: Way,
@@ -231,7 +231,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// All nodes, with what they have done since the last look.
+    /// Samples all nodes and computes their rates since the previous sample.
     async fn look(&mut self) -> Result<Vec<Row>, CliError> {
         let status = self.client.admin().status().await?;
         let longest = self.client.timeout();
@@ -269,7 +269,7 @@ pub(super) async fn run(args: TopArgs, way: Way, session: Session) -> Result<(),
         way,
         last: HashMap::new(),
     };
-    // What is wrong from the beginning is said as by any other command.
+    // Report errors at startup in the same way as other commands.
     nodes.look().await?;
     if !output.is_terminal() || output.is_json() || args.count.is_some() {
         return tell(&args, &mut nodes, &mut output).await;
@@ -299,7 +299,7 @@ async fn tell(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<
     Ok(())
 }
 
-/// Draws the same table again and again, until somebody ends it.
+/// Redraws the table until the user quits.
 async fn show(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<(), CliError> {
     let mut stop = StopSignals::listen()?;
     let mut keys = Keys::listen();
@@ -311,7 +311,7 @@ async fn show(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<
         tokio::select! {
             _ = due.tick() => match nodes.look().await {
                 Ok(looked) => (rows, problem) = (looked, String::new()),
-                // The cluster may come back: what was seen last stays.
+                // The cluster may recover, so keep showing the last rows.
                 Err(error) => problem = format!("\n\n{error}"),
             },
             key = keys.next() => match key {
@@ -324,7 +324,7 @@ async fn show(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<
         }
         order.sort(&mut rows);
         let help = format!(
-            "every {}, by {}   ← → column   r turn   q end",
+            "every {}, by {}   ← → column   r reverse   q quit",
             format_duration(args.interval),
             order.column.head()
         );

@@ -1,9 +1,9 @@
-//! What a node's metrics say of the time between two looks: rates and latencies.
+//! Computes rates and latencies from two samples of a node's metrics.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Operations that change nothing; all others write.
+/// Read-only operations. All others count as writes.
 const READS: [&str; 8] = [
     "get",
     "scan",
@@ -18,20 +18,20 @@ const REQUESTS: &str = "quorate_gateway_requests_total";
 const SECONDS: &str = "quorate_gateway_request_seconds_bucket";
 const SYNCS: &str = "quorate_log_fsync_seconds_bucket";
 
-/// One look at a node's metrics.
+/// One scrape of a node's metrics.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     at: Instant,
-    /// By name, with the labels as they are written.
+    /// Series by metric name, with their labels unparsed.
     values: BTreeMap<String, Vec<(String, f64)>>,
 }
 
-/// What happened between two looks. Latencies in seconds; none: nothing of that kind happened.
+/// Activity between two samples. Latencies are in seconds, and `None` if there were no such operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Rates {
-    /// Requests a second.
+    /// Requests per second.
     pub(super) requests: f64,
-    /// Of those, refused or failed.
+    /// Rejected or failed requests per second.
     pub(super) failed: f64,
     pub(super) read_p50: Option<f64>,
     pub(super) read_p99: Option<f64>,
@@ -41,7 +41,7 @@ pub(super) struct Rates {
 }
 
 impl Sample {
-    /// Reads the text of `/metrics`. Lines that are not samples are passed over.
+    /// Parses the text of `/metrics`, skipping lines that are not samples.
     pub(super) fn read(text: &str, at: Instant) -> Sample {
         let mut values: BTreeMap<String, Vec<(String, f64)>> = BTreeMap::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -57,13 +57,13 @@ impl Sample {
         Sample { at, values }
     }
 
-    /// What a gauge without labels says; 0: the node has none.
+    /// The value of a gauge without labels, or 0 if the node does not export it.
     pub(super) fn gauge(&self, name: &str) -> f64 {
         let values = self.values.get(name).into_iter().flatten();
         values.map(|(_, value)| value).sum()
     }
 
-    /// What has happened since an earlier look at the same node.
+    /// Computes the rates since an earlier sample of the same node.
     pub(super) fn since(&self, earlier: &Sample) -> Rates {
         let seconds = (self.at - earlier.at).as_secs_f64().max(f64::EPSILON);
         let all = self.rise(earlier, REQUESTS, |_| true);
@@ -85,7 +85,7 @@ impl Sample {
         }
     }
 
-    /// By how much counters have risen. A node that has started again begins at 0.
+    /// The total increase of the matching counters. Counters reset to 0 when a node restarts.
     fn rise(&self, earlier: &Sample, name: &str, wanted: impl Fn(&str) -> bool) -> f64 {
         let now = self.values.get(name).into_iter().flatten();
         now.filter(|(labels, _)| wanted(labels))
@@ -93,7 +93,7 @@ impl Sample {
             .sum()
     }
 
-    /// Samples of a histogram up to each of its bounds, in order.
+    /// The increase of each cumulative histogram bucket, sorted by upper bound.
     fn buckets(
         &self,
         earlier: &Sample,
@@ -131,21 +131,21 @@ fn risen(earlier: &Sample, name: &str, labels: &str, value: f64) -> f64 {
     }
 }
 
-/// What one of several labels says.
+/// Looks up a label's value in a comma-separated list.
 fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
     let mut named = labels.split(',').filter_map(|one| one.split_once('='));
     let found = named.find(|(known, _)| *known == name);
     found.map(|(_, value)| value.trim_matches('"'))
 }
 
-/// The bound below which this part of the samples lies, between two bounds in proportion.
+/// Estimates a quantile by linear interpolation between bucket bounds.
 fn quantile(part: f64, buckets: &[(f64, f64)]) -> Option<f64> {
     let (_, all) = buckets.last().filter(|(_, all)| *all > 0.0)?;
     let wanted = all * part;
     let (mut below, mut counted) = (0.0, 0.0);
     for (bound, count) in buckets {
         if *count >= wanted {
-            // Above the last bound nothing is known.
+            // The last bucket has no upper bound to interpolate to.
             if bound.is_infinite() {
                 return Some(below);
             }

@@ -176,13 +176,13 @@ async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
         &cluster,
         0,
         &format!("backup create {dir}-2"),
-        "not in it: keyspace copy",
+        "not included: keyspace copy",
     )
     .await;
     let restore = format!("backup restore {dir} --keyspace default=copy --prefix a/");
     let preview = run(&cluster, 0, &format!("{restore} --dry-run")).await;
     assert!(
-        preview.text().contains("broken off: 2 key(s)"),
+        preview.text().contains("interrupted restore: 2 key(s)"),
         "{preview:?}"
     );
     run(&cluster, 0, &restore).await;
