@@ -387,7 +387,7 @@ mod tests {
             }
             // Slow enough for the upkeep thread, which only runs periodically.
             thread::sleep(SUM_UP_INTERVAL / 50);
-            assert!(Instant::now() < over, "too slow to tell");
+            assert!(Instant::now() < over, "timed out while recording samples");
         }
         let grown = memory().saturating_sub(before);
         assert!(grown < GROWTH_MAX_KIB, "{grown} KiB");

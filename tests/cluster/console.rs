@@ -94,8 +94,8 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
     for (page, presses, outcome) in [
         (
             "config/default/app/1",
-            &["Go back", "Roll back", "Roll back"][..],
-            "What step 3 changed",
+            &["Preview rollback", "Roll back", "Roll back"][..],
+            "Changes in step 3",
         ),
         (
             "flags",
@@ -105,7 +105,7 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
         (
             "key/docs/title",
             &["Keep this one", "Keep this one"],
-            "The other values are gone",
+            "The other values were discarded",
         ),
     ] {
         browser.open(&format!("{console}#/{page}"));
@@ -189,7 +189,7 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
     let healthy = [
         ("", "Any one node may fail."),
         ("#/keys", MARKUP),
-        (key, "Levels that serve it now"),
+        (key, "Available levels"),
         (key, "Read at linearizable"),
         ("#/key/default/note", "\"is\": \"json\""),
         ("#/ranges", "All ranges"),
@@ -205,13 +205,13 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
     let alone = [
         ("", "Linearizable requests are refused"),
         ("", "quorate node replace 3"),
-        ("#/keys", "A better level was refused"),
-        (key, "Levels that serve it now"),
+        ("#/keys", "A stronger level was refused"),
+        (key, "Available levels"),
         (key, "Read at eventual:one"),
         ("#/ranges", "All ranges"),
         ("#/ranges", "can be reached"),
         ("#/traffic", "Served at"),
-        ("#/config/default/app", "Keys that begin with"),
+        ("#/config/default/app", "Key prefix"),
         ("#/flags", "Enable"),
     ];
     visit(&mut browser, &console, "alone", &alone);
@@ -240,10 +240,10 @@ async fn a_browser_shows_thousands_of_ranges() {
     let pages = [
         ("", "Zone"),
         ("#/keys", "Read at"),
-        ("#/key/d/k", "There is no such key"),
+        ("#/key/d/k", "Key not found"),
         ("#/ranges", "1 to 100 of 200"),
         ("#/traffic", "Last minute"),
-        ("#/config", "Nothing was applied"),
+        ("#/config", "No configuration has been applied"),
         ("#/flags", "No flags here"),
     ];
     visit(&mut browser, &console, "many", &pages);

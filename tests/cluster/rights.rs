@@ -311,7 +311,7 @@ async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
         run(&cluster, by_rsa, "get k")
             .await
             .stderr
-            .contains("no key of --jwt-keys")
+            .contains("no key in --jwt-keys")
     })
     .await;
     assert_eq!(run(&cluster, by_curve, "get k").await.text(), "v");

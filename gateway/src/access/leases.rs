@@ -115,7 +115,7 @@ impl Gateway {
             Response::LeaseShow(shown) => {
                 self.permit_attached(asker, keyspace, id, &shown.keys, Write)
             }
-            _ => Err(GatewayError::internal("an answer of another kind")),
+            _ => Err(GatewayError::internal("unexpected response type")),
         }
     }
 
@@ -150,7 +150,7 @@ impl Gateway {
             }) => {
                 let id = LeaseId(id);
                 let what =
-                    format!("all keys that are attached to lease {id} in keyspace `{keyspace}`");
+                    format!("all keys attached to lease {id} in keyspace `{keyspace}`");
                 GatewayError::Access(Refusal::Missing {
                     user,
                     keyspace,

@@ -75,11 +75,11 @@ impl Account {
         let all = [
             (
                 of_rate(&self.requests, limits.requests_per_second),
-                "requests a second",
+                "requests per second",
             ),
             (
                 of_rate(&self.bytes, limits.bytes_per_second),
-                "bytes a second",
+                "bytes per second",
             ),
             (
                 of_count(self.requests_in_flight, limits.requests_in_flight),
@@ -132,7 +132,7 @@ impl Accounts {
             let name = user.name().to_owned();
             metrics::counter!("quorate_user_limited_total", "user" => name).increment(1);
             overloaded(
-                "what your user may take of a node (`quorate user limit`)",
+                "your user's usage of this node (`quorate user limit`)",
                 limit,
             )
         })
@@ -150,7 +150,7 @@ impl Accounts {
                 ..UserLimits::default()
             };
             let taken = self.take(holder, limits, 1);
-            taken.map_err(|limit| overloaded("the number of calls before a log-in", limit))
+            taken.map_err(|limit| overloaded("the number of unauthenticated calls", limit))
         };
         Ok([
             take(Holder::Address(from), OPEN_CALLS_OF_ADDRESS_MAX)?,
@@ -270,7 +270,7 @@ mod tests {
         advance(Duration::from_secs(3)).await;
         assert_eq!(
             accounts.take(ANN, limits, 1).unwrap_err(),
-            "1000 bytes a second"
+            "1000 bytes per second"
         );
         advance(Duration::from_secs(1)).await;
         assert!(accounts.take(ANN, limits, 1).is_ok());

@@ -1,5 +1,5 @@
 //! Enforces limits on calls by counting their bytes in the auth middleware. This excludes `Kv` and `Lease`,
-//! whose requests are counted individually in `Gateway::serve_for`.
+//! whose requests are counted individually in `Gateway::authorize_and_serve`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for Counted<F> {
     }
 }
 
-/// Serves a call of a user with limits. A long-running call (`lasts`) does not count as in flight, and is
-/// throttled to the user's byte rate.
+/// Serves a call of a user with limits. A long-running call (`is_long_running`) does not count as in flight,
+/// and is throttled to the user's byte rate.
 pub(super) async fn serve_user(
     in_flight: InFlight,
     lasts: bool,
@@ -117,7 +117,7 @@ pub(super) async fn small_body(body: Body) -> Result<Body, GatewayError> {
         Ok(Ok(bytes)) => Ok(Body::from(bytes)),
         Ok(Err(_)) | Err(_) => {
             let problem = format!(
-                "this call takes at most {OPEN_BODY_MAX_BYTES} bytes, within {OPEN_BODY_TIMEOUT:?}"
+                "must be at most {OPEN_BODY_MAX_BYTES} bytes and arrive within {OPEN_BODY_TIMEOUT:?}"
             );
             Err(GatewayError::field("message", problem))
         }

@@ -1,11 +1,11 @@
 //! Authentication and authorization. Both happen where requests enter the node, and nowhere later.
 //!
-//! `rules` lists the permission that each call and HTTP page needs. `door` is the middleware in front of all
-//! services of a port: it identifies the caller, performs the checks that do not need the request body, and
-//! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
-//! ([`Gateway::permit`]): `demands` defines them for each message, and `leases` adds those for a lease's
-//! keys. `service` is the API for users and roles, `passwords` hashes passwords, and `jwt` verifies
-//! externally signed tokens. `limits` and `metered` enforce per-user limits.
+//! `rules` lists the permission that each call and HTTP page needs. `middleware` is the middleware in front
+//! of all services of a port: it identifies the caller, performs the checks that do not need the request
+//! body, and ends streams that lose a permission. Checks that depend on the request's keys are made by the
+//! service ([`Gateway::permit`]): `required_permissions` defines them for each message, and `leases` adds
+//! those for a lease's keys. `service` is the API for users and roles, `passwords` hashes passwords, and
+//! `jwt` verifies externally signed tokens. `limits` and `metered` enforce per-user limits.
 //!
 //! Each node decides from its own copy of the catalog. A forwarded request was already checked by the node
 //! that received it from the client.
@@ -48,7 +48,7 @@ const ETCD_TOKEN: &str = "token";
 
 /// The permissions that a message needs, as far as they follow from the message alone.
 pub(crate) trait Demands {
-    /// Calls `of` for each required permission, stopping at the first refusal.
+    /// Calls `check` for each required permission, stopping at the first refusal.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal>;
 }
 
@@ -247,7 +247,7 @@ impl Gateway {
         check().map(|()| hold)
     }
 
-    /// Authenticates the caller and runs `judged` with a function that checks one permission. Skips the
+    /// Authenticates the caller and runs `check_all` with a function that checks one permission. Skips the
     /// permission checks if access control is off.
     fn ask_rights(
         &self,
@@ -291,7 +291,7 @@ impl Gateway {
         access.identify(claim, now)
     }
 
-    /// Applies `what` to the caller's user. Returns `None` if the caller is not a known user.
+    /// Applies `f` to the caller's user. Returns `None` if the caller is not a known user.
     pub(crate) fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
         if matches!(asker.shown, Shown::Process | Shown::Nobody) {
             return None;

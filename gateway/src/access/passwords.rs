@@ -68,7 +68,7 @@ impl Passwords {
         salt: [u8; 16],
     ) -> Result<String, GatewayError> {
         if password.is_empty() || password.len() > PASSWORD_MAX_BYTES {
-            let problem = format!("a password has 1 to {PASSWORD_MAX_BYTES} bytes");
+            let problem = format!("must be 1 to {PASSWORD_MAX_BYTES} bytes long");
             return Err(GatewayError::field("password", problem));
         }
         self.in_turn(move || hashed(&password, &salt)).await?
@@ -93,9 +93,9 @@ impl Passwords {
         let limits = [TRIES_OF_USER_MAX, TRIES_OF_ADDRESS_MAX];
         for (guesser, limit) in guessers.iter().zip(limits) {
             if self.tries_of(guesser) >= limit {
-                let limit = format!("{limit} a minute");
+                let limit = format!("{limit} per minute");
                 return Err(overloaded(
-                    "the number of wrong passwords from your address",
+                    "the number of failed logins from your address",
                     limit,
                 ));
             }
@@ -119,7 +119,7 @@ impl Passwords {
         let Ok(turn) = turn else {
             let limit = HASHES_MAX.to_string();
             return Err(overloaded(
-                "the number of passwords that are looked at",
+                "the number of concurrent password checks",
                 limit,
             ));
         };

@@ -79,7 +79,7 @@ impl Gateway {
         let catalog = self.node().catalog();
         let known = catalog.access().user(user);
         // Do not log an unknown name: it may be a password typed into the wrong field.
-        asker.note_change(format!("log-in as {}", known.map_or("no user", |_| user)));
+        asker.note_change(format!("login as {}", known.map_or("unknown user", |_| user)));
         let hash = known.map(|known| known.password().to_owned());
         let address = asker.from.map(|from| from.ip());
         let is_right = self
@@ -114,8 +114,8 @@ impl Gateway {
             }
             Err(UpdateError::TimedOut) => Err(GatewayError::Interrupted {
                 what:
-                    "whether it was changed is unknown: the meta range did not answer in time; see \
-                       `quorate user list`, `quorate role list`, `quorate auth status`"
+                    "the change may or may not have been applied: the meta range did not respond in time; \
+                     check `quorate user list`, `quorate role list` or `quorate auth status`"
                         .to_owned(),
             }),
         }
@@ -127,7 +127,7 @@ impl Gateway {
         asker: &Asker,
         asked: Asked,
     ) -> Result<Change, GatewayError> {
-        let no_grant = || GatewayError::field("grant", "say a keyspace and permissions");
+        let no_grant = || GatewayError::field("grant", "specify a keyspace and permissions");
         Ok(match asked {
             Asked::Enable(true) => Change::Enable {
                 // Fall back to the certificate's name, so that the error can name the missing user.
@@ -232,18 +232,18 @@ pub(crate) fn about(asked: &Asked) -> String {
         format!("{role}: {permissions} on {keys} in {}", grant.keyspace)
     };
     match asked {
-        Asked::Enable(is_on) => format!("rights are checked: {is_on}"),
-        Asked::AddUser(add) => format!("new user {}: {}", add.name, add.roles.join(" ")),
-        Asked::RemoveUser(user) => format!("no user {user}"),
-        Asked::SetPassword(set) => format!("password of user {}", set.user),
-        Asked::GrantRole(of) => format!("user {} gets role {}", of.user, of.role),
-        Asked::RevokeRole(of) => format!("user {} loses role {}", of.user, of.role),
-        Asked::SetLimits(set) => format!("limits of user {}", set.user),
-        Asked::AddRole(role) => format!("new role {role}"),
-        Asked::RemoveRole(role) => format!("no role {role}"),
-        Asked::Grant(of) => format!("granted to role {}", granted(&of.role, &of.grant)),
-        Asked::Revoke(of) => format!("taken from role {}", granted(&of.role, &of.grant)),
-        Asked::RevokeToken(id) => format!("no token {id}"),
+        Asked::Enable(is_on) => format!("set access control enabled: {is_on}"),
+        Asked::AddUser(add) => format!("add user {}: {}", add.name, add.roles.join(" ")),
+        Asked::RemoveUser(user) => format!("remove user {user}"),
+        Asked::SetPassword(set) => format!("set password of user {}", set.user),
+        Asked::GrantRole(of) => format!("user {}: grant role {}", of.user, of.role),
+        Asked::RevokeRole(of) => format!("user {}: revoke role {}", of.user, of.role),
+        Asked::SetLimits(set) => format!("set limits of user {}", set.user),
+        Asked::AddRole(role) => format!("add role {role}"),
+        Asked::RemoveRole(role) => format!("remove role {role}"),
+        Asked::Grant(of) => format!("grant to role {}", granted(&of.role, &of.grant)),
+        Asked::Revoke(of) => format!("revoke from role {}", granted(&of.role, &of.grant)),
+        Asked::RevokeToken(id) => format!("revoke token {id}"),
     }
 }
 
@@ -283,11 +283,11 @@ impl Access for AccessService {
         let deadline = deadline::of_call(request.metadata(), Instant::now())?;
         let asker = Asker::of_call(request.extensions());
         let asked = request.into_inner().change;
-        let asked = asked.ok_or_else(|| GatewayError::field("change", "say what to change"))?;
+        let asked = asked.ok_or_else(|| GatewayError::field("change", "no change specified"))?;
         asker.note_change(about(&asked));
         let is_own = match &asked {
             Asked::SetPassword(set) => self.0.is_about_self(&asker, &set.user),
-            // A caller without admin permission can only match its own tokens: see `change_of`.
+            // A caller without admin permission can only match its own tokens: see `to_catalog_change`.
             Asked::RevokeToken(_) => self.0.name_of_asker(&asker).is_some(),
             _ => false,
         };
@@ -310,12 +310,12 @@ impl Access for AccessService {
             none if none.is_empty() => self.0.name_of_asker(&asker).ok_or_else(|| {
                 GatewayError::field(
                     "user",
-                    "it is not known who you are: say whose token it is to be",
+                    "you are not authenticated; specify the user to create the token for",
                 )
             })?,
             named => named,
         };
-        asker.note_change(format!("token for user {user}"));
+        asker.note_change(format!("create token for user {user}"));
         if !self.0.is_about_self(&asker, &user) {
             self.0.permit_one(&asker, &ADMIN)?;
         }

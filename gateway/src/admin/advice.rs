@@ -243,16 +243,16 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
     let id = node.id;
     if !node.reachable {
         let text = format!(
-            "Node {id} ({}, zone {}) does not answer.",
+            "Node {id} ({}, zone {}) is unreachable.",
             node.endpoint, node.zone
         );
         let remedies = [
             (
-                "Start it again on its machine, with the options that it had:",
+                "Restart it on its machine with the same options:",
                 format!("quorate server --id {id} --dir DIR …"),
             ),
             (
-                "If its machine is gone for good, have a new node join, and put that in its place:",
+                "If its machine is permanently lost, add a new node and replace it:",
                 format!("quorate node replace {id}"),
             ),
         ];
@@ -262,40 +262,40 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
     let (free, total) = (node.disk_free_bytes, node.disk_total_bytes);
     if total > 0 && free < total / DISK_FREE_PART {
         let text = format!(
-            "The disk of node {id} is {} % full. When nothing is left, the node stops serving.",
+            "The disk of node {id} is {} % full. The node stops serving when it runs out of space.",
             100 - free.saturating_mul(100) / total
         );
         let remedies = [(
-            "Make room, or have its ranges move to other nodes:",
+            "Free disk space, or move its ranges to other nodes:",
             format!("quorate node drain {id}"),
         )];
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.apply_lag > LAG_MAX_ENTRIES {
         let text = format!(
-            "Node {id} is {} committed entries behind: it does not keep up.",
+            "Node {id} is lagging by {} committed entries.",
             node.apply_lag
         );
-        let remedies = [("See which replica it is:", "quorate ranges".to_owned())];
+        let remedies = [("Find the lagging replica:", "quorate ranges".to_owned())];
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.repair_lag_ms > REPAIR_LAG_MAX_MS {
         let text = format!(
-            "Eventual writes on node {id} have not been compared with other replicas for {} minutes.",
+            "Anti-entropy repair has not completed on node {id} for {} minutes.",
             node.repair_lag_ms / 60_000
         );
-        let remedies = [("Compare them now:", "quorate repair".to_owned())];
+        let remedies = [("Run a repair now:", "quorate repair".to_owned())];
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.draining {
         let text = format!(
-            "Node {id} is being drained: it still has {}.",
+            "Node {id} is draining and still holds {}.",
             counted(node.ranges as usize, "range")
         );
         let remedies = [
-            ("See how far that is:", format!("quorate node drain {id}")),
+            ("Check its progress:", format!("quorate node drain {id}")),
             (
-                "Once it is empty, take it out:",
+                "Once it is empty, remove it:",
                 format!("quorate node remove {id}"),
             ),
         ];
@@ -307,7 +307,7 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
             "eventual write",
         );
         let text =
-            format!("Node {id} keeps {hints} for nodes that are away, and hands over by itself.");
+            format!("Node {id} holds {hints} for unreachable nodes and will hand off automatically.");
         notices.push(Notice::new(Urgency::Note, text, &[]));
     }
     notices
@@ -319,20 +319,20 @@ fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
         return Vec::new();
     }
     let id = node.id;
-    let new_disk = format!("quorate server --id {id} --dir EMPTY-FOLDER …");
+    let new_disk = format!("quorate server --id {id} --dir EMPTY-DIR …");
     let mut remedies: Vec<(&str, String)> = Vec::new();
     for kind in &node.alarms {
         remedies.push(match kind.as_str() {
-            "clock" => ("Set the clock of its machine right, and keep it so:", "timedatectl set-ntp true".to_owned()),
-            "replicas-differ" => ("Stop the node that differs from the others, and start it with an empty folder. The others fill it:", "quorate server --id N --dir EMPTY-FOLDER …".to_owned()),
-            "stopped-replica" => ("Find out which disk was exchanged or restored, and start its node with an empty folder:", new_disk.clone()),
+            "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
+            "replicas-differ" => ("Stop the diverged node and restart it with an empty data directory. It recovers from the other nodes:", "quorate server --id N --dir EMPTY-DIR …".to_owned()),
+            "stopped-replica" => ("Find the disk that was replaced or restored, and restart its node with an empty data directory:", new_disk.clone()),
             "disk-stalled" => ("Check the node's disk. Other nodes serve its requests in the meantime:", "iostat -x 1".to_owned()),
             "range-stalled" | "task-failing" => ("Check the replicas of the range, then the node's log:", "quorate ranges".to_owned()),
             _ => continue,
         });
     }
     if node.alarms.is_empty() {
-        remedies.push(("If its disk is full, make room and start it again. If the disk is lost, start it with an empty folder:", new_disk));
+        remedies.push(("If its disk is full, free some space and restart it. If the disk is lost, restart it with an empty data directory:", new_disk));
     }
     let text = format!("Node {id}: {}.", node.trouble.trim_end_matches('.'));
     vec![Notice::new(Urgency::Now, text, &remedies)]
@@ -346,7 +346,8 @@ fn of_peers(node: &NodeStatus) -> Vec<Notice> {
         .filter(|peer| peer.reachable && !peer.steady && peer.returns > 1);
     let notice = |peer: &v1::PeerView| {
         let text = format!(
-            "Node {} comes and goes: node {} has lost and found it {} times within a minute. Look at the network between them.",
+            "Node {} is flapping: node {} lost and regained contact with it {} times within a minute. Check \
+             the network between them.",
             peer.node, node.id, peer.returns
         );
         Notice::new(Urgency::Soon, text, &[])
@@ -363,9 +364,9 @@ fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
         return None;
     }
     let text =
-        "All nodes run a newer program. The cluster does not use what that brings yet.".to_owned();
+        "All nodes run a newer version, but its features are not enabled yet.".to_owned();
     let remedies = [(
-        "Until this each node can go back to the older program, and after it none can:",
+        "Finish the upgrade. Nodes can be downgraded until then, but not afterwards:",
         "quorate upgrade finish".to_owned(),
     )];
     Some(Notice::new(Urgency::Note, text, &remedies))
@@ -374,8 +375,8 @@ fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
 /// Returns the notice for a hot key.
 fn of_hot_key(hot: &HotKey) -> Notice {
     let text = format!(
-        "Key `{}` of keyspace `{}` gets {:.0} % of the {} requests a second of range {}. Read it at a level that \
-         any replica serves, as stale, or divide it into several keys.",
+        "Key `{}` in keyspace `{}` receives {:.0} % of the {} requests per second to range {}. Read it at a \
+         level that any replica can serve, such as stale, or split it into several keys.",
         hot.key.escape_ascii(),
         hot.keyspace,
         hot.share * 100.0,

@@ -138,7 +138,7 @@ impl Outlook {
     fn of(reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
         let problem = (reachable.len() < wanted).then(|| {
             let count = reachable.len();
-            format!("{wanted} {what} are wanted, {count} can be reached")
+            format!("needs {wanted} {what}, but only {count} can be reached")
         });
         Outlook {
             refused_if: unless(&reachable, wanted),
@@ -184,15 +184,15 @@ impl Seen {
         let mut outlook = self.stored(replicas, majority, "replicas");
         if let (None, Some(leader)) = (&outlook.problem, lost) {
             let remedy = self.health.relay.map_or_else(
-                || "another one is being elected".to_owned(),
-                |relay| format!("send writes to node {relay}, which reaches it"),
+                || "a new leader is being elected".to_owned(),
+                |relay| format!("send writes to node {relay}, which can reach it"),
             );
             outlook.problem = Some(format!(
-                "node {leader}, the leader, cannot be reached: {remedy}"
+                "the leader, node {leader}, is unreachable: {remedy}"
             ));
         }
         if outlook.problem.is_none() && self.health.is_stalled {
-            let problem = "the range makes no progress: it has no leader, or commits nothing";
+            let problem = "the range is stalled: it has no leader or is not committing entries";
             outlook.problem = Some(problem.to_owned());
         }
         outlook
@@ -216,7 +216,7 @@ impl Seen {
         if outlook.problem.is_some() && self.is_young() {
             let left = BOUNDED.saturating_sub(self.age.unwrap_or_default());
             outlook.problem = None;
-            outlook.refused_if = format!("{:.1} s pass like this", left.as_secs_f64());
+            outlook.refused_if = format!("this state lasts another {:.1} s", left.as_secs_f64());
         }
         outlook
     }
@@ -226,7 +226,7 @@ impl Seen {
     fn shown(&self, wanted: usize) -> Outlook {
         let mut outlook = self.counted(wanted, true, "holders");
         if outlook.problem.is_none() && self.reachable(false).is_empty() {
-            let problem = "no primary can be reached: stand-ins show only what was put there since";
+            let problem = "no primary is reachable, and stand-ins hold only the writes sent to them";
             outlook.problem = Some(problem.to_owned());
         }
         outlook
@@ -284,7 +284,7 @@ impl Gateway {
         };
         explained
             .max_by_key(refused)
-            .ok_or_else(|| GatewayError::internal("a keyspace has ranges"))
+            .ok_or_else(|| GatewayError::internal("keyspace has no ranges"))
     }
 
     fn explain_range(&self, keyspace: &KeyspaceView, range: &RangeView) -> v1::ExplainResponse {
@@ -303,7 +303,7 @@ impl Gateway {
             range: range.id.0,
             holders: holders.collect(),
             levels,
-            // Finding the hot key needs other nodes: see `hot_key_beside`.
+            // Finding the hot key needs other nodes: see `explained_hot_key`.
             hot_key: None,
             geography: Some(keyspace.geography.to_wire()),
         }

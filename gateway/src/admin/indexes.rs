@@ -40,7 +40,8 @@ impl Gateway {
         if (&*told.on, &told.prefix, told.unique) != (asked.on.trim(), &asked.prefix, asked.unique)
         {
             return Err(GatewayError::Taken(format!(
-                "index `{0}` exists already, on `{1}`, and is not the same; choose another name, or `quorate index drop {0}`",
+                "index `{0}` already exists with a different definition, on `{1}`; choose another name, or \
+                 run `quorate index drop {0}`",
                 told.name, told.on
             )));
         }

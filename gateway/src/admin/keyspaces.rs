@@ -316,8 +316,7 @@ fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(),
     match fixed.iter().find(|(_, same)| !same) {
         None => Ok(()),
         Some((field, _)) => {
-            let problem = "is fixed when a keyspace is created; make a new one and copy the keys; \
-                           what can change: history, ttl, key_max_bytes, value_max_bytes, quota_bytes, quotas, schemas";
+            let problem = "cannot be changed after creation; create a new keyspace and copy the keys; mutable options: history, ttl, key_max_bytes, value_max_bytes, quota_bytes, quotas, schemas";
             Err(GatewayError::field(format!("options.{field}"), problem))
         }
     }

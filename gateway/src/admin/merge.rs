@@ -38,7 +38,7 @@ impl Gateway {
         let changed = self.change_topology(deadline, "key", change).await?;
         let keyspace = any_keyspace(&changed, &request.keyspace)?;
         told(&changed, keyspace, &at)
-            .ok_or_else(|| GatewayError::internal("a merge without ranges"))
+            .ok_or_else(|| GatewayError::internal("ranges to merge not found"))
     }
 }
 
@@ -59,10 +59,10 @@ fn told(
         let id = heir.id;
         return match heir.lineage.parents[..] {
             [left, right] => {
-                let step = format!("ranges {left} and {right} come to their end");
+                let step = format!("closing ranges {left} and {right}");
                 answer(id.0, false, step)
             }
-            _ => answer(id.0, true, format!("range {id} has the keys of both sides")),
+            _ => answer(id.0, true, format!("merged into range {id}")),
         };
     }
     let mut served = keyspace.ranges.iter();
@@ -71,9 +71,9 @@ fn told(
     let merge = right.lineage.merge.as_ref()?;
     let is_naming = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();
     let step = match nearer(catalog, right, left) {
-        Some((from, to)) => format!("range {} moves from node {from} to node {to}", right.id),
-        None if is_naming => "every node is asked for its eventual writes".to_owned(),
-        None => format!("the logs of ranges {} and {} are held", left.id, right.id),
+        Some((from, to)) => format!("moving range {} from node {from} to node {to}", right.id),
+        None if is_naming => "collecting eventual writes from all nodes".to_owned(),
+        None => format!("pausing the logs of ranges {} and {}", left.id, right.id),
     };
     answer(0, false, step)
 }

@@ -31,7 +31,7 @@ impl Gateway {
     pub(crate) fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
         let catalog = self.node().catalog();
         if !name.is_empty() && keyspace(&catalog, name)?.options.mode == Mode::Strong {
-            let problem = "a keyspace of mode strong has no eventual store: its log repairs it";
+            let problem = "a strong keyspace has no eventual store to repair; Raft keeps its replicas in sync";
             return Err(GatewayError::field("keyspace", problem));
         }
         let asked = catalog.keyspaces().iter().filter(|one| {
@@ -55,7 +55,7 @@ impl Gateway {
         let (repaired, problem) = match repaired {
             Ok(repaired) if repaired.missing.is_empty() => (repaired, String::new()),
             Ok(repaired) => {
-                let problem = format!("not compared with nodes {:?}", repaired.missing);
+                let problem = format!("failed to compare with nodes {:?}", repaired.missing);
                 (repaired, problem)
             }
             Err(problem) => (RepairedNow::default(), problem),
@@ -82,7 +82,7 @@ impl Gateway {
         }
         let mut reachable = replicas.iter();
         let asked = reachable.find(|node| self.node().peer_reachable(**node));
-        let asked = *asked.ok_or("no replica can be reached")?;
+        let asked = *asked.ok_or("no replica is reachable")?;
         let request = EventualRequest {
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
@@ -93,7 +93,7 @@ impl Gateway {
         match answer.response {
             Some(Response::RepairedNow(repaired)) => Ok(repaired),
             Some(Response::Problem(problem)) => Err(problem),
-            _ => Err(format!("node {asked} answered with something else")),
+            _ => Err(format!("unexpected response from node {asked}")),
         }
     }
 }

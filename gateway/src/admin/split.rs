@@ -38,7 +38,7 @@ impl Gateway {
         let halves = halves(keyspace, &at);
         halves
             .map(told)
-            .ok_or_else(|| GatewayError::internal("a split without halves"))
+            .ok_or_else(|| GatewayError::internal("split produced no successor ranges"))
     }
 }
 
@@ -55,13 +55,13 @@ fn halves<'a>(keyspace: &'a KeyspaceView, at: &[u8]) -> Option<[&'a RangeView; 2
 fn told([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
     let waits = |range: &&RangeView| !range.lineage.parents.is_empty();
     let step = match [left, right].into_iter().find(waits) {
-        Some(range) if range.lineage.has_begun => "the other half gets a leader".to_owned(),
+        Some(range) if range.lineage.has_begun => "waiting for the other half to elect a leader".to_owned(),
         Some(range) => {
             let parents = range.lineage.parents.iter().map(ToString::to_string);
             let parents: Vec<String> = parents.collect();
-            format!("range {} comes to its end", parents.join(", "))
+            format!("closing range {}", parents.join(", "))
         }
-        None => format!("ranges {} and {} have the keys", left.id, right.id),
+        None => format!("split into ranges {} and {}", left.id, right.id),
     };
     v1::SplitRangeResponse {
         ranges: vec![left.id.0, right.id.0],

@@ -203,11 +203,11 @@ impl Gateway {
             return Err("the disk is stalled".to_owned());
         }
         if self.node().catalog().epoch() == 0 {
-            return Err("the catalog is not known yet".to_owned());
+            return Err("the catalog has not been loaded yet".to_owned());
         }
         let groups = self.node().groups();
         if !groups.is_empty() && groups.iter().all(|group| group.leader().is_none()) {
-            return Err("none of the ranges here has a leader".to_owned());
+            return Err("no range on this node has a leader".to_owned());
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ fn silent(node: &NodeView) -> v1::NodeStatus {
         zone: node.zone.clone(),
         weight: node.weight,
         reachable: false,
-        trouble: "does not answer".to_owned(),
+        trouble: "does not respond".to_owned(),
         ..v1::NodeStatus::default()
     }
 }

@@ -41,7 +41,7 @@ impl Gateway {
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
-            let why = format!("there is no range {range}; `quorate ranges` shows all");
+            let why = format!("range {range} not found; list ranges with `quorate ranges`");
             return Err(GatewayError::field("range", why));
         }
         let under_way = moves.current.filter(|current| current.from == from.0);
@@ -61,7 +61,7 @@ impl Gateway {
         }
         let has_moved = holders.contains(&to) && !holders.contains(&from);
         if has_moved && moves.leaving.contains(&from.0) {
-            let step = format!("node {from} hands over what it knows");
+            let step = format!("node {from} is handing off its data");
             return Ok(answer(false, step));
         }
         if has_moved {
@@ -79,7 +79,7 @@ impl Gateway {
         }
         self.change_topology(deadline, "range", |base| with_move(base, range, from, to))
             .await?;
-        Ok(answer(false, format!("node {to} gets a replica")))
+        Ok(answer(false, format!("adding a replica on node {to}")))
     }
 
     /// Chooses a reachable target node for a move whose request names none.
@@ -97,7 +97,7 @@ impl Gateway {
                 return Ok(to);
             }
             if Instant::now() >= until {
-                let why = format!("no other node that can be reached may hold range {range}");
+                let why = format!("no other reachable node can hold range {range}");
                 return Err(GatewayError::field("to", why));
             }
             tokio::time::sleep(HEAR_PAUSE).await;
@@ -110,7 +110,7 @@ impl Gateway {
         let next: Vec<NodeId> = staying.chain([to]).collect();
         let away = self.majority_away(&next)?;
         Some(format!(
-            "would be left without a majority: no answer comes from node {away}"
+            "would be left without a majority: node {away} is unreachable"
         ))
     }
 
@@ -142,8 +142,8 @@ impl Gateway {
         let known: Vec<(NodeId, u64)> = known.collect();
         let all = known.iter().map(|(_, applied)| *applied).max().unwrap_or(0);
         match known.iter().find(|(node, _)| *node == to) {
-            Some((_, has)) if *has > 0 => format!("node {to} has {has} of {all} entries"),
-            Some(_) => format!("node {to} waits for the first data"),
+            Some((_, has)) if *has > 0 => format!("node {to} has applied {has} of {all} entries"),
+            Some(_) => format!("node {to} is waiting for its first data"),
             None => format!("node {to} has no replica yet"),
         }
     }
@@ -196,8 +196,8 @@ impl Gateway {
             }
             let name = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
             let why = format!(
-                "range {range} of keyspace {name} has {} replica(s), and no other node is left to hold \
-                 one: add a node first",
+                "range {range} of keyspace {name} has {} replica(s), and no other node can take one; add a \
+                 node first",
                 view.replicas(range).len()
             );
             return Err(GatewayError::field("node", why));
@@ -217,7 +217,7 @@ impl Gateway {
             let to = placement.target(*range, node, lives);
             let is_here = holders.contains(&node);
             (is_here && to.is_none())
-                .then(|| format!("no node that can be reached may take range {range}"))
+                .then(|| format!("no reachable node can take range {range}"))
         };
         held.iter().filter_map(why).take(BLOCKED_MAX).collect()
     }
@@ -235,7 +235,7 @@ impl Gateway {
         let node = NodeId(request.node);
         let refused = |why: String| Err(GatewayError::field("node", why));
         match self.node().catalog().node(node) {
-            None => return refused(format!("there is no node {node}")),
+            None => return refused(format!("node {node} not found")),
             // Already removed: this is a retry after a lost response.
             Some(known) if known.removed => return Ok(v1::RemoveNodeResponse {}),
             Some(_) => {}
@@ -243,15 +243,15 @@ impl Gateway {
         match self.node().report_of(node).await {
             Some(status) if status.hints > 0 => {
                 return refused(format!(
-                    "node {node} keeps {} write(s) for nodes that are away: `quorate node drain {node}` \
-                     waits for them",
+                    "node {node} holds {} hinted write(s) for unreachable nodes; run `quorate node drain \
+                     {node}` to wait for their delivery",
                     status.hints
                 ));
             }
             None if !request.force => {
                 return refused(format!(
-                    "node {node} does not answer, and may keep writes for others: start it, or use \
-                     --force if it is gone for good"
+                    "node {node} is unreachable and may hold hinted writes for other nodes; start it, or \
+                     use --force if it is permanently lost"
                 ));
             }
             Some(_) | None => {}
@@ -260,8 +260,8 @@ impl Gateway {
             let held = held_by(&CatalogView::new(base.clone())?, node).len();
             if held > 0 {
                 return Err(CatalogError::Refused(format!(
-                    "node {node} holds {held} range(s): `quorate node drain {node}` first, or \
-                     `quorate node replace {node}` if its data is lost"
+                    "node {node} holds {held} range(s); run `quorate node drain {node}` first, or `quorate \
+                     node replace {node}` if its data is lost"
                 )));
             }
             Ok(with_node_removed(base, node))

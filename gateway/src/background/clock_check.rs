@@ -31,7 +31,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
         if (before == 0) != (offset == 0) {
             tracing::warn!(
                 offset_ms = offset,
-                "the distance of this node's clock to most others"
+                "clock offset from most peers crossed the allowed limit"
             );
         }
         drop(gateway);

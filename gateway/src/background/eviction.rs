@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
 
-/// The minimum pause between two checks. After a long scan, the pause is `REST_TIMES` times the scan's
+/// The minimum pause between two checks. After a long scan, the pause is `PAUSE_FACTOR` times the scan's
 /// duration.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const REST_TIMES: u32 = 4;
@@ -124,7 +124,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
 }
 
 impl Gateway {
-    /// Evicts keys if the range exceeds its limit. Adds the time spent measuring the range to `walked`.
+    /// Evicts keys if the range exceeds its limit. Adds the time spent measuring the range to `scan_time`.
     async fn evict(&self, share: &Share<'_>, walked: &mut Duration) -> Result<(), EventualError> {
         let (began, mut by_age) = (Instant::now(), BTreeMap::new());
         let mut next = Some(share.range.interval.start.clone());

@@ -129,6 +129,6 @@ async fn ask(gateway: &Gateway, question: Question<'_>) {
     };
     let command = unnamed(command::Operation::LeaseCut(cut));
     if let Err(error) = group.propose(command, Instant::now() + ASK_TIMEOUT).await {
-        tracing::debug!(range = %group.range_id(), %error, "keys of leases that are over stay");
+        tracing::debug!(range = %group.range_id(), %error, "failed to delete keys of ended leases");
     }
 }

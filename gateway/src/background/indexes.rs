@@ -55,7 +55,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
                 .collect();
             for (keyspace, index) in open {
                 if let Err(error) = gateway.carry_on(keyspace, index, &mut searched).await {
-                    tracing::debug!(index = index.told.name, %error, "an index has to wait");
+                    tracing::debug!(index = index.told.name, %error, "failed to advance index; will retry");
                 }
             }
         }

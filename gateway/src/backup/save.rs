@@ -106,7 +106,7 @@ impl Gateway {
                 .await;
         }
         let Answer::Page(mut page) = self.read_at_follower(range, request, deadline).await? else {
-            return Err(GatewayError::internal("an answer of another kind"));
+            return Err(GatewayError::internal("unexpected response type"));
         };
         if page.begins_copy {
             page.next = Some(v1::RowCursor {

@@ -108,7 +108,7 @@ async fn go_back(question: &Question) -> Result<Value, Status> {
         .roll_back(&plan, to, author, &message)
         .await
         .map_err(refused)?;
-    Ok(json!({"done": format!("Rolled back, as step {}.", made.step.number)}))
+    Ok(json!({"done": format!("Rolled back; recorded as step {}.", made.step.number)}))
 }
 
 /// Returns a hash that is equal for plans that make the same changes.

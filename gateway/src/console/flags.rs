@@ -34,7 +34,7 @@ fn shown(entry: &v1::KeyValue) -> Value {
     let mut shown = json!({"key": bytes_shown(&entry.key, usize::MAX), "revision": entry.revision});
     if entry.value.len() > FLAG_SHOWN_MAX_BYTES {
         shown["problem"] =
-            format!("the console shows flags of up to {FLAG_SHOWN_MAX_BYTES} bytes").into();
+            format!("too large to display: the limit is {FLAG_SHOWN_MAX_BYTES} bytes").into();
         return shown;
     }
     match Flag::parse(&entry.value) {
@@ -65,7 +65,7 @@ async fn turn(question: &Question) -> Result<Value, Status> {
         .filter(|entry| Some(entry.revision.0) == seen && got.siblings.is_empty());
     let entry = entry.ok_or_else(|| overtaken("The flag"))?;
     let (is_on, value) = switched(&entry.value)
-        .ok_or_else(|| Status::invalid_argument("the key's value is no flag"))?;
+        .ok_or_else(|| Status::invalid_argument("the key's value is not a valid flag"))?;
     let set = client.compare_and_set(
         key,
         Expect::Revision(entry.revision),

@@ -69,7 +69,7 @@ impl Question {
             ..v1::PutRequest::default()
         });
         let _: v1::PutResponse = served(&self.gateway, &self.asker, request, self.context).await?;
-        Ok(json!({"done": "The other values are gone."}))
+        Ok(json!({"done": "The other values were discarded."}))
     }
 
     async fn get(&self) -> Result<Value, Status> {

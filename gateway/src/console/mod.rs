@@ -3,7 +3,7 @@
 //!
 //! `files` serves the static page, which contains no cluster data. The page fetches its data from `data`,
 //! with the caller's permissions. `origin` refuses requests from other origins. Configuration and flags are
-//! implemented in the client library, so for those the console acts as a client of its own node (`question`).
+//! implemented in the client library, so for those the console acts as a client of its own node (`request`).
 
 mod configuration;
 mod data;

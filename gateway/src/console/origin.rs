@@ -14,8 +14,8 @@ use quorate_cluster::catalog::CatalogView;
 /// The header in which a browser reports how the requesting page relates to this origin.
 const SITE: &str = "sec-fetch-site";
 
-/// Returns the reason to refuse a request, or `None` to accept it. `is_guarded` skips the host check: the
-/// caller has been authorized, or the node's TLS certificate covers the host name.
+/// Returns the reason to refuse a request, or `None` to accept it. `skip_host_check` skips the host check:
+/// the caller has been authorized, or the node's TLS certificate covers the host name.
 pub(crate) fn refused(
     headers: &HeaderMap,
     catalog: &CatalogView,
@@ -23,7 +23,7 @@ pub(crate) fn refused(
 ) -> Option<String> {
     let site = headers.get(SITE).and_then(|site| site.to_str().ok());
     if site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
-        return Some("the console's data is for the console's own page\n".to_owned());
+        return Some("console data is served only to the console page\n".to_owned());
     }
     if is_guarded {
         return None;
@@ -34,8 +34,8 @@ pub(crate) fn refused(
         return None;
     }
     Some(format!(
-        "this node is not known as `{host}`: open the console by the node's address, by `localhost`, or by the \
-         name that the node is advertised with\n"
+        "unknown host `{host}`: open the console using the node's IP address, `localhost`, or its \
+         advertised host name\n"
     ))
 }
 

@@ -83,7 +83,7 @@ impl FromRequestParts<Gateway> for Question {
         gateway: &Gateway,
     ) -> Result<Question, Response> {
         if parts.method == Method::POST && !parts.headers.contains_key(OWN_PAGE) {
-            let why = "changes are for the console's own page\n";
+            let why = "changes are accepted only from the console page\n";
             return Err((StatusCode::MISDIRECTED_REQUEST, why).into_response());
         }
         let now = Instant::now();
@@ -122,7 +122,7 @@ impl Question {
     pub(super) fn number(&self, name: &str) -> Result<Option<u64>, Status> {
         let text = self.query.text(name);
         let number = (!text.is_empty()).then(|| text.parse()).transpose();
-        number.map_err(|_| Status::invalid_argument(format!("{name}: `{text}` is no number")))
+        number.map_err(|_| Status::invalid_argument(format!("{name}: `{text}` is not a number")))
     }
 
     pub(super) fn mode(&self) -> Mode {
@@ -131,8 +131,8 @@ impl Question {
         keyspace.map_or(Mode::default(), |known| known.options.mode)
     }
 
-    /// Returns the requested level. If there is none, or for a history read (`is_of_log`), returns a ladder
-    /// that falls back quickly, so that the page shows data even without a majority.
+    /// Returns the requested level. If there is none, or for a history read (`is_history_read`), returns a
+    /// ladder that falls back quickly, so that the page shows data even without a majority.
     pub(super) fn consistency(&self, is_of_log: bool) -> Result<v1::Consistency, Status> {
         let named = self.query.text("level");
         let ladder = match (self.mode(), is_of_log) {
@@ -156,7 +156,7 @@ pub(super) fn failed(error: ClientError) -> Status {
     let effect = if error.effect() == Effect::None {
         ""
     } else {
-        "; the change may have been made"
+        "; the change may have been applied"
     };
     Status::new(error.code(), format!("{error}{effect}"))
 }
@@ -164,7 +164,7 @@ pub(super) fn failed(error: ClientError) -> Status {
 /// The error for a change that was not made because of a concurrent modification.
 pub(super) fn overtaken(what: &str) -> Status {
     Status::aborted(format!(
-        "{what} has changed since you saw it. Nothing was done: look again."
+        "{what} has changed since it was loaded. No change was made; review it and try again."
     ))
 }
 

@@ -78,20 +78,20 @@ fn shown(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> V
 fn change(range: &RangeView) -> Option<String> {
     if let Some(current) = &range.moves.current {
         return Some(format!(
-            "moves from node {} to node {}",
+            "is moving from node {} to node {}",
             current.from, current.to
         ));
     }
     if let Some(node) = range.moves.leaving.first() {
-        return Some(format!("node {node} hands over what it knows"));
+        return Some(format!("is being handed off by node {node}"));
     }
     let lineage = &range.lineage;
     if let Some(merge) = &lineage.merge {
-        return Some(format!("is being joined with range {}", merge.with));
+        return Some(format!("is merging with range {}", merge.with));
     }
     match &lineage.heirs[..] {
         [] => None,
-        [heir] => Some(format!("is being joined into range {heir}")),
-        [first, ..] => Some(format!("is being cut in two, from range {first} on")),
+        [heir] => Some(format!("is merging into range {heir}")),
+        [first, ..] => Some(format!("is splitting into two ranges, starting with range {first}")),
     }
 }

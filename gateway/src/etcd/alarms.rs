@@ -73,7 +73,7 @@ fn changed(
         AlarmAction::Activate if base.settings.contains_key(&name) => false,
         AlarmAction::Activate if alarms_in(base, keyspace).len() >= ALARMS_MAX => {
             return Err(Status::resource_exhausted(format!(
-                "etcdserver: {ALARMS_MAX} alarms are raised, which is the most there can be"
+                "etcdserver: too many active alarms (limit {ALARMS_MAX})"
             )));
         }
         AlarmAction::Activate => next.settings.insert(name, String::new()).is_none(),
@@ -119,7 +119,7 @@ impl EtcdStore {
             let next = changed(base, keyspace, action, asked);
             let refusal = next.as_ref().err().cloned();
             *seen.lock() = (alarms_in(base, keyspace), refusal);
-            let unchanged = || CatalogError::Refused("no alarm changes".to_owned());
+            let unchanged = || CatalogError::Refused("alarms are unchanged".to_owned());
             next.ok().flatten().ok_or_else(unchanged)
         };
         let updated = self.gateway.node().update_catalog(deadline, change).await;

@@ -62,7 +62,7 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
         EtcdRefusal::KeyNotFound => key_not_found(),
         EtcdRefusal::LeaseNotFound => lease_not_found(),
         EtcdRefusal::LeaseFull => Status::resource_exhausted(
-            "etcdserver: as many keys as can be are attached to this lease; attach the others to another one",
+            "etcdserver: too many keys attached to this lease; attach further keys to another lease",
         ),
         // Not etcd's "database space exceeded", which clients would take for a cluster alarm.
         EtcdRefusal::PrefixFull(full) => {
@@ -83,7 +83,8 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
                 "nothing was changed"
             };
             Status::out_of_range(format!(
-                "etcdserver: {what} exceeds the limit of {limit_bytes} bytes; {effect}; ask for fewer keys per request"
+                "etcdserver: {what} exceeds the limit of {limit_bytes} bytes; {effect}; request fewer keys \
+                 at a time"
             ))
         }
         EtcdRefusal::Compacted { .. } => compacted(),
@@ -101,6 +102,6 @@ pub(crate) fn response_lost(why: &dyn std::fmt::Display) -> Status {
 /// The error for a response that is too large to forward through a node without a replica.
 pub(crate) fn not_passed_on(error: &CallError) -> Status {
     Status::resource_exhausted(format!(
-        "etcdserver: {error}; ask for fewer keys at a time, or ask a node with a replica"
+        "etcdserver: {error}; request fewer keys at a time, or use a node that has a replica"
     ))
 }

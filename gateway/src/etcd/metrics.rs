@@ -100,37 +100,37 @@ async fn of_range(store: &EtcdStore) -> String {
         .into_iter()
         .find_map(|one| one.replica)
         .unwrap_or_default();
-    let version = head("etcd_server_version", "The etcd whose API this is.");
+    let version = head("etcd_server_version", "The etcd API version that is implemented.");
     let numbers = [
         (
             "etcd_server_has_leader",
             has_leader.into(),
-            "1 if a leader with a majority is in reach.",
+            "1 if a leader with a majority is reachable.",
         ),
         (
             "etcd_server_is_leader",
             (here.role == "leader").into(),
-            "1 if this node leads.",
+            "1 if this node is the leader.",
         ),
         (
             "etcd_server_leader_changes_seen_total",
             here.term,
-            "Elections, as the term counts them.",
+            "Number of elections, as counted by the Raft term.",
         ),
         (
             "etcd_server_proposals_committed_total",
             here.committed,
-            "Entries known here to be committed.",
+            "Log entries that this node knows to be committed.",
         ),
         (
             "etcd_server_proposals_applied_total",
             here.applied,
-            "Entries applied here.",
+            "Log entries applied on this node.",
         ),
         (
             "etcd_mvcc_db_total_size_in_bytes",
             bytes,
-            "What the node's folder takes, with all keyspaces.",
+            "Size of the node's data directory in bytes, including all keyspaces.",
         ),
     ];
     format!(
@@ -140,10 +140,10 @@ async fn of_range(store: &EtcdStore) -> String {
 }
 
 fn of_calls(traffic: &Traffic) -> String {
-    let mut started = head("grpc_server_started_total", "Calls that have begun.");
+    let mut started = head("grpc_server_started_total", "RPCs started on this node.");
     let mut handled = head(
         "grpc_server_handled_total",
-        "Calls that have ended, by code.",
+        "RPCs completed on this node, by status code.",
     );
     let (mut pending, mut failed) = (0, 0);
     let all = traffic.calls.lock().clone();
@@ -175,22 +175,22 @@ fn of_calls(traffic: &Traffic) -> String {
         (
             "etcd_server_proposals_pending",
             pending,
-            "Writes that wait for their answer.",
+            "Writes in flight.",
         ),
         (
             "etcd_server_proposals_failed_total",
             failed,
-            "Writes that found no majority in time.",
+            "Writes that failed to reach a majority in time.",
         ),
         (
             "etcd_network_client_grpc_received_bytes_total",
             received,
-            "Bytes of requests.",
+            "Bytes received from gRPC clients.",
         ),
         (
             "etcd_network_client_grpc_sent_bytes_total",
             sent,
-            "Bytes of answers.",
+            "Bytes sent to gRPC clients.",
         ),
     ];
     started + &handled + &numbers.map(plain).concat()

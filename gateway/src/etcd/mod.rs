@@ -87,7 +87,8 @@ fn find<'a>(
             return Status::unavailable(format!("etcdserver: {unknown}"));
         }
         Status::unavailable(format!(
-            "etcdserver: there is no keyspace `{name}` with etcd's API; `quorate keyspace create {name} --api etcd` makes it"
+            "etcdserver: no keyspace `{name}` with the etcd API; create it with `quorate keyspace create \
+             {name} --api etcd`"
         ))
     };
     let keyspace = catalog.keyspace(name).ok_or_else(missing)?;
@@ -241,5 +242,5 @@ fn needs_leader(call: &Call) -> bool {
 }
 
 fn unexpected_outcome() -> Status {
-    Status::internal("etcdserver: an answer of another kind")
+    Status::internal("etcdserver: unexpected response type")
 }

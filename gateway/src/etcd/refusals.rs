@@ -11,34 +11,34 @@ use tonic::{Code, Status};
 const INSTEAD: &[(&str, &str)] = &[
     (
         "MemberAdd",
-        "a new node joins by itself: `quorate server --join --peer ID=ADDRESS`",
+        "start the new node with `quorate server --join --peer ID=ADDRESS`",
     ),
     (
         "MemberRemove",
-        "`quorate node replace ID` puts a new node in the place of one that is lost",
+        "use `quorate node replace ID` to replace a lost node with a new one",
     ),
     (
         "MemberUpdate",
-        "a node that is started with other addresses tells the others by itself",
+        "restart the node with its new addresses; it announces them automatically",
     ),
     (
         "MemberPromote",
-        "there are no learners: a node votes as soon as it has its data",
+        "promotion is automatic: a node votes as soon as it has caught up",
     ),
     (
         "Downgrade",
-        "its nodes are Quorate's, and so are their releases: docs/OPERATIONS.md",
+        "nodes run Quorate releases, not etcd releases; see docs/OPERATIONS.md",
     ),
 ];
 /// The advice for all other unsupported calls.
-const SEE_LIST: &str = "docs/ETCD.md lists what this port serves";
+const SEE_LIST: &str = "see docs/ETCD.md for the supported calls";
 
 /// Returns the error for an unsupported etcd method.
 pub(super) fn not_served(method: &str) -> Status {
     let instead = INSTEAD.iter().find(|(name, _)| *name == method);
     let instead = instead.map_or(SEE_LIST, |(_, instead)| instead);
     Status::unimplemented(format!(
-        "etcdserver: Quorate does not serve {method}: {instead}"
+        "etcdserver: Quorate does not support {method}: {instead}"
     ))
 }
 
@@ -49,7 +49,7 @@ fn no_such_call(path: &str) -> Status {
         .split_once('/')
         .unwrap_or_default();
     let instead = if service.starts_with("quorate.") {
-        "Quorate's own clients connect to the address of --listen"
+        "native Quorate clients must connect to the --listen address"
     } else {
         SEE_LIST
     };

@@ -226,7 +226,7 @@ async fn decide(
         ApplyOutcome::Written { .. } => (current(), Answer::Held(true)),
         ApplyOutcome::Refused(ApplyRefusal::LeasesMany) => {
             let status =
-                Status::resource_exhausted("etcdserver: as many leases as can be are there");
+                Status::resource_exhausted("etcdserver: too many leases");
             return Err(status.into());
         }
         _ => return Err(super::unexpected_outcome().into()),

@@ -13,7 +13,7 @@ use crate::gateway::LARGE_ANSWER_BYTES;
 use crate::request::admission::Assembling;
 use crate::request::response::held;
 
-/// Most bytes of rows that one `Range` call holds. `RangeStream` has no such limit.
+/// Maximum bytes of rows that one `Range` call holds. `RangeStream` has no such limit.
 const RANGE_MAX_BYTES: usize = 512 << 20;
 /// The response to an applied change is never dropped for load up to this size: one previous value.
 const APPLIED_MAX_BYTES: usize = 2 << 20;

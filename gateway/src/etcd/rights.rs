@@ -29,7 +29,7 @@ type Wanted<'a> = &'a mut dyn FnMut(Keys, Permission) -> Result<(), Refusal>;
 
 /// The permissions that an etcd message needs, independent of the keyspace.
 pub(super) trait Wants {
-    /// Calls `of` for each set of keys and the permission needed on it.
+    /// Calls `check` for each set of keys and the permission needed on it.
     fn wants(&self, of: Wanted<'_>) -> Result<(), Refusal>;
 
     /// Whether write permission on any key is enough. True for lease calls, which name no key.

@@ -28,7 +28,7 @@ impl Steps {
         })
     }
 
-    /// Requires all steps to finish by `over`.
+    /// Requires all steps to finish by `deadline`.
     pub(super) fn until(over: Instant) -> Steps {
         Steps { over: Some(over) }
     }

@@ -370,7 +370,7 @@ struct One {
     place: EventPosition,
     /// Events held back because the next page may have more of the same revision.
     held: Vec<Event>,
-    /// The approximate memory of `held`.
+    /// The approximate memory of `pending`.
     held_bytes: usize,
     opened: Opened,
     told: watch::Sender<Revision>,
@@ -562,7 +562,7 @@ fn told(event: v1::WatchEvent) -> Result<Event, Status> {
     let row = |entry: v1::KeyValue| {
         let decoded = KeyValue::decode(entry.value);
         let decoded =
-            decoded.map_err(|_| Status::data_loss("etcdserver: an event does not decode"));
+            decoded.map_err(|_| Status::data_loss("etcdserver: failed to decode event"));
         Ok::<_, Status>(KeyValue {
             key: entry.key,
             ..decoded?

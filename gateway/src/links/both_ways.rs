@@ -27,7 +27,8 @@ const ROUND_KEYS: usize = 4_096;
 /// How long an idle link waits for a change before it runs its periodic checks.
 const IDLE: Duration = Duration::from_millis(250);
 /// Watches deliver eventual writes on a best-effort basis, so the sides are compared periodically. The pause
-/// is `REST_MIN`, or `REST_TIMES` times the duration of the last comparison if that is longer.
+/// is `COMPARE_PAUSE_MIN`, or `COMPARE_PAUSE_FACTOR` times the duration of the last comparison if that is
+/// longer.
 const REST_MIN: Duration = Duration::from_secs(30);
 const REST_TIMES: u32 = 20;
 
@@ -186,7 +187,7 @@ impl Carrier<'_> {
                 .find(|it| !it.refused.is_empty())
             {
                 self.refused = format!(
-                    "key \"{}\" is left out: {}",
+                    "skipped key \"{}\": {}",
                     position.escape_ascii(),
                     refused.refused
                 );
@@ -205,7 +206,7 @@ impl Carrier<'_> {
             .map(|row| self.memory.remember(row))
             .collect();
         if keys.is_empty() || try_join_all(saves).await?.contains(&false) {
-            return Err(LinkError::Other("another node works the link".to_owned()));
+            return Err(LinkError::Other("another node has taken over the link".to_owned()));
         }
         Ok(keys.len())
     }
@@ -255,7 +256,7 @@ async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<KeyState>, LinkErr
         .map(|key| KeyState::decode(&key.state));
     states
         .collect::<Result<_, _>>()
-        .map_err(|error| LinkError::Other(format!("a key does not decode: {error}")))
+        .map_err(|error| LinkError::Other(format!("failed to decode key state: {error}")))
 }
 
 /// Applies changes to one side. Returns the result of each, or `None` for an empty change.
@@ -291,7 +292,7 @@ async fn write(
         }
     };
     if written.len() != count {
-        return Err(LinkError::Other("not all changes were answered".to_owned()));
+        return Err(LinkError::Other("the response lacks results for some changes".to_owned()));
     }
     let mut written = written.into_iter();
     Ok(changes

@@ -65,7 +65,7 @@ fn row_of(position: &[u8]) -> Bytes {
 fn decoded<T: Message + Default>(entry: Option<v1::KeyValue>) -> Result<(T, u64), GatewayError> {
     let entry = entry.unwrap_or_default();
     let damaged =
-        |error| GatewayError::internal(format!("what a link remembers does not decode: {error}"));
+        |error| GatewayError::internal(format!("failed to decode link state: {error}"));
     Ok((T::decode(entry.value).map_err(damaged)?, entry.revision))
 }
 
@@ -99,7 +99,7 @@ impl Memory {
     pub(super) async fn take_over(gateway: &Gateway, link: &v1::Link) -> Result<Memory, LinkError> {
         let mut memory = Memory::open(gateway, link, Instant::now() + STEP_TIMEOUT).await?;
         if memory.progress.is_ended {
-            return Err(LinkError::Other("it is being dropped".to_owned()));
+            return Err(LinkError::Other("the link is being dropped".to_owned()));
         }
         memory.save().await?;
         memory.await_last_transaction().await;
@@ -135,7 +135,7 @@ impl Memory {
             .replace(PROGRESS_KEY, self.revision, &self.progress)
             .await?;
         self.revision =
-            saved.ok_or_else(|| LinkError::Other("another node works the link".to_owned()))?;
+            saved.ok_or_else(|| LinkError::Other("another node has taken over the link".to_owned()))?;
         self.saved = Instant::now();
         Ok(())
     }

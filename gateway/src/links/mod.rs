@@ -2,9 +2,9 @@
 //!
 //! One of the two clusters runs a link, on the leader of its meta range. It follows watches for changes, and
 //! compares both sides (`compare`) to find those that the watches missed. A strong keyspace is replicated to
-//! a read-only copy (`copy`). Other keyspaces are replicated in both directions (`both_ways`), and `pairs`
-//! decides which changes each side applies. `side` sends steps to either cluster, `steps` serves them,
-//! `memory` holds the durable state, and `admin` has the operator commands.
+//! a read-only copy (`copy`). Other keyspaces are replicated in both directions (`bidirectional`), and
+//! `pairs` decides which changes each side applies. `side` sends steps to either cluster, `steps` serves
+//! them, `state` holds the durable state, and `admin` has the operator commands.
 
 mod admin;
 mod both_ways;
@@ -46,7 +46,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 enum LinkError {
     #[error(transparent)]
     Here(#[from] GatewayError),
-    #[error("the other cluster")]
+    #[error("request to the other cluster failed")]
     There(#[from] ClientError),
     #[error("{0}")]
     Other(String),
@@ -109,14 +109,14 @@ async fn work(gateway: Gateway, link: v1::Link) {
                     tracing::warn!(
                         link = link.name,
                         problem,
-                        "a link has stopped, and tries again"
+                        "link failed; retrying"
                     );
                 }
                 memory.progress.problem = problem;
                 // If saving fails because another node took over, that node reports the link's status.
                 let _ = memory.save().await;
             }
-            Err(error) => tracing::debug!(link = link.name, %error, "a link is not taken over"),
+            Err(error) => tracing::debug!(link = link.name, %error, "failed to take over link"),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -165,7 +165,8 @@ impl Gateway {
             }) => Err(GatewayError::field(
                 "keyspace",
                 format!(
-                    "`{keyspace}` is a copy to read: write at {}, or, if that cluster is gone, `quorate link promote {name}`",
+                    "`{keyspace}` is a read-only copy; write to {}, or run `quorate link promote {name}` if \
+                     that cluster is lost",
                     endpoints.join(",")
                 ),
             )),
@@ -180,6 +181,6 @@ impl Gateway {
     ) -> Result<T, GatewayError> {
         let context = Context::new(Instant::now(), deadline);
         let response = Box::pin(self.execute_through_splits(request, context)).await?;
-        T::unpack(response).ok_or_else(|| GatewayError::internal("an answer of another kind"))
+        T::unpack(response).ok_or_else(|| GatewayError::internal("unexpected response type"))
     }
 }

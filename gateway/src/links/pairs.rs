@@ -257,7 +257,7 @@ mod tests {
         }
 
         /// Runs one round of the link. Each add is repeated `times` times, and pairs are stored only if
-        /// `remembers`.
+        /// `stores_pairs`.
         fn carry(&mut self, times: usize, remembers: bool) {
             let [here, there] = &self.states;
             let key = Key {
@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(
             both(Some(Update::Delete), put("e")),
             ["e"],
-            "the same bytes are another write"
+            "an equal value is still a separate write"
         );
         assert!(both(Some(Update::Delete), None).is_empty());
         assert!(key.pairs.is_empty());

@@ -175,7 +175,7 @@ impl Side {
             }
         };
         let ended =
-            |why: &str| LinkError::Other(format!("the watch of this cluster has ended {why}"));
+            |why: &str| LinkError::Other(format!("the local watch ended {why}"));
         let messages = messages
             .map(move |message| message.map(heard).map_err(|status| ended(status.message())));
         Ok(messages.chain(stream::iter([Err(ended(""))])).boxed())

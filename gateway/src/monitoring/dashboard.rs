@@ -36,7 +36,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Latency, 99 %, by operation",
+        "p99 latency by operation",
         "s",
         &[(
             "{{op}}",
@@ -44,7 +44,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Latency, median, by level",
+        "Median latency by level",
         "s",
         &[(
             "{{level}}",
@@ -52,7 +52,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Requests that fell to a lower rung",
+        "Requests served at a fallback level",
         "reqps",
         &[(
             "{{op}}, rung {{rung}}",
@@ -79,12 +79,12 @@ const PANELS: &[Panel] = &[
         &[("{{instance}}, {{kind}}", "quorate_alarms > 0")],
     ),
     panel(
-        "Suspicion of peers (phi)",
+        "Peer suspicion level (phi)",
         "short",
         &[("node {{peer}}", "max by (peer) (quorate_peer_phi)")],
     ),
     panel(
-        "Syncs of the log, 99 %",
+        "p99 log fsync latency",
         "s",
         &[(
             "{{instance}}",
@@ -92,7 +92,7 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Log written",
+        "Log write throughput",
         "Bps",
         &[(
             "{{instance}}",
@@ -100,17 +100,17 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Memory of unflushed writes",
+        "Memtable size",
         "bytes",
         &[("{{instance}}", "quorate_engine_memory_bytes")],
     ),
     panel(
-        "Requests in progress",
+        "Requests in flight",
         "short",
         &[("{{instance}}", "quorate_gateway_requests_in_flight")],
     ),
     panel(
-        "Round trips between nodes",
+        "Peer round-trip time",
         "s",
         &[(
             "{{instance}} to {{peer}}",
@@ -118,12 +118,12 @@ const PANELS: &[Panel] = &[
         )],
     ),
     panel(
-        "Eventual writes kept for others",
+        "Pending hints",
         "bytes",
         &[("{{instance}}", "quorate_hint_bytes")],
     ),
     panel(
-        "Eventual store not compared for",
+        "Anti-entropy repair lag",
         "s",
         &[("{{instance}}", "quorate_repair_lag_seconds")],
     ),

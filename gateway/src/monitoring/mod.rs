@@ -91,7 +91,7 @@ mod tests {
         let unknown: Vec<_> = counted.difference(&described()).cloned().collect();
         assert!(
             unknown.is_empty(),
-            "say what these mean in described.rs: {unknown:?}"
+            "describe these metrics in described.rs: {unknown:?}"
         );
         assert!(counted.len() > 40, "{counted:?}");
     }

@@ -221,7 +221,7 @@ fn refusals_and_changes_of_rights_have_one_line_each() {
                 "ann",
                 "quorate.v1.Access/ChangeAccess",
                 "OK",
-                "password of user bob"
+                "set password of user bob"
             ]),
         ];
         assert_eq!(shown, expected);

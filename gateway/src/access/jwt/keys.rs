@@ -22,12 +22,12 @@ pub enum JwtKeysError {
     #[error(transparent)]
     Text(#[from] TextError),
     /// The file is not valid JSON.
-    #[error("wanted: a JSON Web Key Set, as an issuer has it at its `jwks_uri`")]
+    #[error("expected a JSON Web Key Set, as published at the issuer's `jwks_uri`")]
     Json(#[from] serde_json::Error),
     /// The file has no usable keys, or too many.
     #[error(
-        "`keys` has {0} public keys for signatures; wanted: 1 to {KEYS_MAX}, of RSA with 2,048 bits \
-         or more, P-256, P-384 or Ed25519"
+        "`keys` has {0} public keys for signatures; expected 1 to {KEYS_MAX} of type RSA (at least 2,048 \
+         bits), P-256, P-384 or Ed25519"
     )]
     Count(usize),
 }

@@ -107,7 +107,7 @@ impl Jwts {
 impl Issuer {
     fn proved(&self, token: &str) -> Result<Proved, &'static str> {
         if token.len() > TOKEN_MAX_BYTES {
-            return Err("it has more than 8 KiB");
+            return Err("it is larger than 8 KiB");
         }
         let name = hash(token);
         if let Some(known) = self.proved.lock().get(&name) {
@@ -123,19 +123,19 @@ impl Issuer {
     }
 
     fn signed_claims(&self, token: &str) -> Result<Value, &'static str> {
-        const MALFORMED: &str = "it is not a header, claims and a signature in base64url";
+        const MALFORMED: &str = "it is malformed: expected a header, claims and signature in base64url";
         let object = |part| serde_json::from_slice::<Value>(&decoded(part)?).ok();
         let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
         let (header, signature) = object(header).zip(decoded(signature)).ok_or(MALFORMED)?;
         if !header["crit"].is_null() {
-            return Err("it needs an extension (`crit`)");
+            return Err("it requires an unsupported extension (`crit`)");
         }
         if !self
             .keys
             .have_signed(&header, message.as_bytes(), &signature)
         {
-            return Err("no key of --jwt-keys has signed it");
+            return Err("no key in --jwt-keys verifies its signature");
         }
         object(claims).ok_or(MALFORMED)
     }
@@ -147,7 +147,7 @@ impl Issuer {
             user_claim,
         } = &self.options;
         if claims["iss"] != *issuer {
-            return Err("its `iss` is not that of --jwt-issuer");
+            return Err("its `iss` claim does not match --jwt-issuer");
         }
         let mut audiences = claims["aud"]
             .as_array()
@@ -155,7 +155,7 @@ impl Issuer {
             .flatten()
             .chain([&claims["aud"]]);
         if !audiences.any(|named| named == audience) {
-            return Err("its `aud` does not have that of --jwt-audience");
+            return Err("its `aud` claim does not include --jwt-audience");
         }
         let time = |seconds: &Value| {
             seconds
@@ -165,9 +165,9 @@ impl Issuer {
         let begins = claims.get("nbf").map_or(Some(Timestamp(0)), time);
         let user = claims[user_claim].as_str();
         Ok(Proved {
-            user: user.ok_or("it lacks the claim of --jwt-user-claim")?.into(),
-            begins: begins.ok_or("its `nbf` is no number")?,
-            ends: time(&claims["exp"]).ok_or("it has no `exp` that is a number")?,
+            user: user.ok_or("it lacks the claim named by --jwt-user-claim")?.into(),
+            begins: begins.ok_or("its `nbf` claim is not a number")?,
+            ends: time(&claims["exp"]).ok_or("its `exp` claim is missing or not a number")?,
         })
     }
 }

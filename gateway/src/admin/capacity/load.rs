@@ -89,8 +89,9 @@ impl Load<'_> {
         Some((room / growth).round() as u32)
     }
 
-    /// Finds a node whose CPU utilization exceeds `most` and is at least twice the average of the others.
-    /// Returns its ID, its utilization and that average, or `None` if the load is balanced or unknown.
+    /// Finds a node whose CPU utilization exceeds `threshold` and is at least twice the average of the
+    /// others. Returns its ID, its utilization and that average, or `None` if the load is balanced or
+    /// unknown.
     pub(super) fn hottest(&self, most: f64) -> Option<(u64, f64, f64)> {
         let answering = self.nodes.iter().filter(|node| node.reachable);
         let shares = answering.map(|node| Some((node.id, processors(node)?)));

@@ -1,7 +1,7 @@
 //! Capacity advice: whether a cluster needs more nodes or could run with fewer. A pure function of node
 //! reports.
 //!
-//! `load` computes the numbers and `words` explains them. This module only advises: the operator adds and
+//! `load` computes the numbers and `messages` explains them. This module only advises: the operator adds and
 //! removes nodes.
 
 mod load;
@@ -22,8 +22,8 @@ const GROW: Aim = Aim {
     disk: 0.7,
     growth_days: 14.0,
 };
-/// Removing nodes is recommended only if the rest stay below this utilization. It is well below `GROW`, so
-/// that a removed node is not needed again soon.
+/// Removing nodes is recommended only if the rest stay below this utilization. It is well below `SCALE_OUT`,
+/// so that a removed node is not needed again soon.
 const SHRINK: Aim = Aim {
     processors: 0.45,
     disk: 0.5,
@@ -148,7 +148,7 @@ impl Capacity {
     }
 }
 
-/// Returns the fewest nodes that keep every pool within `SHRINK`. Returns the current number while any node
+/// Returns the fewest nodes that keep every pool within `SCALE_IN`. Returns the current number while any node
 /// is unreachable, is being drained, or lacks measurements.
 fn fewest(pools: &[Load<'_>]) -> usize {
     let is_known = |pool: &Load<'_>| {

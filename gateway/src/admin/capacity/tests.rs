@@ -60,7 +60,8 @@ impl Sample {
         self
     }
 
-    /// Asserts the verdict and the recommended number of nodes, and that the advice contains all of `words`.
+    /// Asserts the verdict and the recommended number of nodes, and that the advice contains all of
+    /// `phrases`.
     fn check(&self, verdict: Verdict, nodes_wanted: usize, words: &[&str]) {
         let told = Capacity::of(&self.nodes, &self.layout);
         assert_eq!(
@@ -81,9 +82,9 @@ fn grows(gib_a_day: i64) -> impl Fn(&mut NodeStatus) {
 
 #[test]
 fn a_calm_cluster_has_enough_nodes() {
-    let calm = "3 nodes are enough: processors are at 12 % and data takes 30 % of its disk space";
+    let calm = "3 nodes are enough: CPU usage is 12 % and data uses 30 % of the available disk space";
     busy(&[0.12; 3]).check(Verdict::Enough, 3, &[calm]);
-    let lasts = "lasts for 70 days at today's growth";
+    let lasts = "lasts for 70 days at the current growth rate";
     busy(&[0.12; 3])
         .each(grows(1))
         .check(Verdict::Enough, 3, &[lasts]);
@@ -93,10 +94,10 @@ fn a_calm_cluster_has_enough_nodes() {
 
 #[test]
 fn a_busy_cluster_wants_more_nodes() {
-    let add = "Add a node: processors are at 75 %";
+    let add = "Add a node: CPU usage is 75 %";
     let command =
         "quorate server --id 4 --dir DIR --listen HOST:PORT --join --peer 1=node-1:7450\"";
-    let then = "With 4 nodes processors would be at 56 %.";
+    let then = "With 4 nodes, CPU usage would be 56 %.";
     busy(&[0.75; 3]).check(Verdict::Add, 4, &[add, command, then]);
     busy(&[0.95; 3]).check(Verdict::Add, 5, &["Add 2 nodes"]);
 }
@@ -107,7 +108,7 @@ fn a_cluster_whose_disks_fill_wants_more_nodes() {
         node.data_bytes = 80 * GIB;
         node.disk_free_bytes = 20 * GIB;
     };
-    let takes = "data takes 80 % of its disk space";
+    let takes = "data uses 80 % of the available disk space";
     busy(&[0.1; 3]).each(full).check(Verdict::Add, 4, &[takes]);
     // 30 GiB now, and 6 more each day.
     let soon = "lasts for 12 days";
@@ -121,14 +122,14 @@ fn a_cluster_whose_disks_fill_wants_more_nodes() {
     };
     busy(&[0.1; 3])
         .each(others)
-        .check(Verdict::Enough, 3, &["takes 10 %"]);
+        .check(Verdict::Enough, 3, &["uses 10 %"]);
 }
 
 #[test]
 fn idle_nodes_may_go_but_for_those_that_hold_copies() {
     let words = [
-        "3 of 5 nodes would do: processors are at 8 %",
-        "With 3 nodes processors would be at 13 %.",
+        "3 of 5 nodes would be enough: CPU usage is 8 %",
+        "With 3 nodes, CPU usage would be 13 %.",
         "quorate node drain 5",
         "quorate node remove 5",
     ];
@@ -138,7 +139,7 @@ fn idle_nodes_may_go_but_for_those_that_hold_copies() {
     calm(&[0.35; 4]).check(Verdict::Enough, 4, &[]);
     calm(&[0.01; 3]).check(Verdict::Enough, 3, &[]);
     let away = calm(&[0.08; 5]).one(2, |node| node.reachable = false);
-    away.check(Verdict::Enough, 5, &["Node 2 does not answer"]);
+    away.check(Verdict::Enough, 5, &["Node 2 does not respond"]);
     let drained = calm(&[0.08; 5]).one(5, |node| node.draining = true);
     drained.check(Verdict::Enough, 4, &[]);
     let unseen = calm(&[0.08; 5]).one(5, |node| node.growth_bytes_a_day = None);
@@ -147,7 +148,7 @@ fn idle_nodes_may_go_but_for_those_that_hold_copies() {
 
 #[test]
 fn another_node_does_not_help_where_it_gets_no_load() {
-    let one = "the processors of node 2 are at 90 %, those of the others at 20 % on average";
+    let one = "CPU usage is uneven: node 2 is at 90 %, the others at 20 % on average";
     busy(&[0.2, 0.9, 0.2]).check(Verdict::Spread, 3, &[one, "quorate range split"]);
     busy(&[0.75; 3])
         .ranges(3)
@@ -158,7 +159,7 @@ fn another_node_does_not_help_where_it_gets_no_load() {
 
 #[test]
 fn without_measurements_nothing_is_said_of_load() {
-    let words = ["not known before all of them have measured"];
+    let words = ["every node needs five minutes of CPU measurements"];
     let young = |node: &mut NodeStatus| node.uptime_seconds = 200;
     busy(&[0.9; 3])
         .one(1, young)
@@ -173,7 +174,7 @@ fn without_measurements_nothing_is_said_of_load() {
 #[test]
 fn each_zone_carries_its_own_copy() {
     let zones = ["a", "a", "b", "c"];
-    let words = ["Add a node in zone b: processors are at 70 %", "--zone b"];
+    let words = ["Add a node in zone b: CPU usage is 70 %", "--zone b"];
     let uneven = busy(&[0.4, 0.4, 0.7, 0.5]).zones(&zones);
     uneven.check(Verdict::Add, 5, &words);
     let all = busy(&[0.7; 3]).zones(&["a", "b", "c"]);

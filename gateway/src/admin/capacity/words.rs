@@ -23,12 +23,12 @@ pub(super) fn explain(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>
             capacity.reasons.push(text);
         }
         Verdict::Unknown if all.nodes.is_empty() => {
-            let text = "The node that answers does not know the cluster yet.".to_owned();
+            let text = "The responding node has no cluster metadata yet.".to_owned();
             capacity.reasons.push(text);
         }
         Verdict::Unknown => capacity.reasons.push(format!(
-            "Whether {nodes} will do is not known before all of them have measured their processors for five \
-             minutes."
+            "Too early to tell whether {nodes} will be enough: every node needs five minutes of CPU \
+             measurements."
         )),
     }
     let away = all.nodes.iter().filter(|node| !node.reachable);
@@ -36,7 +36,7 @@ pub(super) fn explain(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>
     if !away.is_empty() {
         let does = if away.len() == 1 { "does" } else { "do" };
         let text = format!(
-            "{} {does} not answer: no other node should go meanwhile.",
+            "{} {does} not respond: do not remove another node in the meantime.",
             listed(&away)
         );
         capacity.reasons.push(text);
@@ -75,13 +75,13 @@ fn add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], free_id: u64
         command += &format!(" --zone {zone}");
     }
     let what =
-        "Start it on a machine of its own, with the certificates and options that the others have:";
+        "Start it on its own machine, with the same certificates and options as the other nodes:";
     capacity.remedies.push(Remedy::new(what, command));
 }
 
 fn remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
     let text = format!(
-        "{} of {} would do: {}.",
+        "{} of {} would be enough: {}.",
         capacity.nodes_wanted,
         counted(capacity.nodes, "node"),
         measured(all)
@@ -96,11 +96,11 @@ fn remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
     if let Some(id) = last {
         let remedies = [
             (
-                "Move its ranges to the others:",
+                "Move its ranges to the other nodes:",
                 format!("quorate node drain {id}"),
             ),
             (
-                "Then take it out, and stop it:",
+                "Then remove and stop it:",
                 format!("quorate node remove {id}"),
             ),
         ];
@@ -112,24 +112,24 @@ fn remove(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>]) {
 fn spread(capacity: &mut Capacity, all: &Load<'_>) {
     let why = match all.hottest(GROW.processors) {
         Some((id, share, others)) => format!(
-            "the processors of node {id} are at {}, those of the others at {} on average",
+            "CPU usage is uneven: node {id} is at {}, the others at {} on average",
             percent(share),
             percent(others)
         ),
         None => format!(
-            "{}, but there are too few ranges for it to get any",
+            "{}, but there are too few ranges to give it any",
             measured(all)
         ),
     };
-    let text = format!("Another node would not help by itself: {why}.");
+    let text = format!("Adding a node alone would not help: {why}.");
     capacity.reasons.push(text);
     let remedies = [
         (
-            "See where ranges are, and who leads them:",
+            "Check the placement and leaders of the ranges:",
             "quorate ranges",
         ),
         (
-            "Cut the busiest or largest in two, so that others take over a part:",
+            "Split the busiest or largest range, so that other nodes can take part of it:",
             "quorate range split KEY --keyspace NAME",
         ),
     ];
@@ -140,12 +140,12 @@ fn spread(capacity: &mut Capacity, all: &Load<'_>) {
 /// Describes the CPU and disk utilization, and how long the disk space will last.
 fn measured(load: &Load<'_>) -> String {
     let processors = load.processor_share(load.staying);
-    let processors = processors.map(|share| format!("processors are at {}", percent(share)));
+    let processors = processors.map(|share| format!("CPU usage is {}", percent(share)));
     let disk = load.disk_share(load.staying).map(|share| {
         let lasts = load.full_in_days().map_or_else(String::new, |days| {
-            format!(", which lasts for {} at today's growth", lasting(days))
+            format!(", which lasts for {} at the current growth rate", lasting(days))
         });
-        format!("data takes {} of its disk space{lasts}", percent(share))
+        format!("data uses {} of the available disk space{lasts}", percent(share))
     });
     let parts: Vec<String> = processors.into_iter().chain(disk).collect();
     series(&parts)
@@ -155,7 +155,7 @@ fn measured(load: &Load<'_>) -> String {
 fn foreseen(capacity: &Capacity, all: &Load<'_>) -> Option<String> {
     let share = all.processor_share(capacity.nodes_wanted)?;
     Some(format!(
-        "With {} processors would be at {}.",
+        "With {}, CPU usage would be {}.",
         counted(capacity.nodes_wanted, "node"),
         percent(share)
     ))

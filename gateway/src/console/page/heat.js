@@ -1,17 +1,17 @@
-// Where requests go: keys from top to bottom, time from left to right; and the keys that are hot.
+// A heat map of requests (keys top to bottom, time left to right), and the table of hot keys.
 
 import { address, el, table, text } from "./page.js";
 
-/** Looks that are remembered. */
+/** The number of samples kept per range. */
 const COLUMNS = 60;
-/** More ranges than this share rows, and the busiest of them is shown. */
+/** Maximum number of rows. Beyond it, ranges share a row, which shows the busiest of them. */
 const ROWS_MAX = 120;
 const LABELS_MAX = 10;
 
-/** Each range with its requests a second, the last look last. */
+/** Each range with its request rates, oldest sample first. */
 let known = [];
 
-/** Takes in a look at all ranges. One that is new begins with the past of the one that had its first key. */
+/** Records a sample. A new range inherits the history of the range that held its first key. */
 export function remember(all) {
   const past = new Map(known.map((range) => [range.id, range.rates]));
   const ids = new Set(all.map((range) => range.id));
@@ -26,35 +26,35 @@ function order(one, other) {
   return compare(one.keyspace, other.keyspace) || one.bucket - other.bucket || compare(start(one), start(other));
 }
 
-/** The section, of one keyspace or of all; and what paints it once it is on the page. */
+/** Returns the section for one keyspace or all, and a function that paints it once it is in the DOM. */
 export function heat(keyspace) {
   const ranges = known.filter((range) => !keyspace || range.keyspace === keyspace);
-  const most = ranges.reduce((found, range) => Math.max(found, ...range.rates), 0);
+  const max = ranges.reduce((found, range) => Math.max(found, ...range.rates), 0);
   const count = Math.min(LABELS_MAX, ranges.length);
-  const label = (range) => el("span", {}, `${range.keyspace} ${range.bucket ? `part ${range.bucket}` : text(range.start)}`);
+  const label = (range) => el("span", {}, `${range.keyspace} ${range.bucket ? `partition ${range.bucket}` : text(range.start)}`);
   const section = el("section", {}, el("h2", {}, "Requests over time"),
-    el("p", { class: "quiet" }, most ? `The strongest colour is ${most.toLocaleString("en")} keys a second in one range. Now is on the right.` : "No requests since you opened this page."),
+    el("p", { class: "quiet" }, max ? `The strongest colour represents ${max.toLocaleString("en")} keys per second in one range. The latest sample is on the right.` : "No requests since you opened this page."),
     el("div", { class: "card heat" },
       el("div", {}, Array.from({ length: count }, (_, at) => label(ranges[Math.floor(at * ranges.length / count)]))),
-      el("canvas", { width: COLUMNS, height: Math.min(ROWS_MAX, ranges.length), role: "img", "aria-label": "Requests by range and time; the table below has the present ones" })),
+      el("canvas", { width: COLUMNS, height: Math.min(ROWS_MAX, ranges.length), role: "img", "aria-label": "Requests by range and time; the table below lists the current rates" })),
     hotKeys(ranges.filter((range) => range.hot)));
-  return [section, () => paint(document.querySelector(".heat canvas"), ranges, most)];
+  return [section, () => paint(document.querySelector(".heat canvas"), ranges, max)];
 }
 
-function paint(canvas, ranges, most) {
+function paint(canvas, ranges, max) {
   const cells = new Float32Array(COLUMNS * canvas.height);
-  ranges.forEach(({ rates }, place) => {
-    const first = (Math.floor(place * canvas.height / ranges.length) + 1) * COLUMNS - rates.length;
+  ranges.forEach(({ rates }, index) => {
+    const first = (Math.floor(index * canvas.height / ranges.length) + 1) * COLUMNS - rates.length;
     rates.forEach((rate, at) => { cells[first + at] = Math.max(cells[first + at], rate); });
   });
-  const brush = canvas.getContext("2d");
-  brush.clearRect(0, 0, COLUMNS, canvas.height);
-  brush.fillStyle = getComputedStyle(canvas).color;
+  const context = canvas.getContext("2d");
+  context.clearRect(0, 0, COLUMNS, canvas.height);
+  context.fillStyle = getComputedStyle(canvas).color;
   cells.forEach((rate, at) => {
     if (rate === 0) return;
-    // By its root, so that a little is seen beside a lot.
-    brush.globalAlpha = Math.sqrt(rate / most);
-    brush.fillRect(at % COLUMNS, Math.floor(at / COLUMNS), 1, 1);
+    // Scale by the square root, so that low rates stay visible next to high ones.
+    context.globalAlpha = Math.sqrt(rate / max);
+    context.fillRect(at % COLUMNS, Math.floor(at / COLUMNS), 1, 1);
   });
 }
 
@@ -62,5 +62,5 @@ function hotKeys(ranges) {
   const row = ({ id, keyspace, hot }) => el("tr", {},
     el("th", { scope: "row", class: "stored" }, el("a", { href: `#/key/${keyspace}/${address(hot.key)}` }, text(hot.key))),
     el("td", {}, keyspace), el("td", {}, `${Math.round(hot.share * 100)} % of range ${id}`));
-  return ranges.length > 0 && table("Hot keys", ["Hot key", "Keyspace", "Its share of requests"], ranges.map(row));
+  return ranges.length > 0 && table("Hot keys", ["Hot key", "Keyspace", "Share of requests"], ranges.map(row));
 }

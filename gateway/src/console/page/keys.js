@@ -1,44 +1,44 @@
-// Keys: a page of a prefix, and one key with its value or siblings, its history, and the levels that serve it.
+// The key browser: the keys under a prefix, and one key with its values, history and available levels.
 
-import { action, address, ask, askOrWhy, command, counted, el, quoted, show, span, table, text, time, why } from "./page.js";
+import { action, address, fetchData, fetchDataOrError, command, counted, el, quoted, show, span, table, text, time, errorMessage } from "./page.js";
 
-/** How often a list of keys is asked for anew, in milliseconds. */
-const PAUSE = 5000;
-/** The same for one key, which somebody may be watching. */
-const KEY_PAUSE = 1000;
+/** The refresh interval of a key list, in milliseconds. */
+const REFRESH_MS = 5000;
+/** The refresh interval of a single key, in milliseconds. Shorter, since a user may be watching it. */
+const KEY_REFRESH_MS = 1000;
 
 /** `#/keys/KEYSPACE/PREFIX/PAGE`; a prefix may have any bytes, each as `%XX`. */
 export async function keys([keyspace = "", prefix = "", page = ""], signal) {
   const { here, head } = await chooser("keys", "Keys", keyspace, prefix, signal);
-  if (!here) return PAUSE;
+  if (!here) return REFRESH_MS;
   head.push(crumbs(here, prefix));
-  const found = await askOrWhy("keys", `keyspace=${here}&prefix=${prefix}&page=${page}`, signal);
+  const found = await fetchDataOrError("keys", `keyspace=${here}&prefix=${prefix}&page=${page}`, signal);
   if (found.error) {
-    show(head, why(found.error));
-    return PAUSE;
+    show(head, errorMessage(found.error));
+    return REFRESH_MS;
   }
   show(
     head,
     folders(here, prefix, found.entries),
-    delivered(found.receipt),
+    receiptLine(found.receipt),
     list(here, found.entries),
     found.next && el("p", { class: "more" }, el("a", { href: `#/keys/${here}/${prefix}/${found.next}` }, "Next keys")),
   );
-  return PAUSE;
+  return REFRESH_MS;
 }
 
-/** Goes where the form says; it is sent by `main.js`, as all forms of a page are. */
+/** Navigates to the keyspace and prefix in the form. `main.js` dispatches form submissions here. */
 export function find(form) {
   const { keyspace, prefix } = Object.fromEntries(new FormData(form));
   location.hash = `#/${form.dataset.page}/${keyspace}/${encodeURIComponent(prefix)}`;
 }
 
-/** The top of a page about a prefix, and its keyspace. Where there is none, the page says so. */
+/** Returns the selected keyspace and the page header. Shows a message if no keyspace is readable. */
 export async function chooser(page, title, keyspace, prefix, signal) {
-  const { keyspaces } = await ask("keyspaces", "", signal);
+  const { keyspaces } = await fetchData("keyspaces", "", signal);
   const here = keyspace || (keyspaces.find((one) => one.name === "default") ?? keyspaces[0])?.name;
   document.title = `${title} · Quorate`;
-  if (!here) show(el("h1", {}, title), el("p", { class: "quiet" }, "There is no keyspace that you may read."));
+  if (!here) show(el("h1", {}, title), el("p", { class: "quiet" }, "You do not have read access to any keyspace."));
   return { here, head: [el("h1", {}, title), search(page, keyspaces, here, prefix)] };
 }
 
@@ -46,7 +46,7 @@ function search(page, keyspaces, here, prefix) {
   const option = (one) => el("option", { value: one.name, selected: one.name === here }, `${one.name} (${one.mode})`);
   return el("form", { class: "search", "data-form": "find", "data-page": page },
     el("label", {}, "Keyspace", el("select", { name: "keyspace" }, keyspaces.map(option))),
-    el("label", { class: "wide" }, "Keys that begin with", el("input", { name: "prefix", value: readable(prefix), autocomplete: "off", spellcheck: "false" })),
+    el("label", { class: "wide" }, "Key prefix", el("input", { name: "prefix", value: readable(prefix), autocomplete: "off", spellcheck: "false" })),
     el("button", {}, "Show"));
 }
 
@@ -54,12 +54,12 @@ export function readable(prefix) {
   try {
     return decodeURIComponent(prefix);
   } catch {
-    // It is no text. Whoever wants another one types it.
+    // The prefix is not valid UTF-8, so leave the input field empty.
     return "";
   }
 }
 
-/** The way up: each part of a prefix that ends with a slash. */
+/** Renders breadcrumbs, one for each slash-separated part of a prefix. */
 function crumbs(keyspace, prefix) {
   const parts = prefix.split(/(?<=%2F)/i).filter(Boolean);
   const links = parts.map((part, at) =>
@@ -67,13 +67,13 @@ function crumbs(keyspace, prefix) {
   return el("nav", { class: "crumbs", "aria-label": "Prefix" }, el("a", { href: `#/keys/${keyspace}` }, keyspace), links);
 }
 
-/** Where several keys go on alike up to a slash. */
+/** Renders links to the sub-prefixes of the listed keys, up to the next slash. */
 function folders(keyspace, prefix, entries) {
-  const begun = readable(prefix);
-  const names = entries.map((entry) => entry.key.text?.slice(begun.length).match(/^[^/]*\//)?.[0]).filter(Boolean);
+  const prefixText = readable(prefix);
+  const names = entries.map((entry) => entry.key.text?.slice(prefixText.length).match(/^[^/]*\//)?.[0]).filter(Boolean);
   const known = [...new Set(names)];
   return known.length > 0 && el("p", { class: "folders" }, known.map((name) =>
-    el("a", { href: `#/keys/${keyspace}/${encodeURIComponent(begun + name)}` }, name)));
+    el("a", { href: `#/keys/${keyspace}/${encodeURIComponent(prefixText + name)}` }, name)));
 }
 
 function list(keyspace, entries) {
@@ -88,19 +88,19 @@ function list(keyspace, entries) {
     el("tbody", {}, entries.map(row))));
 }
 
-/** Says at which level something was read, and why not at a better one. */
-export function delivered(receipt) {
+/** Shows the level that served a read, and why any stronger level failed. */
+export function receiptLine(receipt) {
   if (!receipt) return null;
   const isLower = receipt.rung > 0;
   return el("p", { class: `delivered${isLower ? " lower" : ""}` },
     `Read at ${receipt.level} through node ${receipt.node}.`,
-    isLower && ` A better level was refused: ${receipt.failed.join("; ")}.`,
-    receipt.tentative && " The log has not committed all of it yet.");
+    isLower && ` A stronger level was refused: ${receipt.failed.join("; ")}.`,
+    receipt.tentative && " The result includes uncommitted writes.");
 }
 
 /** `#/key/KEYSPACE/KEY/LEVEL`. */
 export async function key([keyspace, name, level = ""], signal) {
-  const found = await ask("key", `keyspace=${keyspace}&key=${name}&level=${level}`, signal);
+  const found = await fetchData("key", `keyspace=${keyspace}&key=${name}&level=${level}`, signal);
   const shown = text(found.key) || "(the empty key)";
   document.title = `${shown} · Quorate`;
   show(
@@ -110,21 +110,21 @@ export async function key([keyspace, name, level = ""], signal) {
     levels(found, name, decodeURIComponent(level)),
     history(found.history),
   );
-  return KEY_PAUSE;
+  return KEY_REFRESH_MS;
 }
 
 function value({ keyspace, key: name, got }) {
-  if (got.error) return why(got.error);
-  if (got.typed) return [delivered(got.receipt), el("div", { class: "card value" }, typed(got.typed))];
-  if (!got.found) return [delivered(got.receipt), el("p", { class: "card value quiet" }, "There is no such key.")];
+  if (got.error) return errorMessage(got.error);
+  if (got.typed) return [receiptLine(got.receipt), el("div", { class: "card value" }, typed(got.typed))];
+  if (!got.found) return [receiptLine(got.receipt), el("p", { class: "card value quiet" }, "Key not found.")];
   const isOne = got.values.length === 1;
   const argument = name.text === undefined ? "KEY" : quoted(name.text);
   const seen = encodeURIComponent(got.values.map((one) => one.dot).join());
   const keep = (one, at) => action("Keep this one", `Keep value ${at + 1}, and drop ${counted(got.values.length - 1, "other value")}?`,
     `resolve?keyspace=${encodeURIComponent(keyspace)}&key=${address(name)}&seen=${seen}&pick=${encodeURIComponent(one.dot)}`);
   return [
-    delivered(got.receipt),
-    !isOne && el("p", {}, `${got.values.length} concurrent values: whoever wrote one had not seen the others. All stay until a write that has seen them replaces them.`),
+    receiptLine(got.receipt),
+    !isOne && el("p", {}, `${got.values.length} concurrent values: each was written without seeing the others. They are kept as siblings until a write that has seen them replaces them.`),
     el("div", { class: "siblings" }, got.values.map((one, at) => el("article", { class: "card value" },
       el("header", {}, isOne ? kind(one.value) : `${at + 1}, ${kind(one.value)}`, el("span", {}, !one.dot || one.dot.startsWith("log:") ? time(one.revision) : one.dot)),
       el("pre", { tabindex: 0 }, pretty(one.value)),
@@ -148,14 +148,14 @@ function kind(value) {
   return `${name}, ${counted(value.bytes, "byte")}`;
 }
 
-/** JSON with its lines, text as it is, and other bytes as hex, 16 a line. */
+/** Formats JSON with indentation, text as it is, and other bytes as hex with 16 per line. */
 function pretty(value) {
   if (value.hex !== undefined) {
     const lines = value.hex.match(/.{1,32}/g) ?? [];
     return lines.map((line, at) => `${(at * 16).toString(16).padStart(6, "0")}  ${line.match(/../g).join(" ")}`).join("\n");
   }
   const json = parsed(value);
-  // Numbers beyond 53 bits would not be told as they are.
+  // Reformatting would round numbers of more than 53 bits.
   const isExact = json !== undefined && !/\d{16}/.test(value.text);
   return isExact ? JSON.stringify(json, null, 2) : value.text;
 }
@@ -177,9 +177,9 @@ function levels({ keyspace, levels: now }, name, chosen) {
       el("small", {}, level.servable ? `until ${level.refused_if}` : level.problem)),
     el("td", {}, level.through.join(", ")),
     el("td", {}, level.latency_us.p50 === null ? "" : `${(level.latency_us.p50 / 1000).toFixed(1)} ms`));
-  const heads = ["Level", "Now", "Through nodes", "Usual time"];
-  return el("section", {}, el("h2", {}, "Levels that serve it now"),
-    el("p", { class: "quiet" }, `Range ${now.range}, mode ${now.mode}, as node ${now.answered_by} sees it. Choose a level to read the key at it.`),
+  const heads = ["Level", "Now", "Through nodes", "Median latency"];
+  return el("section", {}, el("h2", {}, "Available levels"),
+    el("p", { class: "quiet" }, `Range ${now.range}, mode ${now.mode}, as seen by node ${now.answered_by}. Select a level to read the key at that level.`),
     table("Levels", heads, now.levels.map(row)));
 }
 
@@ -192,5 +192,5 @@ function history(found) {
   return el("section", {}, el("h2", {}, "History"), found.error
     ? el("p", { class: "quiet" }, found.error)
     : found.versions.length ? el("ol", { class: "history" }, found.versions.map(item))
-      : el("p", { class: "quiet" }, "The log has no version of it."));
+      : el("p", { class: "quiet" }, "This key has no committed versions."));
 }

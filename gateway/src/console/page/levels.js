@@ -1,29 +1,29 @@
-// What can be served now, level by level, and what one more failure would take away.
+// The availability table: which levels are served now, and which would be lost if one more node failed.
 
 import { counted, el } from "./page.js";
 
 const READS = {
   "linearizable": "the latest committed value",
   "bounded:5s": "committed, at most 5 s old",
-  "session": "what its client has seen, or newer",
+  "session": "at least as new as what the client has seen",
   "stale": "committed, of any age",
-  "eventual:one": "what one node knows",
-  "eventual:quorum": "what a majority knows together",
-  "eventual:all": "what all replicas know together",
+  "eventual:one": "the value on one node",
+  "eventual:quorum": "merged from a majority",
+  "eventual:all": "merged from all replicas",
 };
 const WRITES = {
   "linearizable": "committed by a majority",
   "eventual:one": "on one disk",
-  "eventual:quorum": "on a majority of disks, stand-ins count",
+  "eventual:quorum": "on a majority of disks, including stand-ins",
   "eventual:quorum,strict": "on a majority of the replicas' own disks",
   "eventual:all,strict": "on all replicas' disks",
 };
 const KINDS = [
   ["get", "Reads", READS],
   ["put", "Writes", WRITES],
-  ["change", "The cluster itself", { linearizable: "to change keyspaces, nodes, users and places of ranges" }],
+  ["change", "Cluster metadata", { linearizable: "changes to keyspaces, nodes, users and range placement" }],
 ];
-/** More columns than this are for nobody: those without effect go first. */
+/** Maximum number of node columns. The nodes whose failure matters least are dropped first. */
 const NODES_MAX = 9;
 
 export function levels(status, served) {
@@ -40,8 +40,8 @@ export function levels(status, served) {
     ];
   });
   return el("section", { "aria-labelledby": "served" },
-    el("h2", { id: "served" }, "What can be served"),
-    el("p", { class: "quiet" }, `In ${counted(served.ranges, "range")}, as this node sees them: now, and if one more node fails.`),
+    el("h2", { id: "served" }, "Availability by level"),
+    el("p", { class: "quiet" }, `Across ${counted(served.ranges, "range")}, as seen by this node: now, and if one more node fails.`),
     el("p", { class: "legend" },
       [["all", "served"], ["some", "refused in some ranges"], ["none", "refused"]].map(([sign, word]) =>
         el("span", {}, el("span", { class: `sign ${sign}` }), ` ${word}`))),
@@ -72,7 +72,7 @@ function row(level, meaning, nodes, isWorst) {
     nodes.map((node) => el("td", { class: `node-column${isWorst(node) ? " worst" : ""}` }, verdict(lost(level, node), level.ranges, false))));
 }
 
-/** A sign, and the words for it: always for those who do not see it. */
+/** Returns a status icon with its label. Screen readers always get the label. */
 function verdict(refused, ranges, isLong) {
   const [sign, word] = refused === 0 ? ["all", "served"]
     : refused === ranges ? ["none", "refused"] : ["some", `refused in ${refused} of ${ranges}`];

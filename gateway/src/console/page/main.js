@@ -1,34 +1,34 @@
-// Finds the page that the address names, keeps it up to date, and asks for a log-in where the node wants one.
+// Routes the URL to a page, refreshes it periodically, and prompts for a login if the node requires one.
 
 import { cluster } from "./cluster.js";
 import { configuration } from "./configuration.js";
 import { flags } from "./flags.js";
 import { find, key, keys } from "./keys.js";
-import { Refused, command, el, send, show, token } from "./page.js";
+import { HttpError, command, el, send, show, token } from "./page.js";
 import { ranges } from "./ranges.js";
 import { traffic } from "./traffic.js";
 
-/** How often a page is asked for anew, in milliseconds. */
-const PAUSE = 2000;
+/** The default refresh interval, in milliseconds. */
+const REFRESH_MS = 2000;
 /** How long the outcome of a change is shown, in milliseconds. */
 const DONE_SHOWN = 10000;
 
-// By the first word of the address behind `#/`. Each takes the other words, and says when to ask again.
+// Keyed by the first URL segment after `#/`. Each takes the other segments and returns its refresh delay.
 const pages = { "": cluster, keys, key, ranges, traffic, config: configuration, flags };
-/** What a page's forms do, by their name. */
+/** Submit handlers, by form name. */
 const forms = { find, login, sure };
 
 let timer;
 let running;
-let lastAnswer;
-/** The change that waits for a yes, as it was on the page when its button was pressed. */
-let wanted;
+let lastResponseAt;
+/** The change awaiting confirmation, as it was on the page when its button was pressed. */
+let pendingChange;
 let doneTimer;
 
-function inquire(button) {
-  wanted = { ...button.dataset };
+function confirmChange(button) {
+  pendingChange = { ...button.dataset };
   const dialog = document.getElementById("sure");
-  dialog.querySelector("h2").textContent = wanted.question;
+  dialog.querySelector("h2").textContent = pendingChange.question;
   dialog.querySelector(".main").textContent = button.textContent;
   dialog.showModal();
 }
@@ -36,14 +36,14 @@ function inquire(button) {
 async function sure(_, button) {
   document.getElementById("sure").close();
   if (button.value !== "yes") return;
-  const [change, done] = [wanted, document.getElementById("done")];
+  const [change, done] = [pendingChange, document.getElementById("done")];
   clearTimeout(doneTimer);
   try {
-    const answer = await send(`console/data/do/${change.do}`, { method: "POST" });
-    done.textContent = (await answer.json()).done;
+    const response = await send(`console/data/do/${change.do}`, { method: "POST" });
+    done.textContent = (await response.json()).done;
     if (change.then) location.hash = change.then;
   } catch (error) {
-    done.textContent = error instanceof Refused ? error.message : "This node has not answered. The change may have been made.";
+    done.textContent = error instanceof HttpError ? error.message : "The node did not respond. The change may have been applied.";
   }
   done.hidden = false;
   doneTimer = setTimeout(() => { done.hidden = true; }, DONE_SHOWN);
@@ -55,17 +55,17 @@ function login(form) {
   refresh();
 }
 
-const DOORS = {
-  401: ["This cluster wants to know who asks", "Get an access token in a terminal, and paste it here. This tab keeps it until you close it."],
-  403: ["You may not see this", "Another user may. Paste an access token of theirs:"],
-  421: ["Open the console by another address"],
+const ACCESS_ERRORS = {
+  401: ["Authentication required", "Get an access token in a terminal, and paste it here. This tab keeps it until you close it."],
+  403: ["Permission denied", "To continue as another user, paste their access token:"],
+  421: ["Open the console at a different address"],
 };
 
-/** What stands in the place of a page that is not shown to whoever asks. */
-function door({ status, message }) {
+/** Renders the login or error card that replaces a page when access is denied. */
+function accessCard({ status, message }) {
   const hasToken = token.get() !== null;
-  const [title, advice] = DOORS[status];
-  // Without a token it is the certificate that is missing, which no form takes.
+  const [title, advice] = ACCESS_ERRORS[status];
+  // A 403 without a token means that a client certificate is missing, which a form cannot supply.
   const takesToken = status === 401 || (status === 403 && hasToken);
   return el("div", { class: "card login" },
     el("h1", {}, title),
@@ -79,23 +79,23 @@ function door({ status, message }) {
     ]);
 }
 
-function complain(error) {
+function showError(error) {
   const lost = document.getElementById("lost");
-  if (error instanceof Refused && error.status in DOORS) {
+  if (error instanceof HttpError && error.status in ACCESS_ERRORS) {
     lost.hidden = true;
-    show(door(error));
+    show(accessCard(error));
     return;
   }
-  const since = lastAnswer ? ` What you see is from ${lastAnswer.toLocaleTimeString()}.` : "";
-  lost.textContent = `${error instanceof Refused ? error.message : "This node does not answer."}${since}`;
+  const since = lastResponseAt ? ` Showing data from ${lastResponseAt.toLocaleTimeString()}.` : "";
+  lost.textContent = `${error instanceof HttpError ? error.message : "The node is not responding."}${since}`;
   lost.hidden = false;
 }
 
 async function refresh() {
   clearTimeout(timer);
   running?.abort();
-  const mine = new AbortController();
-  running = mine;
+  const controller = new AbortController();
+  running = controller;
   const [name, ...rest] = location.hash.replace(/^#\/?/, "").split("/");
   const page = pages[name] ?? cluster;
   for (const link of document.querySelectorAll(".top nav a")) {
@@ -103,16 +103,16 @@ async function refresh() {
     if (isHere) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  let pause = PAUSE;
+  let pause = REFRESH_MS;
   try {
-    pause = (await page(rest, mine.signal)) ?? PAUSE;
-    lastAnswer = new Date();
+    pause = (await page(rest, controller.signal)) ?? REFRESH_MS;
+    lastResponseAt = new Date();
     document.getElementById("lost").hidden = true;
   } catch (error) {
-    if (mine.signal.aborted) return;
-    complain(error);
+    if (controller.signal.aborted) return;
+    showError(error);
   }
-  if (running === mine && !document.hidden) timer = setTimeout(refresh, pause);
+  if (running === controller && !document.hidden) timer = setTimeout(refresh, pause);
 }
 
 document.addEventListener("submit", (event) => {
@@ -120,15 +120,15 @@ document.addEventListener("submit", (event) => {
   forms[event.target.dataset.form]?.(event.target, event.submitter);
 });
 document.addEventListener("click", async (event) => {
-  if (event.target.dataset?.do) inquire(event.target);
+  if (event.target.dataset?.do) confirmChange(event.target);
   if (event.target.matches(".skip")) {
-    // Its address would be taken for that of a page.
+    // Otherwise its fragment would be routed as a page.
     event.preventDefault();
     document.getElementById("main").focus();
   }
   const text = event.target.dataset?.copy;
   if (text === undefined) return;
-  // Browsers give the clipboard to pages of this machine and of https alone.
+  // The clipboard API is available only on localhost and over HTTPS.
   if (navigator.clipboard) {
     await navigator.clipboard.writeText(text);
   } else {

@@ -1,8 +1,8 @@
-// This node's metrics, read from the text that Prometheus gets.
+// Reads this node's metrics from its Prometheus endpoint.
 
 import { send } from "./page.js";
 
-/** The series whose names match `names`, by name and labels as they are written. */
+/** Returns the series whose names match the pattern `names`, keyed by name and labels. */
 export async function metrics(names, signal) {
   const all = await (await send("metrics", { signal })).text();
   const found = new Map();
@@ -13,7 +13,7 @@ export async function metrics(names, signal) {
   return found;
 }
 
-/** Below what time a share of all lies, in seconds, from a histogram's buckets; undefined: they are empty. */
+/** Estimates a quantile in seconds from a histogram's buckets. Returns undefined if they are empty. */
 export function quantile(buckets, share) {
   const wanted = share * (buckets.at(-1)?.value ?? 0);
   if (wanted === 0) return undefined;

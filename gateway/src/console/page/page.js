@@ -1,8 +1,8 @@
-// What all pages are made with: elements, questions to the node, numbers as people read them.
+// Helpers shared by all pages: DOM construction, requests to the node, and formatting.
 
 const TOKEN = "quorate-access-token";
 
-/** Makes an element. Whatever is text stays text: nothing here reads markup. */
+/** Creates an element. Strings become text nodes and are never parsed as HTML. */
 export function el(name, attributes, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes ?? {})) {
@@ -13,7 +13,7 @@ export function el(name, attributes, ...children) {
   return element;
 }
 
-/** Makes `old` like `fresh`, and touches only what differs: focus, selection and scrolling stay. */
+/** Updates `old` to match `fresh`, changing only what differs, to keep focus, selection and scrolling. */
 export function morph(old, fresh) {
   if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName) {
     old.replaceWith(fresh);
@@ -40,19 +40,19 @@ export function morph(old, fresh) {
 
 let shownFor;
 
-/** Shows these elements as the page, in place of what was there. */
+/** Replaces the page content with these elements. */
 export function show(...children) {
   const main = document.getElementById("main");
   const fresh = main.cloneNode(false);
   fresh.append(...children.flat(Infinity).filter(Boolean));
-  // Of another page nothing stays: what was typed there does not belong here.
+  // Replace everything after navigation, so that input from the previous page does not carry over.
   if (shownFor === location.hash) morph(main, fresh);
   else main.replaceChildren(...fresh.childNodes);
   shownFor = location.hash;
 }
 
-/** The node said no: `status` is HTTP's. */
-export class Refused extends Error {
+/** An error response from the node. `status` is the HTTP status code. */
+export class HttpError extends Error {
   constructor(status, text) {
     super(text);
     this.status = status;
@@ -65,55 +65,55 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
-/** Sends a request to this node, as whoever is logged in. */
+/** Sends a request to this node, with the access token if there is one. */
 export async function send(path, options) {
   const headers = { "quorate-console": "1" };
   if (token.get()) headers.authorization = `Bearer ${token.get()}`;
-  const answer = await fetch(path, { headers, ...options });
-  if (answer.ok) return answer;
-  throw new Refused(answer.status, (await answer.text()).trim());
+  const response = await fetch(path, { headers, ...options });
+  if (response.ok) return response;
+  throw new HttpError(response.status, (await response.text()).trim());
 }
 
-/** Asks this node for data. `query` is ready to stand in an address. */
-export async function ask(what, query = "", signal = undefined) {
-  return (await send(`console/data/${what}${query && "?"}${query}`, { signal })).json();
+/** Fetches JSON from a data endpoint. `query` must already be URL-encoded. */
+export async function fetchData(endpoint, query = "", signal = undefined) {
+  return (await send(`console/data/${endpoint}${query && "?"}${query}`, { signal })).json();
 }
 
-/** The same, with `{ error }` for what is refused: another prefix may be served, so the page's form stays. */
-export async function askOrWhy(what, query, signal) {
+/** Like `fetchData`, but returns refusals other than 401 as `{ error }`, so that the form stays usable. */
+export async function fetchDataOrError(endpoint, query, signal) {
   try {
-    return await ask(what, query, signal);
+    return await fetchData(endpoint, query, signal);
   } catch (error) {
-    if (!(error instanceof Refused) || error.status === 401) throw error;
+    if (!(error instanceof HttpError) || error.status === 401) throw error;
     return { error: error.message };
   }
 }
 
-/** Why something is not shown. */
-export function why(words) {
+/** Renders an error message in place of content. */
+export function errorMessage(words) {
   return el("p", { class: "delivered lower" }, words);
 }
 
-/** A button that changes something once `question` is answered, and goes to the page `then`. */
+/** Renders a button that asks `question`, applies `change` if confirmed, and then navigates to `then`. */
 export function action(words, question, change, then = undefined) {
   return el("button", { type: "button", "data-do": change, "data-question": question, "data-then": then }, words);
 }
 
-/** A table in a card, which scrolls where the screen is narrow. Columns of `numbers` stand on the right. */
+/** Renders a table in a card that scrolls on narrow screens. Columns in `numbers` are right-aligned. */
 export function table(label, heads, rows, numbers = []) {
   return el("div", { class: "card scroll", tabindex: 0, role: "region", "aria-label": label }, el("table", {},
     el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col", class: numbers.includes(head) && "number" }, head)))),
     el("tbody", {}, rows)));
 }
 
-/** A command with a button that copies it. */
+/** Renders a command with a copy button. */
 export function command(text) {
   return el("div", { class: "command" }, el("code", { tabindex: 0 }, text),
     el("button", { type: "button", "data-copy": text }, "Copy"));
 }
 
-export function counted(count, what) {
-  return `${count.toLocaleString("en")} ${what}${count === 1 ? "" : "s"}`;
+export function counted(count, noun) {
+  return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 }
 
 export function bytes(count) {
@@ -133,23 +133,23 @@ export function span(seconds) {
   return `${Math.floor(seconds / 86400)} days`;
 }
 
-/** Stored bytes as people read them: text, or hex where they are none. `…`: there are more. */
+/** Formats stored bytes as text, or as hex if they are not UTF-8. A trailing `…` marks truncation. */
 export function text(stored) {
   if (stored.hex !== undefined) return `0x${stored.hex}${stored.hex.length / 2 < stored.bytes ? "…" : ""}`;
   return stored.text + (new TextEncoder().encode(stored.text).length < stored.bytes ? "…" : "");
 }
 
-/** Stored bytes as they stand in an address. */
+/** Percent-encodes stored bytes for use in a URL. */
 export function address(stored) {
   return stored.hex !== undefined ? stored.hex.replace(/../g, "%$&") : encodeURIComponent(stored.text);
 }
 
-/** Text as a shell takes it. */
+/** Quotes text for a shell. */
 export function quoted(words) {
   return /^[\w@%+=:,./-]+$/.test(words) ? words : `'${words.replaceAll("'", "'\\''")}'`;
 }
 
-/** A revision, or another time in microseconds since 1970, in the reader's time zone. */
+/** Formats a revision, or any time in microseconds since the epoch, in the local time zone. */
 export function time(micros) {
   if (!micros) return "";
   const at = new Date(micros / 1000);

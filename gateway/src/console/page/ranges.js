@@ -1,13 +1,13 @@
-// Ranges by keyspace: a map with a square for each, and a table of those that matter first. Made for thousands.
+// The ranges page: a map with one square per range, and a table sorted by urgency. Scales to thousands.
 
 import { heat, remember } from "./heat.js";
-import { ask, bytes, counted, el, show, table, text } from "./page.js";
+import { fetchData, bytes, counted, el, show, table, text } from "./page.js";
 
-/** How often ranges are asked for anew, in milliseconds. */
-const PAUSE = 3000;
+/** The refresh interval, in milliseconds. */
+const REFRESH_MS = 3000;
 const ROWS_MAX = 100;
 const EVENTS_MAX = 12;
-/** Nodes that have a colour of their own; further ones begin anew. */
+/** The number of node colours. With more nodes, the colours repeat. */
 const COLOURS = 8;
 
 let before;
@@ -15,7 +15,7 @@ let events = [];
 
 /** `#/ranges/KEYSPACE/PAGE`. */
 export async function ranges([keyspace = "", page = "0"], signal) {
-  const { ranges: all } = await ask("ranges", "", signal);
+  const { ranges: all } = await fetchData("ranges", "", signal);
   document.title = "Ranges · Quorate";
   const now = new Map(all.map((range) => [range.id, range]));
   if (before) events = [...changes(before, now), ...events].slice(0, EVENTS_MAX);
@@ -29,14 +29,14 @@ export async function ranges([keyspace = "", page = "0"], signal) {
     el("h1", {}, counted(all.length, "range")),
     el("p", { class: "legend" }, nodes.map((node) => leader(node, colour, `Node ${node} leads ${all.filter((range) => range.leader === node).length}`)),
       el("span", {}, el("span", { class: "cell refuses" }), " refuses linearizable requests"),
-      el("span", {}, el("span", { class: "cell changes" }), " is being moved, cut or joined")),
+      el("span", {}, el("span", { class: "cell changes" }), " is moving, splitting or merging")),
     map(all, colour, keyspace),
     requests,
-    happened(),
+    eventList(),
     list(chosen, colour, keyspace, Number(page) || 0),
   );
   paint();
-  return PAUSE;
+  return REFRESH_MS;
 }
 
 function leader(node, colour, words) {
@@ -55,14 +55,14 @@ function map(all, colour, chosen) {
       el("div", { class: "cells", "aria-hidden": "true" }, members.map(cell)))));
 }
 
-/** What differs between two looks, in words. */
+/** Describes the changes between two samples. */
 function changes(old, now) {
   const at = new Date().toLocaleTimeString();
   const found = [];
   for (const [id, range] of now) {
     const was = old.get(id);
     const nodes = (one) => one.replicas.map((replica) => replica.node).join(", ");
-    if (!was) found.push(`Range ${id} of ${range.keyspace} has begun.`);
+    if (!was) found.push(`Range ${id} of ${range.keyspace} was created.`);
     else if (range.change && range.change !== was.change) found.push(`Range ${id} ${range.change}.`);
     else if (range.leader && range.leader !== was.leader) found.push(`Node ${range.leader} leads range ${id} now.`);
     else if (nodes(range) !== nodes(was)) found.push(`Range ${id} is on nodes ${nodes(range)} now.`);
@@ -70,13 +70,13 @@ function changes(old, now) {
       found.push(range.problem ? `Range ${id} refuses linearizable requests: ${range.problem}.` : `Range ${id} serves linearizable requests again.`);
     }
   }
-  for (const [id, was] of old) if (!now.has(id)) found.push(`Range ${id} of ${was.keyspace} has ended.`);
+  for (const [id, was] of old) if (!now.has(id)) found.push(`Range ${id} of ${was.keyspace} was removed.`);
   return found.map((words) => ({ at, words }));
 }
 
-function happened() {
+function eventList() {
   return el("section", {}, el("h2", {}, "Since you opened this page"), events.length === 0
-    ? el("p", { class: "quiet" }, "No range has moved, split, merged or got another leader.")
+    ? el("p", { class: "quiet" }, "No range has moved, split, merged or changed its leader.")
     : el("ol", { class: "history" }, events.map(({ at, words }) => el("li", {}, el("span", { class: "when" }, at), el("span", {}, words)))));
 }
 
@@ -85,24 +85,24 @@ function list(chosen, colour, keyspace, page) {
   const sorted = chosen.toSorted((one, other) => urgency(one) - urgency(other) || one.id - other.id);
   const shown = sorted.slice(page * ROWS_MAX, (page + 1) * ROWS_MAX);
   const behind = (range) => Math.max(0, ...range.replicas.map((replica) => replica.behind));
-  const away = (range) => range.replicas.filter((replica) => replica.role === "unreachable").map((replica) => replica.node);
-  const state = (range) => range.problem ?? range.change ?? (away(range).length
-    ? `node ${away(range).join(", ")} does not answer` : behind(range) > 0 ? `${behind(range)} entries behind` : "serves");
-  const parted = new Set(chosen.filter((range) => range.bucket > 0).map((range) => range.keyspace));
+  const unreachableNodes = (range) => range.replicas.filter((replica) => replica.role === "unreachable").map((replica) => replica.node);
+  const state = (range) => range.problem ?? range.change ?? (unreachableNodes(range).length
+    ? `node ${unreachableNodes(range).join(", ")} is unreachable` : behind(range) > 0 ? `${behind(range)} entries behind` : "serving");
+  const partitioned = new Set(chosen.filter((range) => range.bucket > 0).map((range) => range.keyspace));
   const row = (range) => el("tr", {},
     el("th", { scope: "row" }, range.id),
     el("td", {}, range.keyspace),
-    el("td", { class: "stored" }, parted.has(range.keyspace) ? `part ${range.bucket}` : text(range.start) || "the first key"),
+    el("td", { class: "stored" }, partitioned.has(range.keyspace) ? `partition ${range.bucket}` : text(range.start) || "the first key"),
     el("td", {}, leader(range.leader, colour, range.leader ? `Node ${range.leader}` : "none")),
     el("td", {}, range.replicas.map((replica) => replica.node).join(", ")),
     el("td", { class: "number" }, range.size === null ? "–" : bytes(range.size)),
     el("td", { class: "number" }, range.requests.toLocaleString("en")),
     el("td", { class: range.problem && "wrong" }, state(range)));
-  const heads = ["Range", "Keyspace", "From", "Leader", "On nodes", "Size", "Keys a second", "State"];
+  const heads = ["Range", "Keyspace", "From", "Leader", "Replicas", "Size", "Keys per second", "State"];
   const link = (to, words) => el("a", { href: `#/ranges/${keyspace}/${to}` }, words);
   return el("section", {},
     el("h2", {}, keyspace ? `Ranges of ${keyspace}` : "All ranges"),
-    table("Ranges", heads, shown.map(row), ["Size", "Keys a second"]),
+    table("Ranges", heads, shown.map(row), ["Size", "Keys per second"]),
     sorted.length > ROWS_MAX && el("p", { class: "more" },
       page > 0 && link(page - 1, "Previous"),
       el("span", {}, `${page * ROWS_MAX + 1} to ${page * ROWS_MAX + shown.length} of ${sorted.length}`),

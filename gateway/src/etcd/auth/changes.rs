@@ -139,7 +139,7 @@ fn enable(access: &CatalogAccess, is_secure: bool) -> Result<Change, Status> {
     )?;
     if root.password.is_empty() && !is_secure {
         return Err(Status::failed_precondition(
-            "etcdserver: root would be locked out: first `etcdctl user passwd root`",
+            "etcdserver: root would be locked out; run `etcdctl user passwd root` first",
         ));
     }
     Ok(Change::Enable {

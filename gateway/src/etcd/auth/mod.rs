@@ -133,7 +133,7 @@ impl Call<'_> {
 fn set_password(user: String, password: String, hashed: &str) -> Result<Asked, Status> {
     if !hashed.is_empty() {
         return Err(Status::invalid_argument(
-            "etcdserver: Quorate takes no hashedPassword: send the password",
+            "etcdserver: hashedPassword is not supported; send the password instead",
         ));
     }
     Ok(Asked::SetPassword(SetPassword { user, password }))

@@ -143,7 +143,7 @@ impl JsonGateway {
             Ok(mut answers) => match answers.next().await {
                 Some(Ok(answer)) => shown(&answer),
                 Some(Err(status)) => refused(&status),
-                None => refused(&Status::internal("no answer")),
+                None => refused(&Status::internal("no response")),
             },
             Err(status) => refused(&status),
         }
@@ -327,7 +327,7 @@ mod tests {
         read(kind.unwrap(), br#"{"ID":7}"#).unwrap()
     }
 
-    /// Returns up to `most` lines of a body that are available without waiting.
+    /// Returns up to `limit` lines of a body that are available without waiting.
     fn lines(response: Response, most: usize) -> Vec<Bytes> {
         let mut body = response.into_body().into_data_stream();
         let next = || body.next().now_or_never().flatten().map(Result::unwrap);

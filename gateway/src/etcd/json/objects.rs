@@ -66,7 +66,7 @@ impl Cutter {
                 .advance(self.bytes.iter().take_while(blank).count());
             if self.bytes.first().is_some_and(|byte| *byte != b'{') {
                 return Err(Status::invalid_argument(
-                    "json: a request is an object: {…}",
+                    "json: request must be an object: {…}",
                 ));
             }
         }
@@ -88,7 +88,7 @@ impl Cutter {
             }
             if self.seen > OBJECT_MAX_BYTES {
                 return Err(Status::resource_exhausted(format!(
-                    "etcdserver: a request has more than {OBJECT_MAX_BYTES} bytes of JSON"
+                    "etcdserver: request exceeds {OBJECT_MAX_BYTES} bytes of JSON"
                 )));
             }
         }

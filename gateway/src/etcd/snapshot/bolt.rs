@@ -176,7 +176,7 @@ impl<W: Write + Seek> BoltWriter<W> {
 
 fn page_of(element: &Element) -> u64 {
     let bytes = element.value.as_slice().try_into();
-    u64::from_le_bytes(bytes.expect("a page's number has eight bytes"))
+    u64::from_le_bytes(bytes.expect("a page number is eight bytes long"))
 }
 
 fn number(count: usize) -> io::Result<u32> {
