@@ -139,7 +139,7 @@ async fn refused(cluster: &Cluster) {
     .await;
     let again = ["lease", "grant", "--ttl", "30s", "--id", "c7"];
     let again = expect(cluster, 4, &again).await;
-    assert!(again.stderr.contains("another id"), "{again:?}");
+    assert!(again.stderr.contains("another ID"), "{again:?}");
     // A million years, as etcdctl would be told.
     for seconds in ["0", "31557600000000"] {
         let refused = expect(cluster, 2, &["lease", "grant", seconds]).await;

@@ -138,7 +138,7 @@ async fn after_a_cut_that_outlasts_the_history_only_what_differs_travels() {
         east.typed(0, "put added new --keyspace k").await;
         wait_until("the end of the history", ARRIVES_MAX, async || {
             let past = ["get", "1", "--keyspace", "k", "--at", &changed];
-            east.run(&past).await.stderr.contains("are collected")
+            east.run(&past).await.stderr.contains("garbage-collected")
         })
         .await;
         west.node(1).start();

@@ -32,7 +32,7 @@ async fn a_node_that_does_not_know_is_not_the_last_to_be_asked() {
     for request in REQUESTS.iter().chain([&&keyspaces[..]]) {
         let asked = [request, &["--timeout", "1500ms", "--endpoints", &alone][..]].concat();
         let refused = cluster.expect(5, &asked).await;
-        let why = "does not know the cluster's keyspaces";
+        let why = "has not loaded the cluster's keyspaces";
         assert!(refused.stderr.contains(why), "{refused:?}");
     }
     let both = format!("{alone},{}", known[0]);

@@ -92,7 +92,7 @@ async fn what_etcds_clients_put_is_held_to_schemas_and_quotas() {
     let status = refused(&mut client, "ports/web", "eighty").await;
     assert_eq!(status.code(), Code::InvalidArgument);
     let says =
-        "etcdserver: value: does not fit the schema of `ports/`: /: \"eighty\" is not of type";
+        "etcdserver: value: does not match the schema of `ports/`: /: \"eighty\" is not of type";
     assert!(status.message().starts_with(says), "{status}");
     put(&mut client, "ports/web", "80").await.unwrap();
     let txn = TxnRequest {

@@ -112,7 +112,7 @@ mod tests {
             .await
             .unwrap_err()
             .to_string();
-        let place = "success[0].failure[1].value: does not fit the schema of `ports/`: /: ";
+        let place = "success[0].failure[1].value: does not match the schema of `ports/`: /: ";
         assert!(error.starts_with(place), "{error}");
         check(|checker| put(checker, &put_of("other", "eighty")))
             .await

@@ -130,7 +130,7 @@ impl Gateway {
             }
             (false, false) => vec![self.named_by_context(keyspace, request)?],
             (true, false) | (false, true) => {
-                let problem = "give a session token, or a key with its context";
+                let problem = "specify either a session token, or a key and its context";
                 return Err(GatewayError::field("session_token", problem));
             }
         };
@@ -244,7 +244,7 @@ impl Gateway {
                 Ok(Revision(receipt.revision))
             }
             Some(Response::Error(error)) => Err(error.message),
-            Some(_) | None => Err("an answer of another kind".to_owned()),
+            Some(_) | None => Err("unexpected response type".to_owned()),
         }
     }
 

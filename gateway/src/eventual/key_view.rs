@@ -137,7 +137,7 @@ impl Gateway {
             .contains(&rung.level)
         };
         if keyspace.options.mode != Mode::Mixed || !consistency.rungs.iter().all(is_strong) {
-            let problem = "fences are for level linearizable in keyspaces of mode mixed";
+            let problem = "a fence requires level linearizable and a keyspace in mixed mode";
             return Err(GatewayError::field("consistency.fence", problem));
         }
         let (range, key) = range_of(keyspace, user_key, context)?;
@@ -181,7 +181,7 @@ impl Gateway {
             });
         };
         if !is_mixed {
-            let problem = "contexts are for keyspaces of mode mixed and eventual";
+            let problem = "a context requires a keyspace in mixed or eventual mode";
             return Err(GatewayError::field("context", problem));
         }
         let binding = identity_of(keyspace);

@@ -328,7 +328,7 @@ impl Gateway {
     ) -> Result<EventualWritten, GatewayError> {
         let place = &write.place;
         let rung = write.plan.rung_to_wire(done.rung);
-        let rung = rung.ok_or_else(|| GatewayError::internal("a rung that was not asked for"))?;
+        let rung = rung.ok_or_else(|| GatewayError::internal("the write succeeded on a rung that was not requested"))?;
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
         // After a split or merge this is a successor of `place.range`, with dots of its own.
@@ -491,9 +491,9 @@ impl Gateway {
             },
             WritePlan::Strong(_) => {
                 return Err(GatewayError::NotImplemented {
-                    what: "a change of a counter, set or map in a keyspace of mode strong"
+                    what: "updating a counter, set or map in a strong keyspace"
                         .to_owned(),
-                    instead: "modes mixed and eventual have them",
+                    instead: "use a keyspace in mixed or eventual mode",
                 });
             }
         };
@@ -682,7 +682,7 @@ impl Gateway {
         context: Context,
     ) -> Result<T, GatewayError> {
         let response = Box::pin(self.execute_through_splits(request, context)).await?;
-        T::unpack(response).ok_or_else(|| GatewayError::internal("an answer of another kind"))
+        T::unpack(response).ok_or_else(|| GatewayError::internal("unexpected response type"))
     }
 
     async fn batched(
@@ -753,7 +753,7 @@ impl Gateway {
             }
             None => Err(GatewayError::field(
                 "operations",
-                "say one of put, delete, get",
+                "specify one of put, delete, get",
             )),
         }
     }

@@ -78,7 +78,7 @@ impl Gateway {
         let options = &scan.keyspace.options;
         let decoded = quorate_types::decode_key(&options.partitioning, key);
         let Some((_, user_key)) = decoded else {
-            return Err(GatewayError::internal("a stored key that is none"));
+            return Err(GatewayError::internal("failed to decode a stored key"));
         };
         let reading = quorate_types::causal::evaluate(options.conflict, state, self.node().now());
         let reading = reading.map_err(EventualError::from)?;

@@ -274,7 +274,7 @@ impl CommittedState for RaftCommittedState {
             Ok(proposed) => match proposed.applied.outcome {
                 ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
                     range,
-                    why: format!("it was refused: {refusal:?}"),
+                    why: format!("the proposal was rejected: {refusal:?}"),
                 }),
                 _ => Ok(proposed.applied.revision),
             },
@@ -512,7 +512,7 @@ impl EventualHandler for Answers {
                 overlay_age_ms: report.overlay_age.as_millis() as u64,
             }),
             Err(error) => {
-                tracing::warn!(%range, %error, "the eventual store does not report");
+                tracing::warn!(%range, %error, "failed to get the status of the eventual store");
                 None
             }
         }

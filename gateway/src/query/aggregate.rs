@@ -60,7 +60,7 @@ struct Question {
 impl Question {
     fn of(request: &v1::AggregateRequest) -> Result<Question, GatewayError> {
         if request.group_by.len() + request.summarize.len() > AGGREGATE_EXPRESSIONS_MAX {
-            let problem = format!("with those of group_by more than {AGGREGATE_EXPRESSIONS_MAX}");
+            let problem = format!("more than {AGGREGATE_EXPRESSIONS_MAX} expressions, including those in group_by");
             return Err(GatewayError::field("summarize", problem));
         }
         let parsed = |field: &'static str, texts: &[String]| {
@@ -102,7 +102,7 @@ fn term_of(expression: &Expression, row: &Row<'_>) -> Result<Option<Term>, Gatew
         Some(term) if term.size() > TERM_MAX_BYTES => Err(GatewayError::field(
             "terms",
             format!(
-                "`{expression}` gives more than {TERM_MAX_BYTES} bytes for a key; take a part of it"
+                "`{expression}` yields more than {TERM_MAX_BYTES} bytes for a key; select a smaller part of the value"
             ),
         )),
         term => Ok(term),
@@ -149,7 +149,7 @@ impl Groups {
             };
             self.all.insert(self.name.clone(), alike);
         }
-        self.all.get_mut(&self.name).expect("it was just made")
+        self.all.get_mut(&self.name).expect("the group was just inserted")
     }
 
     /// Adds a row. `term` is called for each expression of the question, in order.
@@ -250,8 +250,8 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         if catalog.cluster_version() < QUERIES_VERSION && context.forwarded.is_none() {
             return Err(GatewayError::NotImplemented {
-                what: "an aggregate".to_owned(),
-                instead: "it is once `quorate upgrade finish` has been run",
+                what: "aggregation".to_owned(),
+                instead: "run `quorate upgrade finish` to enable it",
             });
         }
         let question = &Question::of(&request)?;
@@ -303,7 +303,7 @@ impl Gateway {
             return Ok((vec![keyspace_interval(keyspace.id)], Revision::ZERO));
         }
         let token = PageToken::decode(Kind::Aggregate, self.cluster(), fingerprint, sealed)?;
-        let problem = "cannot be read";
+        let problem = "malformed token";
         let left = KeySpans::decode(token.key).map_err(|_| GatewayError::PageToken { problem })?;
         Ok((
             left.spans.into_iter().map(KeyInterval::from).collect(),

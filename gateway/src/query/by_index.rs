@@ -40,7 +40,7 @@ struct Source {
 impl Source {
     fn of(page: v1::QueryResponse, range: RangeId) -> Result<Source, GatewayError> {
         let broken =
-            || GatewayError::internal(format!("range {range} has told rows without terms"));
+            || GatewayError::internal(format!("range {range} returned rows without terms"));
         let rows = page.entries.into_iter().zip(page.terms).map(|(row, told)| {
             let term = term_from_wire(Some(told.clone()))?.ok_or_else(broken)?;
             let (term, key) = (term.stored(), row.key.clone());
@@ -151,7 +151,7 @@ impl Gateway {
             ));
         }
         let token = PageToken::decode(Kind::Query, self.cluster(), fingerprint, sealed)?;
-        let problem = "cannot be read";
+        let problem = "malformed token";
         let place = IndexPlace::decode(&token.key).ok_or(GatewayError::PageToken { problem })?;
         Ok((place, token.at))
     }
@@ -245,7 +245,7 @@ fn ready_index<'a>(
 fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
     if request.terms.len() > QUERY_SPANS_MAX {
         let problem = format!(
-            "{} spans are more than {QUERY_SPANS_MAX}",
+            "{} spans exceed the limit of {QUERY_SPANS_MAX}",
             request.terms.len()
         );
         return Err(GatewayError::field("terms", problem));

@@ -269,7 +269,7 @@ impl Gateway {
         let mut holders = Vec::new();
         for answer in answers {
             let Answer::Holders(found) = answer else {
-                let what = "another answer than to a question for holders";
+                let what = "unexpected response to a uniqueness check";
                 return Err(Unserved::Refused(GatewayError::internal(what)));
             };
             holders.extend(found.holders);

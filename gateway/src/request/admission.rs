@@ -146,14 +146,14 @@ impl Admission {
         };
         if requests >= self.limits.requests_max {
             return Err(overloaded(
-                "the number of requests in work",
+                "the number of requests in flight",
                 self.limits.requests_max,
                 "requests",
             ));
         }
         if queued > 0 && queued + bytes > self.limits.request_bytes_max {
             let max = self.limits.request_bytes_max;
-            return Err(overloaded("the size of requests in work", max, "bytes"));
+            return Err(overloaded("the size of requests in flight", max, "bytes"));
         }
         Ok(admitted)
     }
@@ -172,7 +172,7 @@ impl Admission {
         };
         if waiting > 0 && waiting + bytes > self.limits.answer_bytes_max {
             let limit = format!("{} bytes", self.limits.answer_bytes_max).into();
-            let what = "the size of answers that clients have not taken";
+            let what = "the size of responses that clients have not read";
             return Err(GatewayError::Overloaded {
                 what,
                 limit,

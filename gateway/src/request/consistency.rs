@@ -95,8 +95,8 @@ pub fn read_plan(
     };
     let token = consistency.is_some_and(|consistency| !consistency.session_token.is_empty());
     if plan.needs_token() && !token {
-        let problem = "level session needs the token of an earlier answer; \
-                       a session begins with the token of one zero byte";
+        let problem = "level session requires the token from an earlier response; \
+                       to start a session, send a single zero byte as the token";
         return Err(GatewayError::field("consistency.session_token", problem));
     }
     Ok(plan)
@@ -191,8 +191,8 @@ pub fn write_plan(
             }),
             Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => {
                 if !eventual.is_empty() {
-                    let problem = "a rung of the log stands below an eventual one, \
-                                   which would promise less and be tried first";
+                    let problem = "a linearizable rung must not follow an eventual rung, \
+                                   which is weaker and would be tried first";
                     return Err(refused_kind(at, problem));
                 }
                 strong.push(budget_of(rung));
@@ -204,8 +204,8 @@ pub fn write_plan(
         return Ok(WritePlan::Strong(sum));
     }
     if strong.contains(&None) {
-        let problem = "a rung without a budget leaves no time for those below it: \
-                       say one, as in linearizable@200ms > eventual:one";
+        let problem = "a rung without a budget leaves no time for the rungs after it; \
+                       set one, as in linearizable@200ms > eventual:one";
         return Err(GatewayError::field("consistency.rungs", problem));
     }
     Ok(WritePlan::Eventual(EventualPlan {
@@ -243,7 +243,7 @@ pub fn write_budget(
     match write_plan(keyspace, mode, operation, consistency)? {
         WritePlan::Strong(budget) => Ok(budget),
         WritePlan::Eventual(_) => Err(GatewayError::no_eventual_plane(
-            format!("such a {operation} at an eventual level"),
+            format!("this kind of {operation} at an eventual level"),
             mode,
         )),
     }
@@ -292,7 +292,7 @@ fn count_within_limit(rungs: usize) -> Result<(), GatewayError> {
     if rungs <= LADDER_RUNGS_MAX {
         return Ok(());
     }
-    let problem = format!("{rungs} rungs are above the limit of {LADDER_RUNGS_MAX}");
+    let problem = format!("{rungs} rungs exceed the limit of {LADDER_RUNGS_MAX}");
     Err(GatewayError::field("consistency.rungs", problem))
 }
 
@@ -326,7 +326,7 @@ fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
     };
     let Ok(level) = v1::Level::try_from(rung.level) else {
         let problem = format!(
-            "{} is no level; allowed: 0 to 5, as in quorate.v1.Level",
+            "{} is not a valid level; expected 0 to 5, as in quorate.v1.Level",
             rung.level
         );
         return refused("level", problem);
@@ -339,7 +339,7 @@ fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
         v1::Level::Bounded if rung.staleness_max_ms == 0 => {
             return refused(
                 "staleness_max_ms",
-                "bounded needs an age above 0".to_owned(),
+                "level bounded requires a maximum staleness above 0".to_owned(),
             );
         }
         v1::Level::Bounded => {
@@ -367,12 +367,12 @@ fn copies_of(rung: &v1::Rung) -> Result<Copies, String> {
             Ok(count) if count > 0 => Copies::Count(count),
             Ok(_) | Err(_) => {
                 return Err(format!(
-                    "copies_count {} is not from 1 to 255",
+                    "copies_count {} is not between 1 and 255",
                     rung.copies_count
                 ));
             }
         },
-        Err(_) => return Err(format!("{} is no number of copies", rung.copies)),
+        Err(_) => return Err(format!("{} is not a valid value of quorate.v1.Copies", rung.copies)),
     })
 }
 
@@ -535,7 +535,7 @@ mod tests {
         }
         let both = ["linearizable@200ms", "linearizable@5ms", "eventual:one"];
         let Ok(WritePlan::Eventual(ladder)) = plan(&both) else {
-            panic!("the ladder is refused")
+            panic!("the ladder was rejected")
         };
         assert_eq!((ladder.strong.len(), ladder.rungs.len()), (2, 1));
         let met = |at| ladder.rung_to_wire(at).map(|rung| rung.level);

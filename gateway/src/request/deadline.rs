@@ -42,7 +42,7 @@ pub fn asked(metadata: &MetadataMap) -> Result<Option<Duration>, GatewayError> {
     };
     let timeout = value.to_str().ok().and_then(parse_header);
     let refused = || {
-        let problem = "not a timeout: 1 to 8 digits and one of H, M, S, m, u, n, never negative";
+        let problem = "invalid timeout: expected 1 to 8 digits, without a sign, and one of H, M, S, m, u, n";
         GatewayError::field(TIMEOUT_HEADER, problem)
     };
     timeout.ok_or_else(refused).map(Some)
@@ -68,7 +68,7 @@ fn within_limit(field: &'static str, timeout: Duration) -> Result<(), GatewayErr
         return Ok(());
     }
     let problem = format!(
-        "{} s is above the limit of {TIMEOUT_MAX_SECONDS} s",
+        "{} s exceeds the limit of {TIMEOUT_MAX_SECONDS} s",
         timeout.as_secs()
     );
     Err(GatewayError::field(field, problem))

@@ -24,8 +24,8 @@ pub(crate) fn keyspace<'a>(
         Api::Quorate => Ok(keyspace),
         Api::Etcd => {
             let problem = format!(
-                "keyspace `{name}` serves etcd's clients alone: use one of these, such as etcdctl, \
-                 at the node's --etcd-listen address; `quorate keyspace create NAME` makes one for ours"
+                "keyspace `{name}` serves only the etcd API: use an etcd client, such as etcdctl, \
+                 at the node's --etcd-listen address; `quorate keyspace create NAME` creates a native keyspace"
             );
             Err(GatewayError::field("keyspace", problem))
         }

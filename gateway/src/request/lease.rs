@@ -31,7 +31,7 @@ pub(crate) fn refuse_eventual(lease: u64) -> Result<(), GatewayError> {
         0 => Ok(()),
         _ => Err(GatewayError::field(
             "lease",
-            "a write at an eventual level goes with no lease: the log alone knows which leases live; write it at level linearizable (`--level linearizable`), or without a lease",
+            "a write at an eventual level cannot have a lease, because only the log tracks which leases are live; write at level linearizable (`--level linearizable`), or without a lease",
         )),
     }
 }
@@ -41,7 +41,7 @@ pub(crate) fn has_log(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
         Mode::Strong | Mode::Mixed => Ok(()),
         Mode::Eventual => {
             let problem = format!(
-                "keyspace `{}` is of mode eventual: leases are of keyspaces of mode strong or mixed, whose log decides when one ends; `quorate keyspace create NAME --mode strong` makes one",
+                "keyspace `{}` is in eventual mode: leases require mode strong or mixed, where the log decides when a lease expires; create such a keyspace with `quorate keyspace create NAME --mode strong`",
                 keyspace.name
             );
             Err(GatewayError::field("lease", problem))
@@ -55,7 +55,7 @@ pub(crate) fn lease_id(field: &'static str, id: u64) -> Result<LeaseId, GatewayE
         Ok(LeaseId(id))
     } else {
         let problem = format!(
-            "{id} is no id of a lease; they go from 1 to {}",
+            "{id} is not a valid lease ID; expected 1 to {}",
             LeaseId::MAX.0
         );
         Err(GatewayError::field(field, problem))
@@ -69,7 +69,7 @@ pub(crate) fn lease_ttl(ttl_ms: u64) -> Result<u64, GatewayError> {
         return Ok(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX));
     }
     let problem = format!(
-        "{ttl_ms} ms; a lease lives from {} to {} after each keep-alive; what should live longer is put without one",
+        "{ttl_ms} ms is out of range: a lease's TTL must be between {} and {}; to keep a key longer, write it without a lease",
         format_duration(LEASE_TTL_MIN),
         format_duration(LEASE_TTL_MAX)
     );

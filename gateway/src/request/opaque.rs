@@ -52,21 +52,21 @@ pub fn seal(kind: Kind, cluster: ClusterTag, body: impl FnOnce(&mut BytesMut)) -
 /// Returns the body of a token, or the reason why the token is invalid.
 pub fn open(kind: Kind, cluster: ClusterTag, sealed: &Bytes) -> Result<Bytes, &'static str> {
     if sealed.len() < HEAD_BYTES + CRC_BYTES {
-        return Err("too short to be one of ours");
+        return Err("token is too short");
     }
     let (content, crc) = sealed.split_at(sealed.len() - CRC_BYTES);
     // Check the version first: a later version may use another trailer, and must not be reported as corrupt.
     if content[0] != VERSION {
-        return Err("of another version, or none of ours");
+        return Err("unsupported token version, or not a Quorate token");
     }
     if crc != crc32fast::hash(content).to_be_bytes() {
-        return Err("damaged, or none of ours");
+        return Err("token is corrupt, or not a Quorate token");
     }
     if content[1] != kind as u8 {
-        return Err("of another kind of request");
+        return Err("token belongs to another kind of request");
     }
     if content[2..HEAD_BYTES] != cluster.0.to_be_bytes() {
-        return Err("of another cluster");
+        return Err("token belongs to another cluster");
     }
     Ok(sealed.slice(HEAD_BYTES..content.len()))
 }
@@ -84,17 +84,17 @@ mod tests {
         assert_eq!(open(Kind::Scan, here, &sealed).unwrap(), "hello");
         assert_eq!(
             open(Kind::Session, here, &sealed),
-            Err("of another kind of request")
+            Err("token belongs to another kind of request")
         );
         assert_eq!(
             open(Kind::Scan, ClusterTag::of(b"two"), &sealed),
-            Err("of another cluster")
+            Err("token belongs to another cluster")
         );
         let mut future = sealed.to_vec();
         future[0] = VERSION + 1;
         assert_eq!(
             open(Kind::Scan, here, &future.into()),
-            Err("of another version, or none of ours")
+            Err("unsupported token version, or not a Quorate token")
         );
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.to_vec();

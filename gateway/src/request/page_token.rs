@@ -47,9 +47,9 @@ impl PageToken {
     ) -> Result<PageToken, GatewayError> {
         let refused = |problem| GatewayError::PageToken { problem };
         let body = opaque::open(kind, cluster, sealed).map_err(refused)?;
-        let token = Self::decode_body(body).ok_or_else(|| refused("cannot be read"))?;
+        let token = Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(refused("belongs to a request with other parameters"));
+            return Err(refused("token belongs to a request with different parameters"));
         }
         Ok(token)
     }

@@ -108,16 +108,16 @@ impl SessionToken {
     pub fn decode(binding: Binding, sealed: &Bytes) -> Result<SessionToken, GatewayError> {
         let refused = |problem| GatewayError::SessionToken { problem };
         if sealed.len() > TOKEN_MAX_BYTES {
-            return Err(refused("longer than 64 KiB, and so than any of ours"));
+            return Err(refused("token is longer than the limit of 64 KiB"));
         }
         let body = opaque::open(Kind::Session, binding.0, sealed).map_err(refused)?;
-        let (keyspace, token) = Self::decode_body(body).ok_or_else(|| refused("cannot be read"))?;
+        let (keyspace, token) = Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
         if keyspace != binding.1 {
-            return Err(refused("of another keyspace, or older than its restore"));
+            return Err(refused("token belongs to another keyspace, or predates a restore"));
         }
         if token.is_full {
-            let problem = "full: the session has seen more uncommitted writes than a token of \
-                           64 KiB names; wait until they have spread, and begin a new one";
+            let problem = "token is full: the session has seen more uncommitted writes than fit in \
+                           64 KiB; wait until they have replicated, then start a new session";
             return Err(refused(problem));
         }
         Ok(token)
@@ -355,9 +355,9 @@ mod tests {
         let other = (binding().0, KeyspaceTag::of(b"other"));
         let cases = [
             (Bytes::from_static(b"x"), "too short"),
-            (Bytes::from(vec![1; 100]), "damaged"),
+            (Bytes::from(vec![1; 100]), "corrupt"),
             (Bytes::from(vec![1; TOKEN_MAX_BYTES + 1]), "longer"),
-            (token.slice(..token.len() - 1), "damaged"),
+            (token.slice(..token.len() - 1), "corrupt"),
             (Bytes::from(future), "version"),
             (SessionToken::default().encode(elsewhere), "cluster"),
             (SessionToken::default().encode(other), "keyspace"),
@@ -380,7 +380,7 @@ mod tests {
         assert_eq!(token.ranges.len(), TOKEN_RANGES_MAX);
         assert!(
             token.wanted(RangeId(2)).is_coarse,
-            "the floor replaces nothing"
+            "the floor must not allow a write to replace values"
         );
         assert!(!token.wanted(RangeId(ranges)).is_coarse);
         for range in 1..=ranges {

@@ -37,7 +37,7 @@ pub fn key(field: &'static str, key: &[u8], options: &KeyspaceOptions) -> Result
         return refused(
             field,
             Reason::KeyEmpty,
-            "a key has at least 1 byte".to_owned(),
+            "a key must have at least 1 byte".to_owned(),
         );
     }
     within_length(field, key, options.key_max_bytes as usize)
@@ -58,7 +58,7 @@ fn within_length(field: &'static str, key: &[u8], max: usize) -> Result<(), Gate
         return Ok(());
     }
     let problem = format!(
-        "{} bytes are above the keyspace's limit of {max}",
+        "{} bytes exceed the keyspace's limit of {max}",
         key.len()
     );
     refused(field, Reason::KeyTooLong, problem)
@@ -75,7 +75,7 @@ pub fn value(
         return Ok(());
     }
     let problem = format!(
-        "{} bytes are above the keyspace's limit of {max}",
+        "{} bytes exceed the keyspace's limit of {max}",
         value.len()
     );
     refused(field, Reason::ValueTooLong, problem)
@@ -94,7 +94,7 @@ pub fn ttl(
     };
     if ttl > TTL_MAX {
         let problem = format!(
-            "{ttl_ms} ms are above the limit of {}; what should live longer has none",
+            "{ttl_ms} ms exceeds the limit of {}; to keep a key longer, omit the TTL",
             format_duration(TTL_MAX)
         );
         refused(field, Reason::FieldInvalid, problem)?;
@@ -128,16 +128,16 @@ pub fn request_id(
     if id.client == 0 {
         invalid(
             "request_id.client",
-            "0 names no client; draw a random number once",
+            "must not be 0; generate a random client ID once",
         )?;
     }
     if id.sequence == 0 {
-        invalid("request_id.sequence", "sequences begin with 1")?;
+        invalid("request_id.sequence", "sequence numbers start at 1")?;
     }
     if id.first_tried == 0 {
         invalid(
             "request_id.first_tried",
-            "say when the first attempt was made, in microseconds",
+            "specify the time of the first attempt, in microseconds",
         )?;
     }
     // A future timestamp would bypass the floor below which forgotten writes are rejected.
@@ -145,7 +145,7 @@ pub fn request_id(
         .saturating_add(CLOCK_OFFSET_MAX)
         .saturating_add(CLOCK_OFFSET_MAX);
     if id.first_tried > latest.0 {
-        let problem = format!("{} lies in the future; now is {now}", id.first_tried);
+        let problem = format!("{} is in the future; the current time is {now}", id.first_tried);
         refused("request_id.first_tried", Reason::ClockOffset, problem)?;
     }
     let name = RequestId {
@@ -163,7 +163,7 @@ pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> 
             refused(
                 field,
                 Reason::FieldInvalid,
-                format!("{given} is above the limit of {max}; page on with next_page_token"),
+                format!("{given} exceeds the limit of {max}; use next_page_token to get more"),
             )?;
         }
         Ok(if given == 0 { max } else { given })
@@ -180,7 +180,7 @@ pub fn history_limit(limit: u32) -> Result<usize, GatewayError> {
         0 => Ok(HISTORY_ENTRIES_MAX),
         given if given <= HISTORY_ENTRIES_MAX => Ok(given),
         given => {
-            let problem = format!("{given} is above the limit of {HISTORY_ENTRIES_MAX}");
+            let problem = format!("{given} exceeds the limit of {HISTORY_ENTRIES_MAX}");
             Err(GatewayError::field("limit", problem))
         }
     }
@@ -218,7 +218,7 @@ pub fn expect<'a>(
     expect: Option<&'a v1::Expect>,
 ) -> Result<&'a v1::expect::State, GatewayError> {
     use v1::expect::State;
-    let wanted = "say one of revision (above 0), value, absent: true, present: true";
+    let wanted = "specify one of revision (above 0), value, absent: true, present: true";
     match expect.and_then(|expect| expect.state.as_ref()) {
         Some(State::Revision(0) | State::Absent(false) | State::Present(false)) | None => {
             Err(GatewayError::field(field, wanted))
@@ -234,7 +234,7 @@ fn count(field: &'static str, count: usize, max: usize) -> Result<(), GatewayErr
     refused(
         field,
         Reason::FieldInvalid,
-        format!("{count} are above the limit of {max}"),
+        format!("{count} entries exceed the limit of {max}"),
     )
 }
 
@@ -250,7 +250,7 @@ fn all_of(
     }
     if bytes > OPERATIONS_MAX_BYTES {
         let problem = format!(
-            "{bytes} bytes of keys and values are above the limit of {OPERATIONS_MAX_BYTES}"
+            "{bytes} bytes of keys and values exceed the limit of {OPERATIONS_MAX_BYTES}"
         );
         refused(list, Reason::FieldInvalid, problem)?;
     }
@@ -269,7 +269,7 @@ fn one_of(operation: &v1::Operation, options: &KeyspaceOptions) -> Result<(), Ga
         Some(Op::Get(get)) => key("get.key", &get.key, options),
         None => Err(GatewayError::field(
             "operation",
-            "say one of put, delete, get",
+            "specify one of put, delete, get",
         )),
     }
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! let mut search = gateway.search(range, policy);
 //! while let Some(node) = search.next().await {
-//!     match ask(node).await { … }    // an answer, or `search.hint(…)`
+//!     match ask(node).await { … }    // a response, or `search.hint(…)`
 //! }
 //! ```
 

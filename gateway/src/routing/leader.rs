@@ -274,7 +274,7 @@ impl Gateway {
                     (Some(handle), CallError::AnswerTooLarge { .. }) => {
                         GatewayError::OutcomeUnknown { handle }
                     }
-                    _ => GatewayError::field("message", format!("{error}; ask for less at a time")),
+                    _ => GatewayError::field("message", format!("{error}; request less data at a time")),
                 }))
             }
         }
@@ -326,7 +326,7 @@ impl Gateway {
 
 fn unexpected(node: NodeId) -> Unserved {
     Unserved::Refused(GatewayError::Internal {
-        what: format!("node {node} answered with something else than was asked"),
+        what: format!("node {node} returned an unexpected response type"),
         effect: Effect::Unknown,
     })
 }

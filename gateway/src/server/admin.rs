@@ -320,7 +320,7 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::ReplaceNodeStream>, Status> {
         let request = request.into_inner();
         if request.node == 0 {
-            return Err(GatewayError::field("node", "name the node that is gone").into());
+            return Err(GatewayError::field("node", "specify the node to replace").into());
         }
         let (old, with) = (NodeId(request.node), NodeId(request.with));
         let with = (request.with > 0).then_some(with);
@@ -384,7 +384,7 @@ fn refusal(error: ReplaceError) -> GatewayError {
             effect: Effect::Unknown,
         },
         ReplaceError::Catalog(UpdateError::TimedOut) | ReplaceError::Range { .. } => {
-            let what = format!("{error}; repeat it, and it goes on where it was");
+            let what = format!("{error}; run it again to resume");
             GatewayError::Interrupted { what }
         }
     }

@@ -56,13 +56,13 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The transport failed.
-    #[error("the gRPC port is not served any more")]
+    #[error("failed to serve the gRPC port")]
     Transport(#[from] tonic::transport::Error),
     /// The descriptors of our own services cannot be read.
-    #[error("the descriptors for reflection cannot be read")]
+    #[error("failed to load the descriptors for reflection")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The descriptors of etcd's services cannot be read.
-    #[error("the descriptors for etcd's JSON gateway cannot be read")]
+    #[error("failed to load the descriptors for the etcd JSON gateway")]
     Descriptors(#[from] prost_reflect::DescriptorError),
 }
 
@@ -184,7 +184,7 @@ pub(crate) fn named(status: Status) -> Status {
         return status;
     }
     let problem = format!(
-        "{}; at most {MESSAGE_MAX_BYTES} bytes fit, send less at a time",
+        "{}; the limit is {MESSAGE_MAX_BYTES} bytes, send less data at a time",
         status.message()
     );
     GatewayError::field("message", problem).into()

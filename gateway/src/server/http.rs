@@ -115,7 +115,7 @@ impl Incoming for Connections {
                     return (connection, address);
                 }
                 Some(Err(error)) => {
-                    tracing::debug!(%error, "a connection is not accepted");
+                    tracing::debug!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
                 // A listener's stream never ends.
@@ -185,7 +185,7 @@ async fn for_those_who_may(
         request.extensions_mut().insert(caller);
         return next.run(request).await;
     }
-    let refused = "this page is for clients with a certificate, as in `curl --cert client.USER.crt --key \
+    let refused = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
                    client.USER.key`\n";
     (StatusCode::FORBIDDEN, refused).into_response()
 }

@@ -52,7 +52,7 @@ impl ForwardHandler for Handler {
         }) = forward.request
         else {
             return refused(GatewayError::internal(
-                "a forwarded request without a request",
+                "the forwarded request is empty",
             ));
         };
         let arrived = Instant::now();

@@ -159,7 +159,7 @@ async fn served(
 ) -> Result<Response, GatewayError> {
     let now = Instant::now();
     let deadline = deadline::of_pipelined(request.timeout_ms, now)?;
-    let wanted = "say one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
+    let wanted = "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
     let request = request
         .request
         .ok_or_else(|| GatewayError::field("request", wanted))?;
@@ -178,7 +178,7 @@ fn queued(answered: Answered, untaken: &Arc<AtomicUsize>) -> Queued {
     let waiting = untaken.load(Ordering::Relaxed);
     if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_ANSWER_BYTES_MAX {
         let error = GatewayError::Overloaded {
-            what: "the size of this stream's answers that were not taken",
+            what: "the size of this stream's unread responses",
             limit: format!("{PIPELINE_ANSWER_BYTES_MAX} bytes").into(),
             effect,
         };

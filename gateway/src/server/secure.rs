@@ -89,7 +89,7 @@ async fn open(
         Ok(connection) => Some(Ok(connection)),
         Err(error) => {
             metrics::counter!("quorate_tls_refused_total", "port" => port).increment(1);
-            tracing::debug!(port, ?address, %error, "a connection is refused");
+            tracing::debug!(port, ?address, %error, "rejected a TLS connection");
             None
         }
     }
@@ -146,7 +146,7 @@ impl Connection {
             stream.get_ref().0.get_ref().prove(chain.clone());
             // Check again: the certificates may have changed before the chain was recorded above.
             if !tls.still_accepts(&chain) {
-                return Err(io::Error::other("the certificate is not accepted any more"));
+                return Err(io::Error::other("the certificate is no longer accepted"));
             }
         }
         let stream = Box::new(stream);

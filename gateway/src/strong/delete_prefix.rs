@@ -36,7 +36,7 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         validate::bound("key", &request.key, &keyspace.options)?;
         if request.if_revision > 0 {
-            let problem = "only the deletion of one key has a condition";
+            let problem = "a condition is only allowed when deleting a single key";
             return Err(GatewayError::field("if_revision", problem));
         }
         let leveled = request.consistency.as_ref();

@@ -155,7 +155,7 @@ impl Gateway {
         let keyspace = leased(&catalog, &request.keyspace)?;
         if request.ids.is_empty() || request.ids.len() > KEEP_ALIVES_MAX {
             let problem = format!(
-                "{} leases; one request keeps 1 to {KEEP_ALIVES_MAX}",
+                "got {} leases; one request can renew 1 to {KEEP_ALIVES_MAX}",
                 request.ids.len()
             );
             return Err(GatewayError::field("ids", problem));
@@ -209,7 +209,7 @@ impl Gateway {
         kept.map_err(|error| match error.reason() {
             // A lost attempt may have been committed.
             Some(Reason::TimedOut) => GatewayError::Interrupted {
-                what: "whether the leases were kept is unknown; keep them again".to_owned(),
+                what: "it is unknown whether the leases were renewed; renew them again".to_owned(),
             },
             _ => error,
         })
@@ -256,7 +256,7 @@ impl Gateway {
             return self.show_in(keyspace, range, request, context).await;
         }
         if request.all {
-            let problem = "0; all leases are asked for range by range";
+            let problem = "must not be 0: leases are listed one range at a time";
             return Err(GatewayError::field("range", problem));
         }
         let id = lease_id("id", request.id)?;

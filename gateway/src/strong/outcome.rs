@@ -68,7 +68,7 @@ impl Gateway {
                 .or(Some(answer));
         }
         told.ok_or_else(|| {
-            let problem = format!("there is no range {} (any more)", handle.range);
+            let problem = format!("there is no range {}: it never existed, or was removed", handle.range);
             GatewayError::field("handle", problem)
         })
     }

@@ -288,7 +288,7 @@ impl Gateway {
                 Err(error) => failed.push(error.to_string()),
             }
         }
-        Err(GatewayError::internal("a ladder without rungs"))
+        Err(GatewayError::internal("the ladder has no rungs"))
     }
 
     /// The committed versions of one key, newest first.
@@ -308,8 +308,8 @@ impl Gateway {
         let consistency = request.consistency;
         if consistency::is_eventual(keyspace.options.mode, consistency.as_ref()) {
             return Err(GatewayError::NotImplemented {
-                what: "the history of a key in the eventual store".to_owned(),
-                instead: "keyspaces of mode strong and mixed keep one of what the log decides",
+                what: "reading the history of a key from the eventual store".to_owned(),
+                instead: "strong and mixed keyspaces keep a history of committed writes",
             });
         }
         let read = self.read_of(

@@ -564,7 +564,7 @@ pub(crate) fn bounds_of(
     if !end.is_empty() && start > end {
         return Err(GatewayError::field(
             "end",
-            "the end is exclusive and not below the start",
+            "the end is exclusive and must not be less than the start",
         ));
     }
     let ends = [prefix_end(prefix), end.clone()].into_iter();

@@ -370,7 +370,7 @@ impl Gateway {
             // A fence speeds up absorption. If it fails, regular absorption may still be in time.
             let key = Bytes::copy_from_slice(key);
             if let Err(error) = self.eventual().fence(range, &key, until).await {
-                tracing::debug!(%range, %error, "a session's writes were not fenced");
+                tracing::debug!(%range, %error, "failed to fence a session's writes");
             }
         }
         loop {

@@ -210,7 +210,7 @@ impl Gateway {
         let what = match (prefix, keyspace.and_then(|k| k.options.quota_bytes)) {
             (Some(full), _) => prefix_full(full),
             (None, Some(quota)) => format!(
-                "the quota of keyspace `{name}` is used up: {quota} bytes, shared out evenly over its ranges"
+                "the quota of keyspace `{name}` is used up: {quota} bytes, divided evenly among its ranges"
             ),
             (None, None) => format!("the quota of keyspace `{name}` is used up"),
         };
@@ -236,12 +236,12 @@ impl Gateway {
             },
             ApplyRefusal::LeaseFull => GatewayError::LeaseLimit {
                 what: format!(
-                    "{LEASE_KEYS_MAX} keys of one range are attached to a lease of this write: no more can be; attach the others to another lease"
+                    "a lease of this write has reached the limit of {LEASE_KEYS_MAX} keys in one range; attach further keys to another lease"
                 ),
             },
             ApplyRefusal::LeasesMany => GatewayError::LeaseLimit {
                 what: format!(
-                    "range {range} keeps {LEASES_MAX} leases, and no more; attach many keys to one lease"
+                    "range {range} has reached the limit of {LEASES_MAX} leases; attach several keys to one lease"
                 ),
             },
             ApplyRefusal::RequestIdReused => GatewayError::RequestIdReused,
@@ -413,7 +413,7 @@ impl Gateway {
         if !request.page_token.is_empty() {
             return Err(GatewayError::field(
                 "page_token",
-                "only deletions of a prefix have pages",
+                "a page token is only allowed when deleting a prefix",
             ));
         }
         let expected = Revision(request.if_revision);

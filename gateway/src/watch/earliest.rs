@@ -105,7 +105,7 @@ mod tests {
             if next == EventPosition::behind(Revision(99)) {
                 return read;
             }
-            assert!(!events.is_empty(), "no step forward");
+            assert!(!events.is_empty(), "the page made no progress");
             place = next;
         }
         read
@@ -116,7 +116,7 @@ mod tests {
         let mut all = vec![event(1, "b"), event(1, "a"), event(1, "c")];
         all.extend((2..12).map(|revision| event(revision, "k")));
         all.extend([event(5, "a"), event(7, "zz")]);
-        assert_eq!(all.len() % 7, 1, "the orders of offering are permutations");
+        assert_eq!(all.len() % 7, 1, "each order must be a permutation");
         let mut wanted = all.clone();
         wanted.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
         for size in 1..20 {

@@ -100,7 +100,7 @@ impl Watched {
     ) -> Result<(Watched, Begins), GatewayError> {
         fits_mode(request, keyspace)?;
         if request.no_puts && request.no_deletes {
-            let problem = "with no_puts as well nothing is left; leave one of the two out";
+            let problem = "cannot be combined with no_puts, which would filter out all events; omit one of them";
             return Err(GatewayError::field("no_deletes", problem));
         }
         let (start, end) = interval_of(request, &keyspace.options)?;
@@ -133,28 +133,28 @@ fn fits_mode(request: &v1::WatchRequest, keyspace: &KeyspaceView) -> Result<(), 
     match (keyspace.options.mode, request.tentative) {
         (Mode::Strong, true) => {
             let problem = format!(
-                "keyspace `{name}` is of mode strong: nothing is visible there before the log has \
-                 committed it. Leave `tentative` out; keyspaces of mode mixed and eventual have it"
+                "keyspace `{name}` is in strong mode, where writes are visible only once they are \
+                 committed; omit `tentative`, which requires mode mixed or eventual"
             );
             refused("tentative", problem)
         }
         (Mode::Eventual, false) => {
             let problem = format!(
-                "keyspace `{name}` is of mode eventual and has no log, so nothing is ever committed. \
-                 Ask with `tentative` for writes as they become visible"
+                "keyspace `{name}` is in eventual mode and has no log, so writes are never committed; \
+                 set `tentative` to watch writes as they become visible"
             );
             refused("tentative", problem)
         }
         (Mode::Eventual, true) if request.from_revision > 0 || !request.positions.is_empty() => {
             let problem = format!(
-                "keyspace `{name}` is of mode eventual and has no revisions to begin from. Leave \
-                 it out: the watch begins with what becomes visible from now on"
+                "keyspace `{name}` is in eventual mode and has no revisions to start from; omit this \
+                 field to watch the writes that become visible from now on"
             );
             refused("from_revision", problem)
         }
         (Mode::Eventual, true) if request.previous => {
             let problem = format!(
-                "keyspace `{name}` is of mode eventual and keeps no earlier values. Leave it out"
+                "keyspace `{name}` is in eventual mode and keeps no previous values; omit this field"
             );
             refused("previous", problem)
         }
@@ -185,7 +185,7 @@ fn interval_of(
         !(request.prefix.is_empty() && request.start.is_empty() && request.end.is_empty());
     if !request.key.is_empty() {
         if is_interval {
-            let problem = "a watch is of one key, or of a prefix or interval; leave out the other";
+            let problem = "specify either a key, or a prefix or interval, but not both";
             return Err(GatewayError::field("key", problem));
         }
         validate::key("key", &request.key, options)?;
@@ -196,7 +196,7 @@ fn interval_of(
     validate::bound("start", &request.start, options)?;
     validate::bound("end", &request.end, options)?;
     if !request.end.is_empty() && request.start >= request.end {
-        let problem = "the end is exclusive and above the start";
+        let problem = "the end is exclusive and must be greater than the start";
         return Err(GatewayError::field("end", problem));
     }
     let prefix_end = prefix_end(&request.prefix);
@@ -204,7 +204,7 @@ fn interval_of(
     let end = ends.into_iter().filter(|end| !end.is_empty()).min();
     let start = request.start.clone().max(request.prefix.clone());
     if end.is_some_and(|end| *end <= start) {
-        let problem = "no key with the prefix lies in the interval";
+        let problem = "the prefix and the interval do not overlap";
         return Err(GatewayError::field("prefix", problem));
     }
     Ok((start, end.cloned().unwrap_or_default()))
@@ -226,7 +226,7 @@ fn begins_of(
     for position in &request.positions {
         let range = RangeId(position.range);
         if !named.insert(range) {
-            let problem = format!("range {range} is named twice; show the latest position alone");
+            let problem = format!("range {range} appears twice; send only its latest position");
             return Err(GatewayError::field("positions", problem));
         }
         if keyspace.aside.iter().any(|view| view.id == range) {
@@ -249,8 +249,8 @@ fn begins_of(
         // Positions of forgotten ancestor ranges do not matter if later positions cover the range.
         if let (None, Some(range)) = (&resumed, unknown) {
             let problem = format!(
-                "range {range} is none of keyspace `{}`; was it dropped and made again? \
-                 Begin without positions",
+                "range {range} does not belong to keyspace `{}`; if the keyspace was dropped and \
+                 recreated, start again without positions",
                 keyspace.name
             );
             return Err(GatewayError::field("positions", problem));

@@ -143,7 +143,7 @@ impl Gateway {
         }
         let position = answer.position.ok_or_else(|| {
             unserved(GatewayError::Internal {
-                what: format!("node {node} answered with no position"),
+                what: format!("node {node} returned no position"),
                 effect: Effect::None,
             })
         })?;

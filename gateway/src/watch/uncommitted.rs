@@ -159,7 +159,7 @@ mod tests {
         assert!(!admitted(&mut uncommitted, State::Tentative, &["1.1:1"]));
         let both = ["1.1:1", "1.1:2"];
         let told = told_of(&mut uncommitted, State::Tentative, &both);
-        assert_eq!(told, ["1.1:2"], "the other one was told before");
+        assert_eq!(told, ["1.1:2"], "the other dot was already reported");
         assert!(admitted(&mut uncommitted, State::Tentative, &["2.1:5"]));
         assert!(admitted(
             &mut uncommitted,

@@ -171,10 +171,10 @@ fn what_cannot_be_is_refused_by_name() {
         };
         for ttl_ms in [0, 999, 31_536_000_000_000_000, u64::MAX] {
             let error = grant(&world, STRONG, 0, ttl_ms).await.unwrap_err();
-            check(error, Reason::FieldInvalid, "a lease lives from 1s to 30d");
+            check(error, Reason::FieldInvalid, "must be between 1s and 30d");
         }
         let error = grant(&world, STRONG, u64::MAX, 5_000).await.unwrap_err();
-        check(error, Reason::FieldInvalid, "no id of a lease");
+        check(error, Reason::FieldInvalid, "not a valid lease ID");
         let eventual = v1::KeyspaceOptions {
             mode: "eventual".to_owned(),
             ..Default::default()
@@ -186,7 +186,7 @@ fn what_cannot_be_is_refused_by_name() {
         check(error, Reason::FieldInvalid, "mode strong");
         grant(&world, STRONG, 5, 5_000).await.unwrap();
         let error = grant(&world, STRONG, 5, 5_000).await.unwrap_err();
-        check(error, Reason::AlreadyExists, "choose another id");
+        check(error, Reason::AlreadyExists, "choose another ID");
         for keyspace in [STRONG, "wide"] {
             let error = put_with(&world, 2, keyspace, "k", 6).await.unwrap_err();
             check(error, Reason::LeaseNotFound, "quorate lease grant");

@@ -231,8 +231,8 @@ fn strange_tokens_are_refused_by_name() {
         tampered[20] ^= 1;
         let cases = [
             ("default", Bytes::from(future), "version"),
-            ("default", token.slice(..token.len() - 3), "damaged"),
-            ("default", Bytes::from(tampered), "damaged"),
+            ("default", token.slice(..token.len() - 3), "corrupt"),
+            ("default", Bytes::from(tampered), "corrupt"),
             ("default", Bytes::from(vec![1; 1 << 17]), "longer"),
             ("other", token.clone(), "keyspace"),
         ];

@@ -217,11 +217,11 @@ fn what_a_mode_cannot_tell_is_refused_with_what_can_be_had() {
             ..tentative("ev", "")
         };
         let cases = [
-            (tentative("strong", ""), "Leave `tentative` out"),
-            (tentative("etcd", ""), "serves etcd's clients alone"),
-            (watch("ev", ""), "Ask with `tentative`"),
-            (from, "begins with what becomes visible"),
-            (previous, "keeps no earlier values"),
+            (tentative("strong", ""), "omit `tentative`"),
+            (tentative("etcd", ""), "serves only the etcd API"),
+            (watch("ev", ""), "set `tentative`"),
+            (from, "become visible from now on"),
+            (previous, "keeps no previous values"),
         ];
         for (request, words) in cases {
             let status = refused(&world, request).await;

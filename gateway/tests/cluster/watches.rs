@@ -365,7 +365,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::RevisionCollected,
-                "the first revision that can be watched from",
+                "the oldest revision that can be watched",
             ),
             (
                 v1::WatchRequest {
@@ -382,7 +382,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::FieldInvalid,
-                "nothing is left",
+                "filter out all events",
             ),
             (
                 v1::WatchRequest {
@@ -390,7 +390,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::FieldInvalid,
-                "leave out the other",
+                "but not both",
             ),
             (
                 v1::WatchRequest {
@@ -399,7 +399,7 @@ fn misuse_is_refused_by_name() {
                     ..watch("default", "")
                 },
                 Reason::FieldInvalid,
-                "above the start",
+                "greater than the start",
             ),
             (
                 v1::WatchRequest {
@@ -407,7 +407,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::FieldInvalid,
-                "no key with the prefix",
+                "do not overlap",
             ),
             (
                 v1::WatchRequest {
@@ -415,7 +415,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::FieldInvalid,
-                "Begin without positions",
+                "start again without positions",
             ),
             (
                 v1::WatchRequest {

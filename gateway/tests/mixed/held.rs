@@ -40,7 +40,7 @@ fn eventual_writers_are_held_back_while_the_disk_is_behind() {
             for asked in join_all(puts).await {
                 match asked {
                     Asked::Done(()) => taken += 1,
-                    Asked::Refused(why) if why.contains("the disk has not taken yet") => {
+                    Asked::Refused(why) if why.contains("that are not yet on disk") => {
                         refused += 1;
                     }
                     other => world.report_violation(format!("{other:?}")),

@@ -98,14 +98,14 @@ async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
         &other,
         2,
         &format!("get k --level session --token {dir}/token"),
-        "older than its restore",
+        "predates a restore",
     )
     .await;
     says(
         &other,
         2,
         &format!("put k v --level eventual:one --context {dir}/context"),
-        "older than its restore",
+        "predates a restore",
     )
     .await;
     says(

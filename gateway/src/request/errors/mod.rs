@@ -41,7 +41,7 @@ pub const NAMED_MAX: usize = 16;
 
 /// Why a request failed, and its effect on the data.
 #[derive(Clone, Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum GatewayError {
     /// A field is invalid. No effect; not retryable unchanged.
     #[error("{field}: {problem}")]
@@ -55,7 +55,7 @@ pub enum GatewayError {
     },
     /// No such keyspace. No effect.
     #[error(
-        "no keyspace `{name}`; `quorate keyspace list` shows all, `quorate keyspace create` makes one"
+        "no keyspace `{name}`; list keyspaces with `quorate keyspace list`, or create one with `quorate keyspace create`"
     )]
     KeyspaceNotFound {
         /// The requested name.
@@ -63,25 +63,25 @@ pub enum GatewayError {
     },
     /// This node has no catalog yet. No effect; another node may serve it.
     #[error(
-        "this node does not know the cluster's keyspaces yet: it has just joined, or cannot reach most of the others"
+        "this node has not loaded the cluster's keyspaces yet: it has just joined, or cannot reach a majority of nodes"
     )]
     CatalogUnknown,
     /// The keyspace is being restored or imported. No effect.
-    #[error("keyspace `{0}` is being restored or imported; if that was broken off, run it again")]
+    #[error("keyspace `{0}` is being restored or imported; if that was interrupted, run it again")]
     Restoring(String),
     /// The keyspace already exists. No effect.
-    #[error("keyspace `{name}` exists already")]
+    #[error("keyspace `{name}` already exists")]
     KeyspaceExists {
         /// The name of the keyspace to create.
         name: String,
     },
     /// No such index. No effect.
     #[error(
-        "keyspace `{keyspace}` has no index `{name}` that serves; `quorate index list` shows all, `quorate index create` makes one"
+        "keyspace `{keyspace}` has no usable index `{name}`; list indexes with `quorate index list`, or create one with `quorate index create`"
     )]
     IndexNotFound { keyspace: String, name: String },
     /// The index does not have all keys yet. No effect.
-    #[error("index `{0}` is still being built; `quorate index list` shows how far it is")]
+    #[error("index `{0}` is still being built; `quorate index list` shows its progress")]
     IndexBuilding(String),
     /// The index name, or a term of a unique index, is already in use. No effect.
     #[error("{0}")]
@@ -94,7 +94,7 @@ pub enum GatewayError {
         refusal: Refusal,
     },
     /// This version does not implement the feature. No effect.
-    #[error("{what} is not part of this version; {instead}")]
+    #[error("{what} is not supported in this version; {instead}")]
     NotImplemented {
         /// The requested feature.
         what: String,
@@ -110,14 +110,14 @@ pub enum GatewayError {
         current: Revision,
     },
     /// A transaction's keys lie in several ranges. No effect.
-    #[error("the keys of a transaction must lie in one range, these lie in {}: {}", ranges.len(), named(ranges))]
+    #[error("the keys of a transaction must be in one range, but these span {} ranges: {}", ranges.len(), named(ranges))]
     RangesSpanned {
         /// All ranges that contain its keys.
         ranges: Vec<RangeId>,
     },
     /// The versions at that revision were garbage-collected. No effect.
     #[error(
-        "revision {at} cannot be read any more: versions superseded at or below {floor} are collected"
+        "revision {at} is no longer readable: versions superseded at or below {floor} have been garbage-collected"
     )]
     RevisionCollected {
         /// The requested revision.
@@ -127,7 +127,7 @@ pub enum GatewayError {
     },
     /// The first events that a watch needs were garbage-collected. No effect.
     #[error(
-        "events of range {range} from revision {from} on are collected; the first revision that can be watched from is {first}: read what is there, then watch from the revision that was read"
+        "events of range {range} from revision {from} have been garbage-collected; the oldest revision that can be watched is {first}: read the current state, then watch from the revision of that read"
     )]
     EventsCollected {
         /// The watched range.
@@ -139,11 +139,11 @@ pub enum GatewayError {
     },
     /// The keyspace keeps no history, and the scan needs one. No effect.
     #[error(
-        "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot be one snapshot; ask for fewer rows, for level stale, or give the keyspace a history"
+        "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot read from one snapshot; request fewer rows, use level stale, or enable history for the keyspace"
     )]
     NoHistory { keyspace: String },
     /// The revision is in the future. No effect.
-    #[error("revision {at} is in the future; now is {now}")]
+    #[error("revision {at} is in the future; the current time is {now}")]
     RevisionFuture {
         /// The requested revision.
         at: Revision,
@@ -151,7 +151,7 @@ pub enum GatewayError {
         now: Revision,
     },
     /// The page token is corrupt or belongs to another scan. No effect.
-    #[error("page_token: {problem}; start again without one")]
+    #[error("page_token: {problem}; start again without a page token")]
     PageToken {
         /// Why the token was rejected.
         problem: &'static str,
@@ -164,7 +164,7 @@ pub enum GatewayError {
     },
     /// The range has no known, reachable leader. No effect.
     #[error(
-        "range {range} has no leader that could be reached; not reachable: {}",
+        "range {range} has no leader available; not reachable: {}",
         named(missing)
     )]
     NoLeader {
@@ -177,7 +177,7 @@ pub enum GatewayError {
     },
     /// A majority of the range's replicas is unreachable. No effect.
     #[error(
-        "range {range} has no majority within reach; not reachable: {}; stale reads may still be served",
+        "range {range} has no majority available; not reachable: {}; stale reads may still be served",
         named(missing)
     )]
     NoMajority {
@@ -197,8 +197,8 @@ pub enum GatewayError {
     /// The range was split or merged while the request was in flight. No effect, unless there is a handle:
     /// then an earlier attempt may have been applied.
     #[error(
-        "range {range} was split while the request was under way{}; try again",
-        handle.map_or(String::new(), |handle| format!(", and it may have been applied: ask with `quorate outcome {handle}`"))
+        "range {range} was split or merged while the request was in flight{}; try again",
+        handle.map_or(String::new(), |handle| format!(", and the request may have been applied: check with `quorate outcome {handle}`"))
     )]
     RangeEnded {
         /// The range that has ended.
@@ -217,7 +217,7 @@ pub enum GatewayError {
     },
     /// The log has not committed all writes that the session has seen. No effect.
     #[error(
-        "the log of range {range} has not committed yet what the session has seen: missing {missing}"
+        "the log of range {range} has not yet committed all writes that the session has seen: missing {missing}"
     )]
     SessionBehind {
         /// The range whose log is behind.
@@ -227,7 +227,7 @@ pub enum GatewayError {
     },
     /// Not all primaries hold the awaited writes. No effect.
     #[error(
-        "not all primaries hold, and have committed, what is named: {}",
+        "not all primaries have stored and committed the awaited writes: {}",
         listed(lacking)
     )]
     NotConverged {
@@ -244,11 +244,11 @@ pub enum GatewayError {
         best: Option<Duration>,
     },
     /// The request timed out. No effect.
-    #[error("the time given was used up before the request took effect")]
+    #[error("the request timed out before it took effect")]
     TimedOut,
     /// A write was sent, but it timed out or the range's response was lost.
     #[error(
-        "the outcome is unknown: the answer did not come in time; ask with `quorate outcome {handle}`"
+        "the outcome is unknown: timed out waiting for the response; check with `quorate outcome {handle}`"
     )]
     OutcomeUnknown {
         /// The handle for an `outcome` request.
@@ -262,12 +262,12 @@ pub enum GatewayError {
     },
     /// A catalog change timed out, and its outcome is unknown.
     #[error(
-        "whether keyspace `{name}` was changed is unknown: the meta range did not answer in time; see `quorate keyspace show {name}`"
+        "it is unknown whether keyspace `{name}` was changed: the meta range did not respond in time; check with `quorate keyspace show {name}`"
     )]
     ChangeUnknown { name: String },
     /// The request ID is below the deduplication window. The write may have been applied, and is not now.
     #[error(
-        "request {handle} lies below the range's exactly-once window: it may have been applied before, and is not applied now"
+        "request {handle} is older than the range's exactly-once window: it may have been applied earlier, and was not applied now"
     )]
     BelowWindow {
         /// The handle of the write.
@@ -277,7 +277,7 @@ pub enum GatewayError {
     #[error("{}", quorate_eventual::REQUEST_ID_REUSED)]
     RequestIdReused,
     /// The id was closed by an `outcome` request. No effect, ever.
-    #[error("request {handle} was closed as not applied by a question for its outcome")]
+    #[error("request {handle} was closed as not applied by an outcome query")]
     Closed {
         /// The handle of the write.
         handle: RequestHandle,
@@ -311,7 +311,7 @@ pub enum GatewayError {
     },
     /// There is no such lease. No effect.
     #[error(
-        "no lease {}: it was not granted here, is revoked, or nobody kept it alive in time; `quorate lease grant` makes one",
+        "no lease {}: it was not granted here, was revoked, or has expired; create one with `quorate lease grant`",
         named(ids)
     )]
     LeaseNotFound {
@@ -319,7 +319,7 @@ pub enum GatewayError {
         ids: Vec<LeaseId>,
     },
     /// The lease ID is in use. No effect.
-    #[error("lease {id} exists already; choose another id, or none and get one")]
+    #[error("lease {id} already exists; choose another ID, or omit the ID to have one assigned")]
     LeaseExists { id: LeaseId },
     /// A range has too many leases, or a lease has too many keys. No effect.
     #[error("{what}")]
@@ -328,13 +328,13 @@ pub enum GatewayError {
         what: String,
     },
     /// This node's clock is too far from most other nodes' clocks. No effect.
-    #[error("this node's clock is {offset_ms} ms from most others'; ask another node")]
+    #[error("this node's clock is {offset_ms} ms off from most other nodes; use another node")]
     ClockOffset {
         /// The other nodes' time minus this node's.
         offset_ms: i64,
     },
     /// Stored data is corrupt; it is never returned as a value. No effect.
-    #[error("a stored record is damaged: {what}")]
+    #[error("a stored record is corrupt: {what}")]
     DataLoss {
         /// The storage layer's error message.
         what: String,
@@ -388,7 +388,7 @@ impl GatewayError {
     /// Backpressure: writes are rejected until the disk has caught up.
     pub(crate) fn memory_full(limit_bytes: usize) -> GatewayError {
         GatewayError::Overloaded {
-            what: "the memory for writes that the disk has not taken yet",
+            what: "the memory for writes that are not yet on disk",
             limit: format!("{limit_bytes} bytes").into(),
             effect: Effect::None,
         }
@@ -417,7 +417,7 @@ impl GatewayError {
             Mode::Strong | Mode::Mixed => {
                 "available: linearizable writes; linearizable, bounded, session and stale reads"
             }
-            Mode::Eventual => "keyspaces of mode strong and mixed are served",
+            Mode::Eventual => "use a keyspace in strong or mixed mode",
         };
         Self::NotImplemented {
             what: what.into(),

@@ -47,7 +47,7 @@ pub(crate) fn stored(error: EngineError) -> GatewayError {
 /// An outcome that this kind of command cannot have.
 pub(crate) fn unexpected_outcome(proposed: &Proposed) -> GatewayError {
     GatewayError::Internal {
-        what: format!("the range answered with {:?}", proposed.applied.outcome),
+        what: format!("unexpected outcome from the range: {:?}", proposed.applied.outcome),
         effect: Effect::Applied,
     }
 }

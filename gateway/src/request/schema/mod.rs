@@ -87,7 +87,7 @@ impl Schemas {
                 let compiled = budget::attempt(|| self.compile(text));
                 let compiled = compiled.unwrap_or_else(|exceeded| Err(compile_failure(exceeded)));
                 compiled.map(drop).map_err(|problem| {
-                    GatewayError::field("options.schemas", format!("that of `{prefix}`: {problem}"))
+                    GatewayError::field("options.schemas", format!("invalid schema for `{prefix}`: {problem}"))
                 })
             };
             self.check(options, deadline, compile).await?;
@@ -228,7 +228,7 @@ impl Checker<'_> {
             });
             let problem = match checked {
                 Ok(None) => continue,
-                Ok(Some(problem)) => format!("does not fit the schema of `{prefix}`: {problem}"),
+                Ok(Some(problem)) => format!("does not match the schema of `{prefix}`: {problem}"),
                 Err(exceeded) => {
                     format!("failed to check it against the schema of `{prefix}`: {exceeded}")
                 }
@@ -271,12 +271,12 @@ fn typed(key: &[u8], value: &[u8]) -> Result<Readings, String> {
     }
     let document = match text_of(value) {
         Ok(text) => match parse(&text, form) {
-            Err(error) if is_yaml => return Err(format!("no YAML: {error}")),
+            Err(error) if is_yaml => return Err(format!("invalid YAML: {error}")),
             Err(error @ DocumentError::Twice { .. }) => return Err(error.to_string()),
             Err(_) => Node::text(text),
             Ok(document) => document,
         },
-        Err(error) if is_yaml => return Err(format!("no YAML: {error}")),
+        Err(error) if is_yaml => return Err(format!("invalid YAML: {error}")),
         Err(_) => Node::text(String::from_utf8_lossy(value)),
     };
     let readings = Readings::of(&document);

@@ -83,13 +83,13 @@ fn values_are_held_against_all_schemas_of_their_key() {
         &options,
         "app/a.yaml",
         "port: 1\nb: [\n",
-        Err("no YAML: line "),
+        Err("invalid YAML: line "),
     );
     check(&options, "app/a.yaml", "a: 1\na: 2\n", Err("line 2"));
     let twice = r#"{"port":80,"port":70000}"#;
     check(&options, "app/a", twice, Err("two values for \"port\""));
     check(&options, "app/a", "\u{feff}{\"port\":80}", Ok(()));
-    check(&options, "app/a.yaml", "\u{0}", Err("no YAML"));
+    check(&options, "app/a.yaml", "\u{0}", Err("invalid YAML"));
     let all = with(&[("", r#"{"type":"integer"}"#)]);
     check(&all, "a", "x", Err("integer"));
     check(&all, ".quorate/config/x", "x", Ok(()));

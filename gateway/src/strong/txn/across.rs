@@ -366,7 +366,7 @@ impl Gateway {
                 }
                 Ok(Answer::Reserved(_) | Answer::Late(_)) => return Err(Missed::Again),
                 Ok(_) => {
-                    let what = "another answer than to a reservation";
+                    let what = "unexpected response to a prepare step";
                     return Err(Missed::Failed(GatewayError::internal(what)));
                 }
                 Err(error) => return Err(Missed::Failed(error)),

@@ -68,7 +68,7 @@ impl Gateway {
         let mut ready = ready(keyspace, &request);
         let ranges = ready.ranges(keyspace);
         let Some((home, others)) = ranges.split_last() else {
-            let problem = "a transaction names at least one key";
+            let problem = "a transaction must contain at least one key";
             return Err(GatewayError::field("then", problem));
         };
         if let Some(sent) = context.forwarded.filter(|sent| sent.range != home.id) {
@@ -121,7 +121,7 @@ impl Gateway {
     ) -> Result<v1::TxnResponse, GatewayError> {
         let all = parts(keyspace, ready);
         let Some((home, others)) = all.split_last() else {
-            return Err(GatewayError::internal("a transaction without keys"));
+            return Err(GatewayError::internal("the transaction has no keys"));
         };
         let across = &Across {
             keyspace,

@@ -103,7 +103,7 @@ impl Gateway {
             let keyspace = keyspaces.find(|one| key.starts_with(&one.id.0.to_be_bytes()));
             let Some(keyspace) = keyspace else {
                 return Err(GatewayError::internal(
-                    "the keyspace of a transaction is gone",
+                    "the transaction's keyspace no longer exists",
                 ));
             };
             match self
@@ -165,7 +165,7 @@ impl Gateway {
                 Err(Unserved::Refused(omitted_error()))
             }
             Err(error @ (CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. })) => {
-                let problem = format!("{error}; ask for less at a time");
+                let problem = format!("{error}; request less data at a time");
                 Err(Unserved::Refused(GatewayError::field("message", problem)))
             }
         }

@@ -149,8 +149,8 @@ fn recursive_schemas_accept_valid_values_and_refuse_others() {
             }
             for (key, depth, expected) in [
                 ("a", 3, "is not valid under any of the schemas"),
-                ("a", 16, "does not fit the schema"),
-                ("a.yaml", 63, "does not fit the schema"),
+                ("a", 16, "does not match the schema"),
+                ("a.yaml", 63, "does not match the schema"),
             ] {
                 let leaf = if key == "a" { "\"x\"" } else { "no" };
                 let message = refusal(&world, "rules", key, &rule(depth, leaf))
@@ -262,7 +262,7 @@ fn expensive_values_end_with_a_verdict() {
         (
             json!({"additionalProperties": {"items": {"type": "string"}}}),
             long_paths,
-            Some("does not fit"),
+            Some("does not match the schema"),
         ),
         (
             json!({"not": {"pattern": r"^(a|aa)+\1b"}}),
