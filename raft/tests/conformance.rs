@@ -1,4 +1,4 @@
-//! openraft's own conformance suite, on the node log and the engine.
+//! Runs openraft's storage conformance suite against the node log and the engine.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -13,7 +13,7 @@ use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
 
 struct Builder;
 
-/// Kept alive for as long as a store is tested.
+/// Keeps the log and the engine open while a store is tested.
 struct Node {
     _log: NodeLog,
     _engine: Engine,

@@ -163,5 +163,5 @@ async fn a_cluster_is_founded_once_all_that_are_named_are_there() {
 async fn a_node_without_peers_says_that_it_founds_a_cluster_of_one() {
     let mut cluster = Cluster::start(1).await;
     let log = cluster.node(1).log_end();
-    assert!(log.contains("a cluster of its own"), "{log}");
+    assert!(log.contains("a single-node cluster"), "{log}");
 }

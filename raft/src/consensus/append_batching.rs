@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(
             began.elapsed(),
             Duration::ZERO,
-            "an ended session waits for nothing"
+            "a closed stream must not hold requests"
         );
     }
 
@@ -299,10 +299,10 @@ mod tests {
         let (second, ()) = futures::join!(paced.next(), answered);
         assert!(
             began.elapsed() < ENTRIES_HOLD,
-            "the answer lets the next one go"
+            "the response releases the next request"
         );
         let third = paced.next().await.unwrap();
-        assert!(began.elapsed() >= ENTRIES_HOLD, "one is under way");
+        assert!(began.elapsed() >= ENTRIES_HOLD, "a request is in flight");
         drop((second, third));
         let before = tokio::time::Instant::now();
         assert_eq!(sent(&paced.next().await.unwrap().0), (7, 3, 1));

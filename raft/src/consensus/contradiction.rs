@@ -12,8 +12,8 @@ use crate::node::alarms::Subject;
 /// A committed local entry for which the leader has a different term at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the log here has an entry of term {here} committed at index {index}, where leader {leader} has \
-     one of term {there}"
+    "the committed entry at index {index} has term {here} on this replica, but term {there} on \
+     leader {leader}"
 )]
 pub(crate) struct Contradiction {
     pub(crate) leader: NodeId,
@@ -70,7 +70,7 @@ impl Inner {
         self.alarms.raise(Subject::Stopped(range), text);
         tokio::spawn(async move {
             if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(%range, %error, "a stopped replica did not end well");
+                tracing::warn!(%range, %error, "failed to shut down stopped replica");
             }
         });
     }

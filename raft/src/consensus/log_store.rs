@@ -86,7 +86,7 @@ impl LogStore {
         let has = table.map_or(0, |position| position.index);
         match self.log.purged().filter(|purged| purged.index > has) {
             Some(purged) => Err(io::Error::other(format!(
-                "the log is purged up to entry {}, and the engine has only those up to {has}",
+                "the log is purged up to entry {}, but the engine only has entries up to {has}",
                 purged.index
             ))),
             None => Ok(()),
@@ -275,7 +275,7 @@ impl RaftLogStorage<Consensus> for LogStore {
         let next = last.map_or(0, |id| id.index + 1);
         if let Some(committed) = self.log.committed().filter(|id| id.index >= next) {
             return Err(io::Error::other(format!(
-                "the entries from index {next} on are to go, but those up to {} are committed",
+                "cannot truncate the log from index {next}: entries up to {} are committed",
                 committed.index
             )));
         }

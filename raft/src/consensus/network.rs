@@ -214,7 +214,7 @@ where
     match result {
         Err(error) => RPCError::Unreachable(Unreachable::new(&error)),
         Ok(_) => RPCError::Unreachable(Unreachable::new(&AnyError::error(
-            "an answer of another kind",
+            "unexpected response type",
         ))),
     }
 }

@@ -26,7 +26,7 @@ pub fn seed_thread(seed: Option<u64>) {
     SEED.with(|cell| cell.set(seed));
 }
 
-#[allow(clippy::disallowed_methods)] // this is the seam, for what openraft draws
+#[allow(clippy::disallowed_methods)] // this is the injection point for openraft's randomness
 fn next_seed() -> u64 {
     SEED.with(|cell| match cell.get() {
         // A Weyl sequence gives each generator a distinct seed.

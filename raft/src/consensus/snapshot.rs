@@ -34,16 +34,16 @@ pub enum SnapshotError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     /// The spool file failed.
-    #[error("the spool file of a snapshot: {0}")]
+    #[error("failed to access snapshot spool file: {0}")]
     Spool(#[from] std::io::Error),
     /// The range has ended.
-    #[error("the range has ended: who is behind is filled by those that have its keys")]
+    #[error("the range was split or merged; lagging replicas catch up from its successors")]
     Ended,
     /// A received snapshot cannot be forwarded.
-    #[error("this snapshot is on its way in")]
+    #[error("cannot send an incoming snapshot")]
     NotOutgoing,
     /// A chunk was requested out of order.
-    #[error("chunk {asked} was asked for after chunk {given}")]
+    #[error("snapshot chunk {asked} requested out of order, expected chunk {given}")]
     OutOfOrder {
         /// The requested chunk number.
         asked: u64,
@@ -231,7 +231,7 @@ impl Spool {
         self.file.read_at(&mut length, offset)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > CHUNK_BYTES_MAX {
-            return Err(std::io::Error::other(format!("a chunk of {length} bytes")));
+            return Err(std::io::Error::other(format!("snapshot chunk too large: {length} bytes")));
         }
         let mut data = vec![0; length];
         self.file.read_at(&mut data, offset + LENGTH_BYTES)?;

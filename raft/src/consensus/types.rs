@@ -77,7 +77,7 @@ impl CommandBytes {
         buffer.push(PAYLOAD_COMMAND);
         command
             .encode(&mut buffer)
-            .expect("a vector grows: encoding into it cannot run out of space");
+            .expect("encoding into a Vec cannot run out of space");
         CommandBytes(buffer.into())
     }
 
@@ -241,7 +241,7 @@ pub(crate) fn payload_of(entry: &Entry) -> Bytes {
             let mut buffer = vec![PAYLOAD_MEMBERSHIP];
             plain_membership_to_wire(membership)
                 .encode(&mut buffer)
-                .expect("a vector grows: encoding into it cannot run out of space");
+                .expect("encoding into a Vec cannot run out of space");
             buffer.into()
         }
     }
@@ -256,10 +256,10 @@ pub(crate) fn entry_of(term: u64, index: u64, payload: Bytes) -> Result<Entry, i
         Some(&PAYLOAD_COMMAND) => EntryPayload::Normal(CommandBytes(payload)),
         Some(&PAYLOAD_MEMBERSHIP) => {
             let wire = wire::Membership::decode(payload.slice(1..))
-                .map_err(|_| invalid("a membership entry does not decode"))?;
+                .map_err(|_| invalid("failed to decode membership entry"))?;
             EntryPayload::Membership(plain_membership_from_wire(&wire))
         }
-        Some(_) | None => return Err(invalid("a log entry of an unknown kind")),
+        Some(_) | None => return Err(invalid("unknown log entry type")),
     };
     Ok(Entry::new(id, payload))
 }

@@ -104,7 +104,7 @@ impl Group {
             .raft
             .with_state_machine(|machine| Box::pin(async move { machine.freeze() }));
         if let Err(error) = frozen.await {
-            tracing::debug!(range = %self.range, %error, "not flushed");
+            tracing::debug!(range = %self.range, %error, "failed to request a flush");
         }
     }
 }

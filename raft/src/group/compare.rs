@@ -230,12 +230,12 @@ fn describe(range: RangeId, hashes: Vec<(NodeId, Bytes)>) -> String {
     };
     match states.split_first() {
         Some((most, others)) if most.len() * 2 > count => format!(
-            "the replicas of range {range} differ: node {} has another state than nodes {}",
+            "the replicas of range {range} differ: node {} has diverged from nodes {}",
             names(&others.concat()),
             names(most)
         ),
         _ => format!(
-            "the replicas of range {range} differ: nodes {}, and none is known to be right",
+            "the replicas of range {range} differ: no majority agrees among nodes {}",
             names(&states.concat())
         ),
     }
@@ -257,15 +257,15 @@ mod tests {
     fn the_odd_one_out_is_named() {
         assert_eq!(
             described(&["a", "b", "a"]),
-            "the replicas of range 7 differ: node 2 has another state than nodes 1, 3"
+            "the replicas of range 7 differ: node 2 has diverged from nodes 1, 3"
         );
         assert_eq!(
             described(&["a", "b"]),
-            "the replicas of range 7 differ: nodes 1, 2, and none is known to be right"
+            "the replicas of range 7 differ: no majority agrees among nodes 1, 2"
         );
         assert_eq!(
             described(&["c", "b", "a"]),
-            "the replicas of range 7 differ: nodes 1, 2, 3, and none is known to be right"
+            "the replicas of range 7 differ: no majority agrees among nodes 1, 2, 3"
         );
     }
 }

@@ -350,12 +350,12 @@ mod tests {
         range.pass(Duration::ZERO);
         for _ in 0..20 {
             range.pass(SECOND);
-            assert_eq!(range.keys(), [b"a"], "its time has not come");
+            assert_eq!(range.keys(), [b"a"], "the lease expired early");
         }
         for _ in 0..12 {
             range.pass(SECOND);
         }
-        assert!(range.keys().is_empty(), "the checkpoint was forgotten");
+        assert!(range.keys().is_empty(), "the checkpoint was ignored");
     }
 
     #[test]

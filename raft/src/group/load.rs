@@ -335,7 +335,7 @@ mod tests {
         assert!((0.45..0.75).contains(&hot.share), "{}", hot.share);
         assert_eq!(load.middle(), None);
         let calm = asked(100, key).await;
-        assert_eq!(calm.hot_key(), None, "it is hardly asked for");
+        assert_eq!(calm.hot_key(), None, "the request rate is too low");
     }
 
     #[tokio::test(start_paused = true)]

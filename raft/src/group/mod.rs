@@ -97,30 +97,30 @@ pub struct Proposed {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica is not the leader. No effect.
-    #[error("this replica does not lead range")]
+    #[error("this replica is not the range's leader")]
     NotLeader {
         /// The presumed leader.
         hint: Option<NodeId>,
     },
     /// The command was proposed, and may or may not be committed.
-    #[error("the outcome is not known")]
+    #[error("the outcome is unknown")]
     Unknown,
     /// The leader cannot reach a majority. No effect.
-    #[error("no majority of the range answers")]
+    #[error("a majority of the range's replicas is unreachable")]
     NoMajority,
     /// The replica has stopped. No effect.
     #[error("the replica has stopped")]
     Stopped,
     /// The entry is too large for a message between nodes. No effect.
     #[error(
-        "it takes {bytes} bytes in the range's log, and an entry has at most {ENTRY_MAX_BYTES}; send less at a time"
+        "the log entry is {bytes} bytes, which exceeds the limit of {ENTRY_MAX_BYTES}; send smaller requests"
     )]
     TooLarge {
         /// Size of the entry, in bytes.
         bytes: usize,
     },
     /// Flushes do not keep up with writers, and memory is full. No effect.
-    #[error("writes wait in memory for the disk, up to the limit of {limit_bytes} bytes")]
+    #[error("unflushed writes have reached the memory limit of {limit_bytes} bytes")]
     Overloaded {
         /// The limit on unflushed data, in bytes.
         limit_bytes: usize,
@@ -128,7 +128,7 @@ pub enum ProposeError {
         retry_after: Duration,
     },
     /// An unfinished cross-range transaction has reserved one of the command's keys. No effect.
-    #[error("a transaction has reserved one of its keys, and its outcome is not known here yet")]
+    #[error("a key is reserved by a transaction whose outcome this replica does not know yet")]
     Reserved,
 }
 
@@ -136,13 +136,13 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// This replica is not the leader and could not reach the leader.
-    #[error("no leader of the range can be reached from this replica")]
+    #[error("this replica cannot reach the range's leader")]
     NotLeader {
         /// The presumed leader.
         hint: Option<NodeId>,
     },
     /// The leader cannot reach a majority.
-    #[error("no majority of the range answers")]
+    #[error("a majority of the range's replicas is unreachable")]
     NoMajority,
     /// The deadline passed.
     #[error("timed out while confirming the read")]

@@ -656,7 +656,7 @@ mod tests {
         assert_eq!(
             all(&late, at(25, None), wanted(9)),
             None,
-            "history tells it"
+            "must be read from history"
         );
         assert_eq!(all(&late, at(30, None), wanted(9)).unwrap().0, ["31b"]);
         // Withheld events that exceed the window's capacity must be read from history.

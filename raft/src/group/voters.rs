@@ -77,10 +77,10 @@ impl Group {
         tokio::spawn(async move {
             let range = group.range;
             while let Some(wanted) = group.wanted_voters() {
-                tracing::info!(%range, ?wanted, "voters are being changed");
+                tracing::info!(%range, ?wanted, "changing voters");
                 match group.change_voters(&wanted).await {
-                    Ok(()) => tracing::info!(%range, ?wanted, "voters were changed"),
-                    Err(problem) => tracing::warn!(%range, problem, "voters were not changed"),
+                    Ok(()) => tracing::info!(%range, ?wanted, "changed voters"),
+                    Err(problem) => tracing::warn!(%range, problem, "failed to change voters"),
                 }
                 // Finish, unless the target has changed meanwhile.
                 let mut new = group.new_voters.lock();
@@ -160,7 +160,7 @@ impl Group {
             Some(id) => Ok(Precondition::CommittedLeaderId {
                 committed_leader_id: id.leader_id,
             }),
-            None => Err("this leader has not committed an entry of its own yet".to_string()),
+            None => Err("the leader has not committed an entry in its term yet".to_string()),
         }
     }
 
@@ -205,7 +205,7 @@ impl Group {
                 return Err("the new replica cannot be reached from the leader".to_string());
             }
             if self.new_voters.lock().as_ref() != Some(wanted) {
-                return Err("others are to vote by now".to_string());
+                return Err("superseded by another membership change".to_string());
             }
             self.wake();
             tokio::time::sleep(FILL_POLL).await;

@@ -69,7 +69,7 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
         causal: version.causal,
     };
     let live = stored.unpack(Revision(version.revision));
-    live.map_err(|_| EngineError::corrupt(key, "names of live values"))
+    live.map_err(|_| EngineError::corrupt(key, "invalid dots of live values"))
 }
 
 /// The index of the strong write among the live values. There is at most one, since it replaces all committed

@@ -273,20 +273,20 @@ impl Leases {
     pub fn validate(&self) -> Result<(), String> {
         if self.by_renewal.len() != self.kept.len() {
             return Err(format!(
-                "{} leases in order of renewal",
+                "the renewal index has the wrong size: {} leases",
                 self.by_renewal.len()
             ));
         }
         let keys: usize = self.keys.values().map(BTreeSet::len).sum();
         if keys != self.attached.len() {
             return Err(format!(
-                "{keys} keys of leases, {} attached",
+                "leases list {keys} keys, but {} are attached",
                 self.attached.len()
             ));
         }
         for (id, lease) in &self.kept {
             if lease.remaining > lease.ttl {
-                return Err(format!("lease {id} has more left than it was given"));
+                return Err(format!("remaining time of lease {id} exceeds its TTL"));
             }
         }
         Ok(())

@@ -110,7 +110,7 @@ impl Default for Machine {
 
 /// A metadata record that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-#[error("the range's metadata does not decode at {name:?}")]
+#[error("failed to decode range metadata record {name:?}")]
 pub struct CorruptMeta {
     name: Bytes,
 }
@@ -378,7 +378,7 @@ impl Machine {
         self.transactions.validate()?;
         self.etcd.as_ref().map_or(Ok(()), |etcd| etcd.validate())?;
         if self.floor > self.last_revision {
-            return Err(format!("floor {} above {}", self.floor, self.last_revision));
+            return Err(format!("GC floor {} is above the last revision {}", self.floor, self.last_revision));
         }
         Ok(())
     }

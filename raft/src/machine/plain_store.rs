@@ -15,7 +15,7 @@ pub(crate) fn must_be_noticed(bug: Bug, test: fn()) {
     plant_in_thread(bug.into());
     let ran = std::panic::catch_unwind(test);
     plant_in_thread(Bugs::default());
-    assert!(ran.is_err(), "not noticed: {bug:?}");
+    assert!(ran.is_err(), "planted bug not detected: {bug:?}");
 }
 
 /// Keys in a map.

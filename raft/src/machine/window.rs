@@ -255,7 +255,7 @@ impl Windows {
     /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
         if self.clients.len() > WINDOW_CLIENTS_MAX {
-            return Err(format!("{} clients remembered", self.clients.len()));
+            return Err(format!("too many clients in the deduplication window: {}", self.clients.len()));
         }
         for (id, client) in &self.clients {
             let mut results = client.results.iter().map(|(place, _)| place);
@@ -618,7 +618,7 @@ mod tests {
         assert_eq!(
             whole,
             committed(50),
-            "a transaction is decided in one place"
+            "a transaction is decided by a single range"
         );
         windows.remember(ClientId(1), 5, 1, result(70), 100);
         assert_eq!(verdict(&windows, 5, "n", "o"), committed(70));

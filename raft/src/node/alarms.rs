@@ -82,7 +82,7 @@ impl Alarms {
         alarms.retain(|subject, text| {
             let stays = stays(*subject);
             if !stays {
-                tracing::info!(alarm = subject.kind(), "no more: {text}");
+                tracing::info!(alarm = subject.kind(), "alarm cleared: {text}");
             }
             stays
         });

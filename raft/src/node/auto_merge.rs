@@ -148,7 +148,7 @@ impl Inner {
             match group.table().halves().await {
                 Ok(halves) => group.calm.measured(halves.bytes),
                 Err(error) => {
-                    tracing::debug!(range = %group.range, %error, "a range was not measured");
+                    tracing::debug!(range = %group.range, %error, "failed to measure range size");
                 }
             }
         });
@@ -172,11 +172,11 @@ impl Inner {
                 group.calm.begin_anew();
                 return;
             }
-            tracing::info!(%range, "a range has become small, and is joined with its neighbour");
+            tracing::info!(%range, "merging small range with its neighbour");
             let change = |base: &wire::Catalog| with_merge(base, keyspace, &at);
             let deadline = Instant::now() + inner.time_for(UPDATE_ATTEMPT_TIMEOUT);
             if let Err(error) = inner.update_catalog(deadline, change).await {
-                tracing::debug!(%range, %error, "small ranges stay apart for now");
+                tracing::debug!(%range, %error, "failed to start merge of small ranges");
             }
         });
     }
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(looks(1, 100).await, Found::Unmeasured);
         calm.measured(7);
         assert_eq!(looks(1, 100).await, Found::Takes(7));
-        assert_eq!(looks(1, 1_000).await, Found::Busy, "it is written to again");
+        assert_eq!(looks(1, 1_000).await, Found::Busy, "writes have resumed");
         assert_eq!(looks(12, 0).await, Found::Unmeasured);
     }
 }

@@ -157,7 +157,7 @@ impl Inner {
         let flushed = group.table().flushed_bytes();
         let halves = group.table().halves().await;
         let refused =
-            |error| tracing::debug!(range = %group.range, %error, "a range was not measured");
+            |error| tracing::debug!(range = %group.range, %error, "failed to measure range size");
         let halves = halves.map_err(refused).ok()?;
         let bytes = halves.bytes;
         *group.measured.0.lock() = Some(Size {
@@ -176,9 +176,9 @@ impl Inner {
         let Some(middle) = halves.middle else {
             return;
         };
-        tracing::info!(%range, bytes, "a range has grown large, and is cut in two");
+        tracing::info!(%range, bytes, "splitting large range");
         if let Err(error) = self.split_at(range, &middle).await {
-            tracing::debug!(%range, %error, "a large range stays whole for now");
+            tracing::debug!(%range, %error, "failed to start split of large range");
             // A split that the catalog rejects is retried once the range has grown further.
             if matches!(error, UpdateError::TimedOut) {
                 *group.measured.0.lock() = None;
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn a_range_is_measured_when_it_may_have_grown_too_large() {
         let measured = Measured::default();
-        assert_eq!(measured.suspected(0, 800), Some(u64::MAX), "nobody knows");
+        assert_eq!(measured.suspected(0, 800), Some(u64::MAX), "never measured");
         let set = |bytes, flushed| {
             *measured.0.lock() = Some(Size {
                 bytes,

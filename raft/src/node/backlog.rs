@@ -267,7 +267,7 @@ mod tests {
         }
         assert_eq!((passed[0], passed[4]), (MANY, 0), "{passed:?}");
         assert!(passed.is_sorted_by(|more, less| more > less), "{passed:?}");
-        assert!(passed[3] > 0, "nobody is refused before memory is full");
+        assert!(passed[3] > 0, "no write is rejected before memory is full");
         // The disk has caught up.
         table.flush_all(vec![]).await.unwrap();
         assert_eq!(in_a_second(&backlog, 50).await, MANY);

@@ -42,14 +42,14 @@ const TELL_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskFault {
     /// The directory is not the one that the cluster knows for this node.
-    #[error("its folder is new, or another one than the cluster knows under its id")]
+    #[error("its data directory is new, or differs from the one registered for its ID")]
     Other,
     /// The node has since replaced this disk with another.
-    #[error("its folder was given up: the node has got another disk since")]
+    #[error("its data directory is obsolete: the node has since registered another disk")]
     GivenUp,
     /// The directory is an old copy that lacks acknowledged writes.
     #[error(
-        "its folder is an old copy: its log ends at batch {found}, but it had reached {reached}"
+        "its data directory is an old copy: its log ends at batch {found}, but it had reached {reached}"
     )]
     OldCopy {
         /// The last batch of the log when the node started.
@@ -58,7 +58,7 @@ pub enum DiskFault {
         reached: u64,
     },
     /// The directory holds data of a different cluster than its peers.
-    #[error("its folder is not the one that its peers know: it is of another cluster of this name")]
+    #[error("its data directory belongs to another cluster with the same name")]
     OtherCluster,
 }
 
@@ -101,16 +101,16 @@ impl Standing {
         };
         let mends = match fault {
             DiskFault::Other if cluster >= DISKS_VERSION => {
-                "it is taken in and filled once a majority of the others answers".to_string()
+                "it will rejoin and catch up once a majority of the other nodes is reachable".to_string()
             }
             DiskFault::Other => format!(
                 "start a node with a new --id and --join, then run `quorate node replace {node}`"
             ),
             DiskFault::GivenUp | DiskFault::OldCopy { .. } => {
-                "it begins with an empty folder once a majority of the others answers".to_string()
+                "it will restart with an empty data directory once a majority of the other nodes is reachable".to_string()
             }
             DiskFault::OtherCluster => {
-                "start it with its own peers, or with an empty folder".to_string()
+                "start it with the peers of its own cluster, or with an empty data directory".to_string()
             }
         };
         Some(format!(
@@ -156,7 +156,7 @@ impl Disks {
             is_member: AtomicBool::new(false),
             has_belonged: AtomicBool::new(false),
             any_barred: AtomicBool::new(false),
-            standing: watch::Sender::new(Standing::New("it is starting".to_string())),
+            standing: watch::Sender::new(Standing::New("starting up".to_string())),
             met: Mutex::default(),
         }
     }
@@ -200,7 +200,7 @@ impl Disks {
         let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= TELL_AFTER;
         if barred.untold_since.take_if(is_due).is_some() {
             drop(met);
-            tracing::error!(%peer, "a node must not take part: {fault}");
+            tracing::error!(%peer, "peer is barred from the cluster: {fault}");
         }
     }
 
@@ -422,7 +422,7 @@ impl Inner {
         for (range, group) in std::mem::take(&mut *self.groups.write()) {
             tokio::spawn(async move {
                 if let Err(error) = group.raft.shutdown().await {
-                    tracing::warn!(%range, %error, "a barred replica did not stop well");
+                    tracing::warn!(%range, %error, "failed to shut down barred replica");
                 }
             });
         }
@@ -445,7 +445,7 @@ impl Inner {
     fn write_met(&self, path: &Path, met: &wire::MetDisks) {
         let written = sealed_file::write(&*self.seams.disk, path, met);
         if let Err(error) = written {
-            tracing::warn!(%error, "what was met of disks is not kept");
+            tracing::warn!(%error, "failed to persist peer disk IDs");
         }
     }
 }

@@ -290,7 +290,7 @@ impl Inner {
             }
             (None, true) => self.calls.complete(from, envelope.id, body),
             (None, false) if is_for_one(&body) && !self.is_meant(range, envelope.added) => {
-                let problem = "the replica that is meant is gone";
+                let problem = "the addressed replica no longer exists";
                 self.refuse(from, range, envelope.id, problem);
             }
             // The replica could not respond before its next sync, and these would pile up in memory.
@@ -347,7 +347,7 @@ impl Inner {
             | Body::BackupAnswer(_)
             | Body::TransactionAnswer(_)
             | Body::Failure(_) => {
-                tracing::warn!(%from, "an answer that was sent as a question");
+                tracing::warn!(%from, "received a response as a request");
             }
         }
     }
@@ -364,7 +364,7 @@ impl Inner {
     /// Each peer's AppendEntries requests go through one queue, in order, because openraft pipelines them.
     fn take_append(&self, from: NodeId, range: RangeId, id: u64, request: wire::AppendRequest) {
         let Some(group) = self.group(range) else {
-            return self.refuse(from, range, id, "no replica of the range here");
+            return self.refuse(from, range, id, "this node has no replica of the range");
         };
         let log = self.log.group(range.0);
         if let Some(contradiction) = Contradiction::find(&log, from, &request) {
@@ -379,7 +379,7 @@ impl Inner {
                 from,
                 range,
                 id,
-                "committed in a later term than the leader's",
+                "the committed entry has a later term than the leader",
             );
         }
         // Earlier releases can send one, and openraft asserts that it never receives it.
@@ -421,7 +421,7 @@ impl Inner {
 
     fn serve_group(&self, from: NodeId, range: RangeId, id: u64, body: Body) {
         let Some(group) = self.group(range) else {
-            return self.refuse(from, range, id, "no replica of the range here");
+            return self.refuse(from, range, id, "this node has no replica of the range");
         };
         if matches!(body, Body::Vote(_)) {
             // Ensures that a new leader knows the clocks of a majority. If this is lost, so is the vote.
@@ -460,7 +460,7 @@ impl Inner {
         request: wire::EventualRequest,
     ) {
         let Some(handler) = self.eventual.get() else {
-            return self.refuse(from, range, id, "the eventual path is not up yet");
+            return self.refuse(from, range, id, "the eventual store has not started yet");
         };
         let mut lanes = self.inbound.eventual_lanes.lock();
         let lane = lanes
@@ -498,33 +498,33 @@ impl Inner {
         match body {
             Body::Etcd(call) => match self.forward.get() {
                 Some(handler) => Body::EtcdAnswer(Box::new(handler.etcd(range, *call).await)),
-                None => failure("no gateway"),
+                None => failure("the gateway has not started yet"),
             },
             Body::Backup(call) => match self.forward.get() {
                 Some(handler) => Body::BackupAnswer(Box::new(handler.backup(range, *call).await)),
-                None => failure("no gateway"),
+                None => failure("the gateway has not started yet"),
             },
             Body::Transaction(step) => match self.forward.get() {
                 Some(handler) => {
                     Body::TransactionAnswer(Box::new(handler.transaction(range, *step).await))
                 }
-                None => failure("no gateway"),
+                None => failure("the gateway has not started yet"),
             },
             Body::Events(request) => match self.forward.get() {
                 Some(handler) => {
                     Body::EventsResponse(Box::new(handler.events(range, *request).await))
                 }
-                None => failure("the gateway is not up yet"),
+                None => failure("the gateway has not started yet"),
             },
             Body::Forward(forward) => match self.forward.get() {
                 Some(handler) => {
                     Body::ForwardResponse(Box::new(handler.handle(from, *forward).await))
                 }
-                None => failure("the gateway is not up yet"),
+                None => failure("the gateway has not started yet"),
             },
             Body::Status(request) => Body::StatusResponse(Box::new(self.report(&request).await)),
             Body::CatalogUpdate(update) => Body::CatalogUpdated(self.serve_update(update).await),
-            _ => failure("not a request to a node"),
+            _ => failure("unexpected request type for a node"),
         }
     }
 
@@ -581,7 +581,7 @@ impl Inner {
         let was_heard = self.inbound.heard_lately(from);
         self.inbound.reports.record(from, beat);
         if self.inbound.take_beat_of(from) {
-            tracing::info!(peer = %from, "heard again");
+            tracing::info!(peer = %from, "peer heartbeats resumed");
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())
                 .increment(1);
         }
@@ -687,7 +687,7 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
         Body::ReplaceVoter(request) => {
             Body::ReplaceVoterResponse(group.serve_replace(&request).await)
         }
-        _ => failure("not a request to a group"),
+        _ => failure("unexpected request type for a Raft group"),
     }
 }
 

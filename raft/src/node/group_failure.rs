@@ -16,7 +16,7 @@ use crate::node::{Inner, RaftNode};
 
 /// A replica has failed, and serves nothing until its node restarts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the replica of range {range} has ended: {problem}")]
+#[error("the replica of range {range} failed: {problem}")]
 pub struct GroupFailed {
     /// The range of the failed replica.
     pub range: RangeId,
@@ -48,7 +48,7 @@ impl Inner {
                 problem: fatal.to_string(),
                 has_panicked: matches!(fatal, Fatal::Panicked),
             };
-            tracing::error!(%failed, "a replica has ended");
+            tracing::error!(%failed, "replica failed");
             self.failed.send_replace(Some(Arc::new(failed)));
             return;
         }

@@ -48,9 +48,9 @@ impl Inner {
 
     async fn split_busy(&self, group: &Group, middle: &Bytes) {
         let (range, requests) = (group.range, group.load.rate().round());
-        tracing::info!(%range, requests, "a range is busy, and is cut in two");
+        tracing::info!(%range, requests, "splitting busy range");
         if let Err(error) = self.split_at(range, middle).await {
-            tracing::debug!(%range, %error, "a busy range stays whole for now");
+            tracing::debug!(%range, %error, "failed to start split of busy range");
         }
         // A rejected split is retried after another full busy period.
         group.load.begin_anew();

@@ -106,7 +106,7 @@ impl Inner {
     fn note_silence(&self, peer: NodeId, beats: &mut u64) {
         if self.reaches(peer) {
             if std::mem::take(beats) >= BEATS_A_WARNING {
-                tracing::info!("node {peer} is in reach again");
+                tracing::info!("node {peer} is reachable again");
             }
             return;
         }
@@ -114,7 +114,7 @@ impl Inner {
         if *beats == 1 {
             self.wake_groups_led_by(peer);
         } else if *beats == BEATS_A_WARNING {
-            tracing::warn!("node {peer} is out of reach: `quorate status` says what that costs");
+            tracing::warn!("node {peer} is unreachable; run `quorate status` to see the impact");
         }
     }
 
@@ -344,7 +344,7 @@ impl Inner {
         let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
         let upto = upto.min(self.lacking(group, &log, durable));
         if let Err(error) = trigger.purge_log(upto).await {
-            tracing::debug!(range = %group.range, %error, "not purged");
+            tracing::debug!(range = %group.range, %error, "failed to purge log");
         }
     }
 
@@ -464,15 +464,15 @@ fn clock_alarm(node: NodeId, verdict: Verdict) -> String {
     let undecided = seconds(verdict.undecided);
     match verdict.correction {
         0 => format!(
-            "the clocks of the nodes are {undecided:.1} s apart, and no majority says which are right: \
-             the later ones end nothing"
+            "node clocks are {undecided:.1} s apart and no majority agrees on the time; \
+             the clocks that are ahead are not used for expiry"
         ),
         ahead if ahead < 0 => format!(
-            "the clock of node {node} is {:.1} s ahead of most others', and decides nothing: set it right",
+            "the clock of node {node} is {:.1} s ahead of the majority and is ignored; correct the clock",
             seconds(ahead)
         ),
         behind => format!(
-            "the clock of node {node} is {:.1} s behind most others', and decides nothing: set it right",
+            "the clock of node {node} is {:.1} s behind the majority and is ignored; correct the clock",
             seconds(behind)
         ),
     }

@@ -78,7 +78,7 @@ impl Inner {
         (range, merge): (&RangeView, &RangeMerge),
     ) {
         let Some((keyspace, neighbour)) = view.range(RangeId(merge.with)) else {
-            return self.give_up_merge(group, merge.number, "its neighbour is gone");
+            return self.give_up_merge(group, merge.number, "the adjacent range is gone");
         };
         let known = group.merging.note(merge.number, |_| ());
         if let Some((from, to)) = nearer(view, range, neighbour) {
@@ -86,7 +86,7 @@ impl Inner {
                 .node(to)
                 .is_some_and(|node| !node.draining && !node.removed);
             if !takes || known.since.elapsed() >= TOGETHER_MAX {
-                return self.give_up_merge(group, merge.number, "the ranges stay on other nodes");
+                return self.give_up_merge(group, merge.number, "failed to colocate the ranges");
             }
             // The right range moves to the left range's nodes.
             if neighbour.interval.end == range.interval.start && range.rests() {
@@ -109,7 +109,7 @@ impl Inner {
                 known.together.get_or_insert_with(Instant::now);
             });
             if known.together.is_some_and(|at| at.elapsed() >= NAMES_MAX) {
-                let why = "a node is away, or eventual writes wait for the log";
+                let why = "a node is unreachable, or eventual writes are not absorbed yet";
                 self.give_up_merge(group, merge.number, why);
             }
             return;
@@ -124,7 +124,7 @@ impl Inner {
         });
         let since = known.ready.unwrap_or(known.since);
         if since.elapsed() >= HOLD_MAX || hold.number() > merge.number {
-            return self.give_up_merge(group, merge.number, "a replica is away, or far behind");
+            return self.give_up_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();
         if !group.has_voters(&voters) {
@@ -161,7 +161,7 @@ impl Inner {
     }
 
     fn give_up_merge(self: &Arc<Self>, group: &Arc<Group>, number: u64, why: &str) {
-        tracing::warn!(range = %group.range, why, "a merge is given up");
+        tracing::warn!(range = %group.range, why, "aborting merge");
         let range = group.range;
         let given_up = move |base: &wire::Catalog| with_merge_given_up(base, range, number);
         self.change_in_background(group, Box::new(given_up));
@@ -175,7 +175,7 @@ impl Inner {
                 ..Command::default()
             };
             if let Err(error) = group.propose(command, Instant::now() + HOLD_TIMEOUT).await {
-                tracing::debug!(range = %group.range, %error, "the log neither holds nor goes on yet");
+                tracing::debug!(range = %group.range, %error, "failed to set or lift log hold");
             }
         });
     }

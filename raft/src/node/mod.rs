@@ -191,41 +191,41 @@ pub struct Seams {
 
 /// Why a node failed to start or a group failed to open.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum StartError {
     /// The catalog copy cannot be read.
-    #[error("the copy of the catalog: {0}")]
+    #[error("failed to access the local catalog copy: {0}")]
     CatalogCopy(#[source] std::io::Error),
     /// The data directory has a newer cluster version than this binary supports.
     #[error(
-        "this folder is of cluster version {found}, and this program knows those up to {CLUSTER_VERSION}: run the newer program"
+        "the data directory has cluster version {found}, but this binary supports only up to {CLUSTER_VERSION}; run a newer binary"
     )]
     Newer { found: ClusterVersion },
     /// The engine cannot open the range.
-    #[error("the engine cannot open range {range}")]
+    #[error("failed to open range {range} in the engine")]
     Engine {
         range: RangeId,
         #[source]
         source: EngineError,
     },
     /// The stored state of a range cannot be used.
-    #[error("the state of range {range} cannot be restored")]
+    #[error("failed to restore the state of range {range}")]
     Restore {
         range: RangeId,
         #[source]
         source: std::io::Error,
     },
     /// The Raft group failed to start.
-    #[error("range {range} does not start: {problem}")]
+    #[error("failed to start range {range}: {problem}")]
     Consensus { range: RangeId, problem: String },
     /// The records of peer disks cannot be read.
-    #[error("what was met of other nodes' disks: {0}")]
+    #[error("failed to read peer disk IDs: {0}")]
     MetDisks(#[source] std::io::Error),
     /// This node's disk ID could not be persisted.
-    #[error("the id of this disk was not kept: {0}")]
+    #[error("failed to persist the disk ID: {0}")]
     OwnDisk(String),
     /// The Raft settings are inconsistent.
-    #[error("the settings of consensus: {0}")]
+    #[error("invalid Raft settings: {0}")]
     Settings(String),
 }
 
@@ -740,7 +740,7 @@ impl Inner {
             }
             let members: BTreeSet<u64> = founders.iter().copied().collect();
             if let Err(error) = group.raft.initialize(members).await {
-                tracing::debug!(range = %group.range, %error, "not formed here");
+                tracing::debug!(range = %group.range, %error, "failed to initialize Raft group");
             }
         });
     }
@@ -753,7 +753,7 @@ impl Inner {
             match table.get(CATALOG_KEY) {
                 Ok(Some(version)) => inner.offer_catalog(version.value),
                 Ok(None) => {}
-                Err(error) => tracing::error!(%error, "the catalog cannot be read"),
+                Err(error) => tracing::error!(%error, "failed to read the catalog"),
             }
         })
     }

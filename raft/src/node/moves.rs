@@ -97,7 +97,7 @@ impl Inner {
         wanted.insert(comes);
         let name = (current.number, term);
         if group.has_voters(&wanted) {
-            tracing::info!(%range, %from, %to, "a replica has moved");
+            tracing::info!(%range, %from, %to, "moved replica");
             let done = move |base: &wire::Catalog| with_move_ended(base, range, name, true);
             return self.change_in_background(group, Box::new(done));
         }
@@ -108,7 +108,7 @@ impl Inner {
         if is_heard && !is_removed {
             group.begin_change(wanted);
         } else if (is_removed || silence >= SILENCE_MAX) && group.has_nothing_of(comes) {
-            tracing::warn!(%range, %from, %to, "a move is given up: the new replica's node is away");
+            tracing::warn!(%range, %from, %to, "aborting move: the target node is unavailable");
             let given_up = move |base: &wire::Catalog| with_move_ended(base, range, name, false);
             self.change_in_background(group, Box::new(given_up));
         }
@@ -132,7 +132,7 @@ impl Inner {
         self.step(group, |inner, group| async move {
             let deadline = Instant::now() + inner.time_for(UPDATE_ATTEMPT_TIMEOUT);
             if let Err(error) = inner.update_catalog(deadline, change).await {
-                tracing::debug!(range = %group.range, %error, "the catalog does not follow yet");
+                tracing::debug!(range = %group.range, %error, "failed to update the catalog");
             }
         });
     }
@@ -153,7 +153,7 @@ impl Inner {
         let change = |base: &wire::Catalog| in_one_change(base, &left, leave);
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
         if let Err(error) = self.update_catalog(deadline, change).await {
-            tracing::debug!(%error, "the catalog does not know yet that ranges have left");
+            tracing::debug!(%error, "failed to record completed handoffs in the catalog");
         }
     }
 
@@ -199,8 +199,8 @@ impl Inner {
         };
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
         match self.update_catalog(deadline, change).await {
-            Ok(_) => tracing::info!(moves = planned.len(), "ranges begin to move"),
-            Err(error) => tracing::debug!(%error, "no moves were begun"),
+            Ok(_) => tracing::info!(moves = planned.len(), "started replica moves"),
+            Err(error) => tracing::debug!(%error, "failed to start replica moves"),
         }
     }
 }

@@ -47,7 +47,7 @@ pub enum UpdateError {
     #[error(transparent)]
     Refused(#[from] CatalogError),
     /// The meta range did not respond in time. The change may or may not have been made.
-    #[error("the meta range did not answer in time")]
+    #[error("the meta range did not respond in time")]
     TimedOut,
 }
 
@@ -285,7 +285,7 @@ impl Inner {
             };
         };
         if let Some(problem) = too_old_to_join(&current, &next, ClusterVersion(update.version)) {
-            tracing::warn!(problem, "a node was not registered");
+            tracing::warn!(problem, "refused to register node");
             return wire::CatalogUpdated {
                 problem,
                 ..Default::default()
@@ -317,7 +317,7 @@ impl Inner {
     pub(crate) fn offer_catalog(&self, bytes: Bytes) {
         match wire::Catalog::decode(bytes) {
             Ok(catalog) => self.take_catalog(catalog),
-            Err(error) => tracing::error!(%error, "a catalog that cannot be used"),
+            Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
         }
     }
 
@@ -332,14 +332,14 @@ impl Inner {
         };
         match view {
             Ok(view) => self.publish_catalog(view),
-            Err(error) => tracing::error!(%error, "a catalog that cannot be used"),
+            Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
         }
     }
 
     fn publish_catalog(&self, view: CatalogView) {
         self.catalog.send_if_modified(|known| {
             if is_other_cluster(known.cluster_id(), view.cluster_id()) {
-                tracing::error!("a catalog of another cluster of the same name is ignored");
+                tracing::error!("ignoring catalog of another cluster with the same name");
                 return false;
             }
             let newer = view.epoch() > known.epoch();
@@ -382,7 +382,7 @@ impl Inner {
             Ok(())
         };
         let written = apart(&*self.seams.disk, "catalog-copy", write).await?;
-        written.unwrap_or_else(|| Err(io::Error::other("its writer has panicked")))
+        written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
     }
 
     /// Registers peer addresses at startup. Addresses from the command line override the catalog copy, which
@@ -474,7 +474,7 @@ impl Inner {
         for group in gone {
             self.await_handed_down(&group, wanted).await;
             if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(range = %group.range, %error, "a closed replica did not stop well");
+                tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
             }
             // Unlist the group only now: a concurrent node shutdown stops all listed groups.
             self.groups.write().remove(&group.range);
@@ -492,11 +492,11 @@ impl Inner {
         });
         self.log.remove_group(range.0, done);
         if !matches!(removed.await, Ok(Ok(()))) {
-            tracing::warn!(%range, "a closed replica's log remains");
+            tracing::warn!(%range, "failed to delete the log of a closed replica");
             return;
         }
         if let Err(error) = self.engine.drop_range_apart(range.0).await {
-            tracing::warn!(%range, %error, "a closed replica's keys remain");
+            tracing::warn!(%range, %error, "failed to delete the data of a closed replica");
         }
     }
 
@@ -514,7 +514,7 @@ impl Inner {
         let left = stored.difference(&held).filter(|range| is_range(range));
         // Skip the meta range, which is already open and will be closed normally.
         for range in left.filter(|range| self.group(**range).is_none()) {
-            tracing::info!(%range, "what was left of a replica is removed");
+            tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }
         Ok(())
@@ -540,7 +540,7 @@ impl Inner {
             let is_behind = match self.reconcile().await {
                 Ok(()) => false,
                 Err(error) => {
-                    tracing::error!(error = %chain(&error), "the catalog cannot be followed");
+                    tracing::error!(error = %chain(&error), "failed to reconcile with the catalog");
                     true
                 }
             };
@@ -590,7 +590,7 @@ impl Inner {
             _ => Ok(base.clone()),
         };
         if let Err(error) = self.update_catalog(deadline, first).await {
-            tracing::debug!(%error, "the first catalog was not made");
+            tracing::debug!(%error, "failed to create the initial catalog");
         }
     }
 
@@ -625,7 +625,7 @@ impl Inner {
                 };
                 let deadline = Instant::now() + OPTIONS_TIMEOUT;
                 if let Err(error) = group.propose(command, deadline).await {
-                    tracing::debug!(range = %range.id, %error, "options were not set");
+                    tracing::debug!(range = %range.id, %error, "failed to set range options");
                 }
             }
         }

@@ -44,14 +44,14 @@ pub struct ReplaceStep {
 
 /// Why a replacement stopped. Running it again resumes it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum ReplaceError {
     /// The node is not in the catalog.
     #[error("node {0} is not in the catalog")]
     Unknown(NodeId),
     /// No replacement node is available.
     #[error(
-        "no registered node is without ranges; start one with a new --id and --join, then repeat"
+        "no spare node without ranges is registered; start one with a new --id and --join, then retry"
     )]
     NoSpare,
     /// The node to be replaced is still alive.
@@ -80,7 +80,7 @@ impl Told<'_> {
             with: self.with,
             total: self.total,
             done: self.done,
-            step: format!("range {}: filling node {}{what}", self.range, self.with),
+            step: format!("range {}: copying to node {}{what}", self.range, self.with),
         };
         // The receiver may be gone.
         let _ = self.progress.send(step).await;
@@ -134,7 +134,7 @@ impl RaftNode {
         let deadline = Instant::now() + CATALOG_TIMEOUT;
         self.update_catalog(deadline, |base| Ok(catalog::with_node_removed(base, old)))
             .await?;
-        let step = format!("node {old} is closed for ever");
+        let step = format!("node {old} was permanently removed");
         let (total, done) = (ranges.len(), ranges.len());
         let _ = progress
             .send(ReplaceStep {
@@ -188,7 +188,7 @@ impl Inner {
         let change = |base: &wire::Catalog| catalog::with_replica_replaced(base, range, old, with);
         self.update_catalog(deadline, change).await?;
         let mut deadline = Instant::now() + STANDSTILL_MAX;
-        let mut problem = "no replica of it answers".to_string();
+        let mut problem = "no replica responds".to_string();
         let mut turn = 0;
         let mut hint = None;
         while Instant::now() < deadline {
@@ -259,7 +259,7 @@ impl Inner {
         request: wire::ReplaceVoter,
     ) -> Result<wire::ReplaceVoterResponse, String> {
         if to == self.node {
-            let group = self.group(range).ok_or("no replica here yet")?;
+            let group = self.group(range).ok_or("this node has no replica yet")?;
             return Ok(group.serve_replace(&request).await);
         }
         let asking = self.calls.ask(to, range, request, STANDSTILL_MAX);
@@ -293,9 +293,9 @@ impl Group {
             if Instant::now() >= until {
                 let (has, all) = self.filled_of(Some(request.with));
                 let problem = match has {
-                    0 => "it waits for the first data".to_string(),
-                    _ if has < all => format!("it has {has} of {all} entries"),
-                    _ => "it is filled, and waits for a majority to let it vote".to_string(),
+                    0 => "waiting for initial data".to_string(),
+                    _ if has < all => format!("replicated {has} of {all} entries"),
+                    _ => "caught up, waiting for a majority to promote it to voter".to_string(),
                 };
                 return answer(false, &problem, Some(self.node));
             }

@@ -27,7 +27,7 @@ fn unsealed<M: Message + Default>(bytes: &[u8]) -> Result<M, String> {
         && let Some(sum) = seal.strip_prefix(&SEAL_TAG)
         && sum != crc32fast::hash(message).to_le_bytes()
     {
-        return Err("its checksum is wrong".to_string());
+        return Err("checksum mismatch".to_string());
     }
     M::decode(bytes).map_err(|error| error.to_string())
 }
@@ -49,7 +49,7 @@ pub(crate) fn read<M: Message + Default>(disk: &dyn Disk, path: &Path) -> io::Re
         Ok(message) => Ok(Some(message)),
         Err(problem) => {
             let path = path.display();
-            tracing::warn!("{path} is damaged, and ignored: {problem}");
+            tracing::warn!("ignoring corrupt file {path}: {problem}");
             Ok(None)
         }
     }

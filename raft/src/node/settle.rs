@@ -80,7 +80,7 @@ fn with_member(
     match known_in(base, id, own) {
         Known::This | Known::Nothing => {}
         Known::Other if member && !is_told => {}
-        Known::Other => return Err(refused("the id belongs to another disk")),
+        Known::Other => return Err(refused("the node ID is registered with another disk")),
         Known::Removed => return Err(refused("the node was removed")),
     }
     let is_listed = catalog::is_registered(base, node);
@@ -111,7 +111,7 @@ fn with_next_disk(
     }
     let added = before.map_or(0, |disk| disk.added) + 1;
     if added > DISKS_MAX {
-        tracing::error!(%node, "this id has lost {DISKS_MAX} disks: start the node with a new --id");
+        tracing::error!(%node, "this node ID has lost {DISKS_MAX} disks; start the node with a new --id");
         return None;
     }
     // The node may have come back at a different address.
@@ -131,12 +131,12 @@ impl Inner {
             self.follow_peers(&before, &view);
             before = view.clone();
             if let Err(error) = self.settle_by(&view).await {
-                tracing::error!(error = %chain(&error), "this node cannot take part");
+                tracing::error!(error = %chain(&error), "failed to join the cluster");
             }
             if !self.is_member() && told.elapsed() >= pause {
                 (told, pause) = (Instant::now(), TELL_INTERVAL);
                 let trouble = self.trouble().unwrap_or_default();
-                tracing::warn!("this node does not take part yet: {trouble}");
+                tracing::warn!("this node is not a cluster member yet: {trouble}");
             }
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
@@ -145,7 +145,7 @@ impl Inner {
     async fn settle_by(self: &Arc<Self>, view: &CatalogView) -> Result<(), StartError> {
         if view.epoch() == 0 {
             return if self.options.bootstrap.is_empty() {
-                let whom = "it waits for an answer of the cluster that --peer names";
+                let whom = "waiting for a response from the cluster given by --peer";
                 self.wait_as_new(whom);
                 self.ask_for_catalog().await;
                 Ok(())
@@ -156,7 +156,7 @@ impl Inner {
         match known_in(view.wire(), self.node, &self.disks.own()) {
             Known::This => self.enter().await,
             Known::Nothing => {
-                let what = "it registers with the cluster of its peers";
+                let what = "registering with the cluster";
                 self.wait_as_new(what);
                 if !self.register().await {
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -204,8 +204,8 @@ impl Inner {
         }
         if !missing.is_empty() {
             let whom = missing.join(", ");
-            let what = "a cluster is founded once all nodes that --peer names have answered";
-            self.wait_as_new(&format!("it waits for node {whom}: {what}"));
+            let what = "bootstrapping requires a response from every node given by --peer";
+            self.wait_as_new(&format!("waiting for node {whom}: {what}"));
             if self.started_at.elapsed() >= ASK_AFTER {
                 // An existing cluster may be looking for this node at a different address.
                 let _ =
@@ -215,9 +215,9 @@ impl Inner {
         }
         match disks.len() {
             0 => tracing::warn!(
-                "no --peer is named: this node founds a cluster of its own, with one copy of each key"
+                "no --peer given: bootstrapping a single-node cluster, with one copy of each key"
             ),
-            others => tracing::info!(others, "all founders are new: a cluster is founded"),
+            others => tracing::info!(others, "all initial members are new: bootstrapping the cluster"),
         }
         for (node, disk) in disks {
             self.disks.meet(node, disk);
@@ -258,7 +258,7 @@ impl Inner {
     async fn enter(self: &Arc<Self>) -> Result<(), StartError> {
         self.save_disk(true).await?;
         self.stand(Standing::Member);
-        tracing::info!(disk = self.disks.own().added, "this node takes part");
+        tracing::info!(disk = self.disks.own().added, "joined the cluster");
         self.reconcile().await
     }
 
@@ -271,11 +271,11 @@ impl Inner {
             return self.enter().await;
         }
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
-        let nothing = || CatalogError::Refused("it cannot get in yet".to_string());
+        let nothing = || CatalogError::Refused("the disk cannot be registered yet".to_string());
         let me = &self.options.node;
         let change = |base: &wire::Catalog| with_next_disk(base, me, &own).ok_or_else(nothing);
         if let Err(error) = self.update_catalog(deadline, change).await {
-            tracing::debug!(%error, "no majority takes this disk in");
+            tracing::debug!(%error, "failed to register replacement disk");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         Ok(())
@@ -293,7 +293,7 @@ impl Inner {
         let change = |base: &wire::Catalog| with_member(base, me, &own, member);
         let registered = self.update_catalog(deadline, change).await;
         if let Err(error) = &registered {
-            tracing::debug!(%error, "this node was not registered");
+            tracing::debug!(%error, "failed to register this node");
         }
         registered.is_ok()
     }
@@ -332,15 +332,15 @@ impl Inner {
         for (id, endpoint) in named.filter(|(id, _)| *id != self.node) {
             match view.node(id) {
                 Some(known) if known.removed => {
-                    tracing::warn!("--peer names node {id}, which was replaced");
+                    tracing::warn!("--peer lists node {id}, which was replaced");
                 }
                 Some(known) if known.endpoint != endpoint => tracing::warn!(
-                    "--peer names node {id} at {endpoint}; the cluster has it at {}",
+                    "--peer lists node {id} at {endpoint}, but its registered address is {}",
                     known.endpoint
                 ),
                 Some(_) => {}
                 None => tracing::warn!(
-                    "--peer names node {id} at {endpoint}, which the cluster does not have"
+                    "--peer lists node {id} at {endpoint}, which is not a cluster member"
                 ),
             }
         }
@@ -409,7 +409,7 @@ mod tests {
             quorate_cluster::version::with_version_raised(&base, |_| Some(DISKS_VERSION)).unwrap();
         let next = with_next_disk(&base, &one, &own).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(99, 1)));
-        assert_eq!(with_next_disk(&next, &one, &own), None, "it is there");
+        assert_eq!(with_next_disk(&next, &one, &own), None, "already registered");
         let next = with_next_disk(&next, &one, &disk(98, 0)).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(98, 2)));
         // This also works for a node that never registered a disk.

@@ -72,16 +72,16 @@ impl RaftNode {
                 .with_state_machine(move |m| Box::pin(async move { freeze(m) }))
                 .await;
             if let Err(error) = frozen {
-                tracing::debug!(range = %group.range, %error, "not flushed at the stop");
+                tracing::debug!(range = %group.range, %error, "failed to flush on shutdown");
             }
             if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(range = %group.range, %error, "a replica did not stop well");
+                tracing::warn!(range = %group.range, %error, "failed to shut down replica");
             }
         });
         futures::future::join_all(stops).await;
         self.inner.groups.write().clear();
         if let Err(error) = self.inner.engine.close().await {
-            tracing::warn!(%error, "the engine was not flushed; the log has everything");
+            tracing::warn!(%error, "failed to flush the engine; all writes are still in the log");
         }
         self.inner.log.close().await;
     }

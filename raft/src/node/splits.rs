@@ -155,7 +155,7 @@ impl Inner {
             }
             match CatalogView::with_ended(known.wire().clone(), &ended) {
                 Ok(view) => *known = Arc::new(view),
-                Err(error) => tracing::error!(%error, "a catalog that cannot be used"),
+                Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
             }
             true
         });
@@ -172,14 +172,14 @@ impl Inner {
     }
 
     async fn go_on_in_heirs(self: Arc<Self>, range: RangeId) {
-        tracing::info!(%range, "a range has ended here, and others have its keys");
+        tracing::info!(%range, "range was split or merged; its successors now own its keys");
         self.note_ended(range);
         let view = {
             let _opening = self.opening.lock().await;
             let view = self.catalog.borrow().clone();
             if let Err(error) = self.open_heirs(&view).await {
                 // The next reconciliation opens them.
-                tracing::warn!(%range, %error, "heirs are not open yet");
+                tracing::warn!(%range, %error, "failed to open successor ranges");
             }
             view
         };
@@ -279,7 +279,7 @@ impl Inner {
                 ..Command::default()
             };
             if let Err(error) = group.propose(command, Instant::now() + END_TIMEOUT).await {
-                tracing::debug!(range = %group.range, %error, "the range has not ended yet");
+                tracing::debug!(range = %group.range, %error, "failed to propose the end of the range");
             }
         });
     }

@@ -160,7 +160,7 @@ impl Inner {
             tokio::spawn(async move {
                 let deadline = Instant::now() + HAND_OVER_MAX;
                 if let Err(error) = group.move_leader(to, deadline).await {
-                    tracing::debug!(range = %group.range, %to, %error, "not handed over");
+                    tracing::debug!(range = %group.range, %to, %error, "failed to transfer leadership");
                 }
             });
         }
@@ -183,7 +183,7 @@ mod tests {
             let mut by_load = nodes;
             by_load.sort_by(|one, other| led(one, &leads).total_cmp(&led(other, &leads)));
             if !leads.hand_over(by_load[2], by_load[0]) {
-                assert!(handed <= 30, "some went twice");
+                assert!(handed <= 30, "too many transfers");
                 break;
             }
         }

@@ -294,7 +294,7 @@ impl Inner {
         let removed = view.node(self.node).is_some_and(|n| n.removed);
         if removed {
             return Some(format!(
-                "node {} was taken out of the cluster; it never serves again",
+                "node {} was permanently removed from the cluster and no longer serves",
                 self.node
             ));
         }

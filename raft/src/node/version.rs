@@ -33,7 +33,7 @@ impl RaftNode {
         if !away.is_empty() {
             let away: Vec<String> = away.iter().map(|(node, _)| node.to_string()).collect();
             let why = format!(
-                "no answer comes from node {}: start it, or take it out of the cluster first",
+                "node {} is unreachable; start it, or remove it from the cluster first",
                 away.join(", ")
             );
             return Err(CatalogError::Refused(why).into());
@@ -63,7 +63,7 @@ impl Inner {
         }
         let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
         if let Err(error) = self.rise(deadline, limit).await {
-            tracing::debug!(%error, "the cluster's version was not raised");
+            tracing::debug!(%error, "failed to raise the cluster version");
         }
     }
 
@@ -74,7 +74,7 @@ impl Inner {
         limit: ClusterVersion,
     ) -> Result<Arc<CatalogView>, UpdateError> {
         let known = |node: NodeId| Some(self.version_known_by(node)?.min(limit));
-        let nothing = || CatalogError::Refused("not all nodes know a higher version".to_string());
+        let nothing = || CatalogError::Refused("not all nodes support a higher version".to_string());
         let id = self.seams.randomness.next();
         let change = |base: &wire::Catalog| {
             let mut next = with_version_raised(base, known).ok_or_else(nothing)?;
@@ -82,7 +82,7 @@ impl Inner {
             Ok(next)
         };
         let view = self.update_catalog(deadline, change).await?;
-        tracing::info!(version = %view.cluster_version(), "all nodes know it");
+        tracing::info!(version = %view.cluster_version(), "raised the cluster version");
         Ok(view)
     }
 

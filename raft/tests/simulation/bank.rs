@@ -1,5 +1,5 @@
-//! A bank: a thousand accounts over 16 ranges, writers that move money within ranges, and scans
-//! of everything at one time, each range at any replica. What disturbs them is in `times`.
+//! Bank workload: 1,000 accounts in 16 ranges. Writers transfer money within ranges, while scans read all
+//! ranges at one revision, each from any replica. See `times` for the injected faults.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,31 +27,31 @@ pub const RANGES: u16 = 16;
 const ACCOUNTS: usize = 1_000;
 const BALANCE: u64 = 1_000;
 const WITHIN: Duration = Duration::from_millis(400);
-/// A part of a scan is tried at one replica after the other for so long.
+/// Maximum time for which a scan retries one range on different replicas.
 const PART_PATIENCE: Duration = Duration::from_secs(20);
-/// Some scans read as of up to so long ago.
+/// Maximum age of the revision that a historical scan reads at.
 const PAST_MAX_MICROSECONDS: u64 = 2_000_000;
 const WRITER_PAUSE_MAX_MICROSECONDS: u64 = 20_000;
 const SCAN_PAUSE_MAX_MICROSECONDS: u64 = 20_000;
 
 type Row = (Bytes, u64, u64);
 
-/// The accounts, by range, and what was read of them.
+/// The accounts by range, and the results of earlier reads.
 pub struct Bank {
     world: Shared,
     accounts: Vec<Vec<String>>,
     stop: AtomicBool,
-    /// From here on all accounts exist.
+    /// The revision from which all accounts exist.
     opened: Revision,
     scans: AtomicU64,
     read: Mutex<Read>,
 }
 
-/// Digests of what was read, by range and time.
+/// Digests of earlier reads, by range and revision.
 #[derive(Default)]
 struct Read {
     digests: HashMap<(usize, u64), u64>,
-    /// The keys of `digests`, to choose one from.
+    /// The keys of `digests`, for random selection.
     places: Vec<(usize, u64)>,
 }
 
@@ -80,7 +80,7 @@ async fn create_keyspace(world: &Shared, replication: u8) {
         views.all(|view| view.keyspace(BANK).is_some())
     };
     while !known() {
-        assert!(Instant::now() < deadline, "the keyspace is not known");
+        assert!(Instant::now() < deadline, "timed out waiting for the keyspace");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -118,14 +118,14 @@ impl Bank {
                     bank.opened = bank.opened.max(revision);
                     break;
                 }
-                assert!(Instant::now() < deadline, "accounts cannot be opened");
+                assert!(Instant::now() < deadline, "failed to open accounts");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
         Arc::new(bank)
     }
 
-    /// Opens the accounts of one range; says as of when they are open.
+    /// Opens the accounts of one range. Returns the revision of the write.
     async fn pay_in(&self, names: &[String]) -> Option<Revision> {
         for node in self.world.all() {
             let Some((group, _)) = self.place(node, &names[0]) else {
@@ -145,7 +145,7 @@ impl Bank {
         self.world.group_of(node, BANK, name.as_bytes())
     }
 
-    /// The node that some replica of a range takes for its leader.
+    /// The leader of a range, according to any of its replicas.
     pub fn leader(&self, range: usize) -> Option<usize> {
         let name = &self.accounts[range][0];
         let groups = self.world.all().filter_map(|node| self.place(node, name));
@@ -153,12 +153,12 @@ impl Bank {
         leaders.next().map(|id| id.0 as usize - 1)
     }
 
-    /// Ends writers and scans.
+    /// Stops the writers and scans.
     pub fn close(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Scans of all ranges so far.
+    /// The number of completed scans of all ranges.
     pub fn scans(&self) -> u64 {
         self.scans.load(Ordering::Relaxed)
     }
@@ -172,7 +172,7 @@ impl Bank {
         tokio::time::sleep(time).await;
     }
 
-    /// Moves money between two accounts of one range, again and again.
+    /// Repeatedly transfers money between two accounts of the same range.
     pub async fn move_money(self: Arc<Self>) {
         while self.goes_on() {
             let range = self.world.roll(self.accounts.len() as u64) as usize;
@@ -212,7 +212,7 @@ impl Bank {
         group.propose(command, within(WITHIN)).await.map(drop)
     }
 
-    /// Scans everything at one time, again and again, and now and then a part of an earlier scan.
+    /// Repeatedly scans all ranges at one revision, and rereads one range of an earlier scan.
     pub async fn scan_in_time(self: Arc<Self>) {
         while self.goes_on() {
             self.scan(self.some_time()).await;
@@ -223,7 +223,7 @@ impl Bank {
         }
     }
 
-    /// Now by some node's clock, which may be ahead of all others; or some time ago.
+    /// A past revision, or the current time on a random node, whose clock may be ahead of all others.
     fn some_time(&self) -> Revision {
         let now = self.world.clock(self.world.any_node()).now().0;
         let at = match self.world.roll(3) {
@@ -256,13 +256,13 @@ impl Bank {
         self.world.count_answer();
     }
 
-    /// One range's total at one time, at the first replica that can say.
+    /// One range's total at a revision, from the first replica that can serve it.
     async fn read_range(&self, range: usize, at: Revision) -> Option<u64> {
         let deadline = within(PART_PATIENCE);
         while self.goes_on() && Instant::now() < deadline {
             let node = self.world.any_node();
             let Some((group, _)) = self.place(node, &self.accounts[range][0]) else {
-                // Not every node has a replica, and not every node runs.
+                // The node is down or has no replica of the range.
                 tokio::time::sleep(Duration::from_micros(100)).await;
                 continue;
             };
@@ -283,7 +283,7 @@ impl Bank {
         None
     }
 
-    /// Compares what was read with what must be, and with what was read before.
+    /// Checks the rows against the expected total, and against earlier reads at the same revision.
     fn check(&self, node: usize, range: usize, at: Revision, rows: &[Row]) -> u64 {
         let node = node + 1;
         let total: u64 = rows.iter().map(|(_, _, amount)| amount).sum();
@@ -298,7 +298,7 @@ impl Bank {
             None => read.places.push((range, at.0)),
             Some(before) if before == digest => {}
             Some(_) => self.world.report_violation(format!(
-                "node {node}, range {range} at {at} was closed, read, and is now {rows:?}"
+                "node {node}, range {range} changed at closed revision {at}: now {rows:?}"
             )),
         }
         total

@@ -1,4 +1,4 @@
-//! What many writers at once cost a leader's disk, and how long they wait for each other.
+//! Proposal batching: the leader's sync count and the write latency with many concurrent writers.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::world::{PATIENCE, Settings, Shared, run_all};
 
 const PUTS: u64 = 20;
 
-/// Writers that pause for a moment of their own before each put. The leader's syncs for a hundred puts, and
-/// the time that a put took on average.
+/// Runs writers that sleep randomly before each put. Returns the leader's syncs per 100 puts, and the mean
+/// put latency.
 async fn write(world: &Shared, writers: u64) -> (u64, Duration) {
     let leader = world.await_leader().await;
     let (group, key) = world.group_of(leader, "default", b"key").unwrap();
@@ -47,10 +47,10 @@ fn many_writers_share_the_leaders_syncs() {
     run_all(name, 2, &settings, |world| async move {
         let (_, alone) = write(&world, 1).await;
         let (syncs, took) = write(&world, 64).await;
-        println!("{syncs} syncs for 100 puts, which took {took:?}, and {alone:?} alone");
-        // Without batches it is 16.
+        println!("{syncs} syncs per 100 puts, latency {took:?}, with a single writer {alone:?}");
+        // Without batching there are 16 syncs.
         if syncs > 6 || took > 2 * alone {
-            world.report_violation(format!("{syncs} syncs for 100 puts, which took {took:?}"));
+            world.report_violation(format!("{syncs} syncs per 100 puts, latency {took:?}"));
         }
     });
 }

@@ -1,7 +1,7 @@
-//! Clients that write and read registers all the time, and know what they may see.
+//! Register workload: clients that continuously write and read registers, and check the results.
 //!
-//! Each register has one writer, which counts up. So a linearizable read must see at least what
-//! was acknowledged before it began, and at most what was tried before it ended.
+//! Each register has one writer, which counts up. A linearizable read must return at least the value
+//! acknowledged before it started, and at most the last value attempted before it ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use crate::world::{PATIENCE, Shared, World};
 
 const WITHIN: Duration = Duration::from_millis(400);
-/// Clients wait for an answer between this and [`WITHIN`]: some give up soon and ask elsewhere.
+/// Request timeouts lie between this and [`WITHIN`], so that some clients quickly retry on another node.
 const WITHIN_MIN: Duration = Duration::from_millis(20);
-/// Values are padded to a length below this, so that the engine and the log fill.
+/// Values get less than this much random padding, so that the engine and the log fill up.
 const VALUE_BYTES_MAX: u64 = 1_500;
 
 pub fn within(time: Duration) -> Instant {
@@ -49,7 +49,7 @@ fn number(value: &[u8]) -> u64 {
         .map_or(u64::MAX, |head| u64::from_be_bytes(*head))
 }
 
-/// Keys and the numbers in them.
+/// Keys and their numeric values.
 type Rows = Vec<(Bytes, u64)>;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ struct Register {
     acknowledged: AtomicU64,
 }
 
-/// Writers and readers at work on a world.
+/// The running writers and readers of a simulation.
 pub struct Clients {
     world: Shared,
     registers: Arc<Vec<Register>>,
@@ -67,7 +67,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// One writer a register, and so many readers.
+    /// Starts one writer per register, and `readers` readers.
     pub fn start(world: &Shared, registers: usize, readers: usize) -> Clients {
         let mut clients = Clients {
             world: world.clone(),
@@ -79,7 +79,7 @@ impl Clients {
         clients
     }
 
-    /// The same again after a stop.
+    /// Restarts the clients after a stop.
     pub fn resume(&mut self, readers: usize) {
         self.stop = Arc::default();
         for register in 0..self.registers.len() {
@@ -100,7 +100,7 @@ impl Clients {
         }
     }
 
-    /// Waits until all clients have ended their last request.
+    /// Stops the clients and waits for their last requests to finish.
     pub async fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -108,8 +108,8 @@ impl Clients {
         }
     }
 
-    /// Every node that runs serves linearizable reads again; they see all that was acknowledged
-    /// and nothing that was never written, and the same on all nodes.
+    /// Checks that every running node serves linearizable reads again, with all acknowledged writes and no
+    /// value that was never written, and that the nodes agree.
     pub async fn settle(&self) {
         let world = &self.world;
         let mut seen: Option<(usize, u64, Rows)> = None;
@@ -130,11 +130,11 @@ impl Clients {
             }
         }
         if seen.is_none() {
-            world.report_violation("no node serves in the end".to_owned());
+            world.report_violation("no node serves at the end of the run".to_owned());
         }
     }
 
-    /// What a node holds once it serves, and the entry as of which.
+    /// Waits until a node serves, and returns its applied index and its rows.
     async fn rows(&self, node: usize) -> Option<(u64, Rows)> {
         let world = &self.world;
         let patience = if world.is_condemned(node) {
@@ -159,7 +159,7 @@ impl Clients {
             }
             if Instant::now() > deadline {
                 if !world.is_condemned(node) {
-                    world.report_violation(format!("node {} does not serve in the end", node + 1));
+                    world.report_violation(format!("node {} does not serve at the end", node + 1));
                 }
                 return None;
             }
@@ -183,7 +183,7 @@ impl Clients {
         if rows.len() > self.registers.len() {
             let node = node + 1;
             self.world
-                .report_violation(format!("node {node} has keys that nobody wrote: {rows:?}"));
+                .report_violation(format!("node {node} has keys that were never written: {rows:?}"));
         }
     }
 }
@@ -198,7 +198,7 @@ fn all_rows(group: &Group) -> Result<Rows, EngineError> {
     Ok(rows.map(|(key, v)| (key, number(&v.value))).collect())
 }
 
-/// What a read that begins now must at least see.
+/// The lower bound on the result of a read that starts now.
 struct Span {
     least: u64,
 }
@@ -220,7 +220,7 @@ impl Span {
             ));
         } else if seen > most {
             world.report_violation(format!(
-                "node {node} shows {seen} in register {which}; the last one tried was {most}"
+                "node {node} has {seen} in register {which}, but the last attempted value is {most}"
             ));
         }
     }
@@ -262,7 +262,7 @@ impl Client {
         }
     }
 
-    /// Asks one node after the other until one accepts the write, or may have.
+    /// Retries on different nodes until the write succeeds or its outcome is unknown.
     async fn put_until_told(&self, which: usize, value: u64, node: &mut usize) {
         while self.goes_on() {
             let key = name(which);
@@ -316,7 +316,7 @@ impl Client {
                 let register = &self.registers[which];
                 let span = Span::now(register);
                 if group.read_barrier(self.deadline()).await.is_ok() {
-                    // A damaged record is an answer of its own; a wrong one is not.
+                    // A corruption error is acceptable, but a wrong value is not.
                     if let Ok(found) = group.table().get(&key) {
                         let seen = found.map_or(0, |v| number(&v.value));
                         span.check(&self.world, node, which, seen, register);

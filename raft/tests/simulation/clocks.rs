@@ -1,5 +1,5 @@
-//! One node's clock is an hour off: nothing ends early by it, nothing stays for ever, no history is
-//! thrown away, and revisions stay where time is. And what a cluster of one or two nodes does.
+//! One node's clock is off by an hour: no key expires early or lives forever, no history is collected early,
+//! and revisions follow real time. Also covers clusters of one and two nodes.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::clients::within;
 use crate::world::{PATIENCE, Settings, Shared, id_of, run};
 
 const HOUR_MICROSECONDS: i64 = 3_600_000_000;
-/// As a range keeps it where nothing else is set.
+/// A range's default history retention.
 const HISTORY_MICROSECONDS: u64 = 300_000_000;
 const OFFSET_MAX_MICROSECONDS: u64 = 500_000;
-/// Keys live for so long.
+/// The TTL of the test's keys.
 const LIFE: Duration = Duration::from_secs(60);
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Puts a key that expires. Answers how it is stored.
+/// Puts a key with a TTL. Returns the encoded key.
 async fn put(world: &Shared, name: &str) -> Bytes {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -38,7 +38,7 @@ async fn put(world: &Shared, name: &str) -> Bytes {
         };
         match group.propose(command, within(WITHIN)).await {
             Ok(_) => return key,
-            Err(error) => assert!(Instant::now() < deadline, "no put: {error}"),
+            Err(error) => assert!(Instant::now() < deadline, "put failed: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -55,7 +55,7 @@ fn holders(world: &Shared, key: &Bytes) -> usize {
 async fn await_end(world: &Shared, key: &Bytes, longest: Duration) {
     let deadline = Instant::now() + longest;
     while holders(world, key) > 0 {
-        assert!(Instant::now() < deadline, "the key does not end");
+        assert!(Instant::now() < deadline, "the key did not expire");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -65,7 +65,7 @@ async fn trouble(world: &Shared, node: usize) -> String {
     report.node.unwrap().trouble
 }
 
-/// Has a node lead that has just started with its clock wrong.
+/// Restarts a node with a wrong clock and makes it the leader.
 async fn lead_with_a_wrong_clock(world: &Shared, offset: i64) -> usize {
     let wrong = world.await_leader().await;
     world.kill(wrong);
@@ -73,16 +73,16 @@ async fn lead_with_a_wrong_clock(world: &Shared, offset: i64) -> usize {
     world.restart(wrong).await.unwrap();
     let deadline = Instant::now() + PATIENCE;
     while world.await_leader().await != wrong {
-        assert!(Instant::now() < deadline, "it does not come to lead");
+        assert!(Instant::now() < deadline, "the node did not become leader");
         let leader = world.group(world.await_leader().await).unwrap();
-        // Refused while the other one is behind.
+        // Fails while the target is lagging.
         let _ = leader.move_leader(id_of(wrong), within(WITHIN)).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     wrong
 }
 
-/// Nothing in the range tells that a clock is wrong.
+/// Checks that the wrong clock has not affected the range's revision or GC floor.
 fn check_range(world: &Shared, wrong: usize) {
     let right = (wrong + 1) % world.all().count();
     let now = world.clock(right).now().0;
@@ -137,7 +137,7 @@ fn a_leader_an_hour_behind_keeps_nothing_longer() {
     }
 }
 
-/// A follower with a wrong clock has the leader promise to write nothing below that time.
+/// A follower with a wrong clock asks the leader to close a revision in the future.
 #[test]
 fn no_promise_reaches_into_the_future() {
     run(0, Settings::default(), async |world| {
@@ -155,7 +155,7 @@ fn no_promise_reaches_into_the_future() {
     });
 }
 
-/// Nobody can tell which of two is right: the later one ends nothing, and both say so.
+/// Two clocks have no majority: the one that is ahead expires nothing, and both nodes raise an alarm.
 #[test]
 fn of_two_clocks_the_later_one_ends_nothing() {
     let settings = Settings {
@@ -176,7 +176,7 @@ fn of_two_clocks_the_later_one_ends_nothing() {
     });
 }
 
-/// A node alone has no other clock than its own.
+/// A single node can only use its own clock.
 #[test]
 fn one_node_goes_by_its_clock() {
     let settings = Settings {

@@ -1,5 +1,5 @@
-//! Flipped bits in one node's log or engine: what is wrong is never given out as data, and a
-//! replica that has lost entries to damage does not help to lose them for good.
+//! Bit flips in one node's log or engine. Corrupt data is never returned, and a replica that has lost entries
+//! to corruption does not cause the cluster to lose them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::world::{Settings, Shared, folder, run_all};
 
 const FLIPS_MAX: u64 = 12;
 
-/// Flips bits in one of the files of a node's folder `part`, among the bytes that were written.
+/// Flips bits in the written part of a random file in the node's subdirectory `part`.
 fn flip_bits(world: &Shared, node: usize, part: &str) {
     let disk = world.disk(node);
     let dir = folder(node).join(part);
@@ -25,7 +25,7 @@ fn flip_bits(world: &Shared, node: usize, part: &str) {
         })
         .collect();
     let (path, used) = &files[world.roll(files.len() as u64) as usize];
-    // Anywhere, or near the end, where damage may look like a torn write.
+    // Anywhere, or near the end, where corruption may look like a torn write.
     let from = match world.roll(2) {
         0 => 0,
         _ => used.saturating_sub(4_096),
@@ -37,12 +37,12 @@ fn flip_bits(world: &Shared, node: usize, part: &str) {
     }
 }
 
-/// Takes a node down, damages it and starts it, if it starts.
+/// Kills a node, corrupts its files and tries to restart it.
 async fn damage(world: &Shared, node: usize, part: &str) {
     world.kill(node);
     world.mark_damaged(node);
     flip_bits(world, node, part);
-    // What does not start says so, and stays away.
+    // A node that fails to start reports why and stays down.
     if let Err(problem) = world.restart(node).await {
         println!("node {} reports: {problem}", node + 1);
     }
@@ -59,7 +59,7 @@ fn part(world: &Shared) -> &'static str {
     ["log", "engine"][world.roll(2) as usize]
 }
 
-/// One node is damaged while clients go on.
+/// Corrupts one node while clients are running.
 async fn one_is_damaged(world: Shared) {
     let watcher = tokio::spawn(watch_disks(world.clone()));
     let mut clients = Clients::start(&world, 4, 4);
@@ -83,8 +83,8 @@ fn damage_is_never_given_out_as_data() {
     );
 }
 
-/// One replica lags, one is damaged, and the only whole one goes: what it alone still knows must
-/// not be undone by the other two.
+/// One replica lags, one is corrupt, and the only intact one goes down. The other two must not overwrite the
+/// entries that only the intact one has.
 async fn a_majority_that_knows_less(world: Shared) {
     let watcher = tokio::spawn(watch_disks(world.clone()));
     let mut clients = Clients::start(&world, 3, 3);
@@ -100,7 +100,7 @@ async fn a_majority_that_knows_less(world: Shared) {
     world.isolate(lagging);
     tokio::time::sleep(Duration::from_millis(600 + world.roll(600))).await;
     clients.stop().await;
-    // Rest: a log that is at rest has sealed its end.
+    // Wait until the idle log has sealed its tail.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     damage(&world, damaged, part(&world)).await;
     world.cut_power(whole);

@@ -1,6 +1,6 @@
-//! An etcd keyspace through killed leaders, cuts of power and network, and snapshots: each
-//! acknowledged change has a revision of its own, under which every replica shows it until it is
-//! compacted, and all replicas count alike. And the mistake that this must notice.
+//! An etcd keyspace under leader kills, power cuts, partitions and snapshots. Each acknowledged change has a
+//! unique revision, at which every replica returns it until compaction, and all replicas have the same
+//! revision counter. Includes a planted bug that the test must detect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use crate::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
 const WRITERS: u64 = 6;
 const KEYS: u64 = 8;
 const WITHIN: Duration = Duration::from_millis(500);
-/// Revisions that a compaction leaves at least.
+/// Minimum number of revisions that a compaction retains.
 const KEPT_REVISIONS: u64 = 40;
 
-/// What was acknowledged, by revision: a key, and its value after it.
+/// Acknowledged changes by revision: the key and its new value.
 #[derive(Default)]
 struct Ledger {
     acknowledged: Mutex<BTreeMap<i64, (Bytes, Option<Bytes>)>>,
@@ -61,7 +61,7 @@ fn prefix(world: &Shared, node: usize) -> Option<Bytes> {
     world.group_of(node, "default", b"").map(|(_, key)| key)
 }
 
-/// Asks the leader; none: it is not known whether it was done.
+/// Proposes a request on the leader. Returns `None` if the outcome is unknown.
 async fn ask(world: &Shared, request: Request) -> Option<EtcdOutcome> {
     let node = world.leader()?;
     let command = Command {
@@ -76,7 +76,7 @@ async fn ask(world: &Shared, request: Request) -> Option<EtcdOutcome> {
     match proposed.ok()?.applied.outcome {
         ApplyOutcome::Etcd(outcome) => Some(*outcome),
         other => {
-            world.report_violation(format!("a change came to {other:?}"));
+            world.report_violation(format!("unexpected outcome of a change: {other:?}"));
             None
         }
     }
@@ -113,7 +113,7 @@ async fn change(world: &Shared, ledger: &Ledger, value: Bytes) {
                 revision: ledger.last() - i64::try_from(kept).unwrap(),
                 physical: false,
             };
-            // One that was made before, or is too early, is refused.
+            // A repeated or too early compaction is rejected.
             ask(world, Request::Compact(compact)).await;
         }
         2 | 3 => {
@@ -149,7 +149,7 @@ async fn change(world: &Shared, ledger: &Ledger, value: Bytes) {
     }
 }
 
-/// A linearizable look at any node knows of everything that was acknowledged before.
+/// Checks that a linearizable read on a random node sees every revision acknowledged before it.
 async fn look(world: &Shared, ledger: &Ledger) {
     let least = ledger.last();
     let Some(group) = world.group(world.any_node()) else {
@@ -158,7 +158,7 @@ async fn look(world: &Shared, ledger: &Ledger) {
     if group.read_barrier(within(WITHIN)).await.is_ok() {
         let seen = group.etcd(Revisions::current);
         if seen < least {
-            world.report_violation(format!("revision {seen} is seen after {least}"));
+            world.report_violation(format!("read revision {seen} after {least} was acknowledged"));
         }
         world.count_answer();
     }
@@ -186,10 +186,10 @@ async fn disturb(world: &Shared) {
     world.make_whole().await;
 }
 
-/// What every replica must show in the end.
+/// Checks a replica's final state against the acknowledged changes.
 fn compare(world: &Shared, node: usize, group: &Group, ledger: &Ledger) {
     let Some(prefix) = prefix(world, node) else {
-        return world.report_violation(format!("node {node} knows no keyspace"));
+        return world.report_violation(format!("node {node} lacks the keyspace"));
     };
     for (revision, (key, value)) in ledger.acknowledged.lock().iter() {
         let (compacted, moment) =
@@ -230,7 +230,7 @@ async fn etcd(world: Shared) {
     }
     world.make_whole().await;
     let deadline = Instant::now() + PATIENCE;
-    // A new leader may not have applied yet what its forerunner has acknowledged.
+    // A new leader may not yet have applied the entries that its predecessor acknowledged.
     let last = loop {
         let leader = world.await_leader().await;
         let group = world.group(leader);
@@ -240,18 +240,18 @@ async fn etcd(world: Shared) {
             break point.index;
         }
         if Instant::now() > deadline {
-            return world.report_violation("nobody can be read".to_owned());
+            return world.report_violation("no leader serves reads".to_owned());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    // What nobody waits for any more may be committed still.
+    // Proposals that have timed out may still commit.
     let applied = |node| world.group(node).map_or(0, |group| group.applied().index);
     while !world
         .all()
         .all(|node| applied(node) >= last && applied(node) == applied(0))
     {
         if Instant::now() > deadline {
-            return world.report_violation("the replicas do not come to the same place".to_owned());
+            return world.report_violation("the replicas did not reach the same index".to_owned());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -262,7 +262,7 @@ async fn etcd(world: Shared) {
         compare(&world, node, &group, &ledger);
     }
     if counted.iter().any(|count| *count != counted[0]) {
-        world.report_violation(format!("replicas count {counted:?}"));
+        world.report_violation(format!("revision counters differ: {counted:?}"));
     }
     if counted[0].0 < ledger.last() || ledger.last() < 50 {
         world.report_violation(format!("{} acknowledged of {counted:?}", ledger.last()));

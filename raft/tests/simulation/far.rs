@@ -1,5 +1,4 @@
-//! Nodes that are far from each other, with the usual settings: they form a cluster, what a write and
-//! a read cost in round trips, and how long a fail-over takes.
+//! High-latency clusters with default settings: bootstrap, round trips per write and read, and failover time.
 
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use tokio::time::Instant;
 use crate::clients::{put, within};
 use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
-/// Beside the way: disks, and up to 2 ms for each message.
+/// Allowance on top of the round trip, for disks and up to 2 ms per message.
 const WORK: Duration = Duration::from_millis(12);
 const TIMES: usize = 40;
-/// Two round trips between near nodes.
+/// Two round trips between nearby nodes.
 const NEAR: Duration = Duration::from_millis(20);
 
 async fn timed<T>(what: impl Future<Output = T>) -> Duration {
@@ -32,11 +31,11 @@ async fn timed_put(world: &Shared, leader: usize) -> Duration {
     .await
 }
 
-/// Puts and reads while the group is used, and after it was not for a while.
+/// Measures put and read latency while the group is active, and after it has been idle.
 async fn costs(world: Shared, round_trip: Duration) {
     let leader = world.await_leader().await;
     timed_put(&world, leader).await;
-    // The pace follows what was measured.
+    // Let the pace adapt to the measured round-trip times.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let leader = world.await_leader().await;
     let term = world.group(leader).unwrap().leads_in();
@@ -50,7 +49,7 @@ async fn costs(world: Shared, round_trip: Duration) {
     if slowest > round_trip + WORK {
         world.report_violation(format!("a put took {slowest:?} at {round_trip:?}"));
     }
-    // Where all is near a range that rested is woken by one more.
+    // On a low-latency network, waking a quiesced range takes one extra round trip.
     if first > round_trip.max(NEAR) + WORK {
         world.report_violation(format!("the first put took {first:?} at {round_trip:?}"));
     }
@@ -66,12 +65,12 @@ async fn costs(world: Shared, round_trip: Duration) {
         world.report_violation(format!("a read took {slowest:?} at {round_trip:?}"));
     }
     if group.leads_in() != term {
-        world.report_violation("another leader, for no reason".to_owned());
+        world.report_violation("unexpected leader change".to_owned());
     }
     fail_over(&world, leader, round_trip).await;
 }
 
-/// As long as with near nodes, and some round trips.
+/// Failover must take no longer than on a low-latency network, plus a number of round trips.
 async fn fail_over(world: &Shared, leader: usize, round_trip: Duration) {
     world.kill(leader);
     let took = timed(async {
@@ -127,7 +126,7 @@ fn two_that_are_left_do_not_split_their_votes() {
         let mut splits = 0;
         for _ in 0..30 {
             let leader = world.await_leader().await;
-            // Long enough for the pace to follow the distance.
+            // Long enough for the pace to adapt to the round-trip time.
             for _ in 0..30 {
                 timed_put(&world, leader).await;
             }
@@ -137,10 +136,10 @@ fn two_that_are_left_do_not_split_their_votes() {
             splits += term(world.await_leader().await) - before - 1;
             world.restart(leader).await.unwrap();
         }
-        println!("{splits} terms are lost in 30 fail-overs");
-        // Where nobody gives way it is one in four.
+        println!("{splits} split votes in 30 failovers");
+        // Without the pre-vote tie-break, one failover in four has a split vote.
         if splits > 2 {
-            world.report_violation(format!("{splits} terms are lost"));
+            world.report_violation(format!("{splits} split votes"));
         }
     });
 }
@@ -210,7 +209,7 @@ fn a_new_leader_does_not_search_a_long_log_over_the_way() {
         }
         let took = timed_put(&world, next).await;
         println!("the first put: {took:?}");
-        // By halves it is ten.
+        // A binary search would take ten round trips.
         if took > 6 * round_trip {
             world.report_violation(format!("the first put took {took:?}"));
         }

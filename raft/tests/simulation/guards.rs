@@ -1,5 +1,5 @@
-//! What the consensus library below takes on trust, and this crate looks after: each case is played
-//! with messages that a peer could have sent.
+//! Tests conditions that openraft assumes and this crate enforces. Each case injects messages that a peer
+//! could have sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::clients::{put, within};
 use crate::world::{PATIENCE, Settings, Shared, folder, id_of, run};
 
 const WITHIN: Duration = Duration::from_secs(2);
-/// A disk's sync takes so long.
+/// Latency of a slow disk sync.
 const LATE: Duration = Duration::from_secs(3);
-/// Longer than anything here takes that is not held up.
+/// Longer than any operation here takes unless it is blocked.
 const SOON: Duration = Duration::from_secs(1);
 
-/// Puts at the leader; answers who led, and the entry.
+/// Puts a key on the leader. Returns the leader and the entry's log ID.
 async fn put_somewhere(world: &Shared, name: &str) -> (usize, wire::LogId) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -38,12 +38,12 @@ async fn put_somewhere(world: &Shared, name: &str) -> (usize, wire::LogId) {
             let index = proposed.index;
             return (leader, wire::LogId { term, index });
         }
-        assert!(Instant::now() < deadline, "no put succeeds");
+        assert!(Instant::now() < deadline, "timed out retrying a put");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Hands a node what another one says.
+/// Delivers a message to a node as if another node had sent it.
 fn deliver(world: &Shared, (from, to): (usize, usize), range: RangeId, id: u64, body: Body) {
     let response = matches!(body, Body::ReadIndexResponse(_) | Body::AppendResponse(_));
     let envelope = wire::Envelope {
@@ -73,7 +73,7 @@ async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
     }
 }
 
-/// A replica has all of a snapshot in its log, but not on its disk yet.
+/// A replica's log covers a snapshot, but is not synced yet.
 async fn a_snapshot_of_what_is_known(world: Shared) {
     let (leader, _) = put_somewhere(&world, "first").await;
     let follower = (leader + 1) % 3;
@@ -128,10 +128,10 @@ fn a_snapshot_is_acknowledged_when_the_log_is_on_disk() {
     run(0, Settings::default(), a_snapshot_of_what_is_known);
 }
 
-/// The leader that confirmed a read is gone, and its last entry with it: no log will come to that
-/// index for as long as nobody writes.
+/// The leader that confirmed a read is gone, and so is its last entry. Without new writes, no log will reach
+/// the read index.
 async fn a_read_of_a_lost_index(world: Shared) {
-    // Terms from 2 on: 0 says nothing.
+    // Advance to at least term 2, because term 0 in a response means unknown.
     for _ in 0..2 {
         let leader = world.await_leader().await;
         world.kill(leader);
@@ -157,7 +157,7 @@ async fn a_read_of_a_lost_index(world: Shared) {
     world.network.cut(id_of(leader), id_of(follower));
     let reader = group.clone();
     let read = tokio::spawn(async move { reader.read_barrier(within(SOON)).await });
-    until("the follower asks", async || asked.lock().is_some()).await;
+    until("the follower sends ReadIndex", async || asked.lock().is_some()).await;
     let answer = wire::ReadIndexResponse {
         ok: true,
         log_id: Some(wire::LogId {
@@ -178,14 +178,14 @@ fn a_read_does_not_wait_for_what_a_leader_took_with_it() {
     run(0, Settings::default(), a_read_of_a_lost_index);
 }
 
-/// Both followers' answers to the last append of a leader are held up until another one leads, and
-/// reach it while it confirms a read.
+/// Both followers' responses to a leader's last append are delayed until there is a new leader, and arrive
+/// while the old one confirms a read.
 async fn answers_from_before_a_read(world: Shared) {
     let (old, first) = put_somewhere(&world, "first").await;
     let others: Vec<usize> = world.all().filter(|node| *node != old).collect();
     let (group, key) = world.group_of(old, "default", b"key").unwrap();
     let range = group.range_id();
-    // All that followers answer from the cut on, by follower.
+    // All responses since the partition, by follower.
     let answers = Arc::new(Mutex::new(BTreeMap::<_, Vec<_>>::new()));
     let notes = answers.clone();
     world.network.watch(move |from, to, _, envelope, passage| {
@@ -203,7 +203,7 @@ async fn answers_from_before_a_read(world: Shared) {
     let late = put(key.clone(), Bytes::from_static(b"late"));
     let writer = group.clone();
     tokio::spawn(async move { writer.propose(late, within(PATIENCE)).await });
-    until("both have it", async || {
+    until("both followers have the entry", async || {
         let logs = others.iter().filter_map(|node| world.raft(*node));
         let last = |raft: RaftNode| raft.log().group(range.0).last().map(|id| id.index);
         logs.filter(|raft| last(raft.clone()) > Some(first.index))
@@ -214,7 +214,7 @@ async fn answers_from_before_a_read(world: Shared) {
     tokio::time::sleep(Duration::from_millis(10)).await;
     world.isolate(old);
     let answers = std::mem::take(&mut *answers.lock());
-    until("another one leads, and takes a write", async || {
+    until("a new leader accepts a write", async || {
         let groups = others.iter().filter_map(|node| world.group(*node));
         for other in groups.filter(|other| other.is_leader()) {
             let newer = put(key.clone(), Bytes::from_static(b"newer"));
@@ -225,7 +225,7 @@ async fn answers_from_before_a_read(world: Shared) {
         false
     })
     .await;
-    assert!(group.is_leader(), "it has not heard of the other one");
+    assert!(group.is_leader(), "the old leader has not learned of the new one");
     let read = tokio::spawn(async move { group.read_barrier(within(SOON)).await });
     for (from, answers) in answers {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -234,7 +234,7 @@ async fn answers_from_before_a_read(world: Shared) {
         }
     }
     let read = read.await.unwrap();
-    assert!(read.is_err(), "it misses a write that was acknowledged");
+    assert!(read.is_err(), "the read misses an acknowledged write");
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn answers_from_before_a_read_do_not_confirm_it() {
     run(0, Settings::default(), answers_from_before_a_read);
 }
 
-/// An append that has another entry where one is committed.
+/// An append that conflicts with a committed entry.
 fn contradiction(last: wire::LogId, term: u64, leader: usize) -> Body {
     let previous = wire::LogId {
         term: last.term - 1,
@@ -266,7 +266,7 @@ async fn a_leader_with_another_past(world: Shared) {
     let follower = (leader + 1) % 3;
     let range = world.group(follower).unwrap().range_id();
     let log = world.raft(follower).unwrap().log().group(range.0);
-    until("the follower knows it to be committed", async || {
+    until("the follower knows that the entry is committed", async || {
         log.committed().is_some_and(|id| id.index >= last.index)
     })
     .await;
@@ -275,14 +275,14 @@ async fn a_leader_with_another_past(world: Shared) {
     tokio::time::sleep(SOON).await;
     assert!(
         world.group(follower).is_some(),
-        "an old leader is refused, no more"
+        "a stale leader is only rejected"
     );
     let before = log.last();
     let append = contradiction(last, last.term, leader);
     deliver(&world, (leader, follower), range, 2, append);
     tokio::time::sleep(SOON).await;
-    assert!(world.group(follower).is_none(), "it must have stopped");
-    assert_eq!(log.last(), before, "all is kept");
+    assert!(world.group(follower).is_none(), "the replica must have stopped");
+    assert_eq!(log.last(), before, "the log must be unchanged");
     let report = world.raft(follower).unwrap().local_report(false, "").await;
     let said = report.node.unwrap().trouble;
     let index = format!("index {}", last.index);
@@ -291,7 +291,7 @@ async fn a_leader_with_another_past(world: Shared) {
         "{said:?}"
     );
     let (_, next) = put_somewhere(&world, "others go on").await;
-    // Here the append was made up: what the disk has is right.
+    // The append was fabricated, so the data on disk is correct.
     world.kill(follower);
     world.restart(follower).await.unwrap();
     until("it catches up", async || {
@@ -306,7 +306,7 @@ fn a_replica_stops_that_a_leader_contradicts_at_a_committed_place() {
     run(0, Settings::default(), a_leader_with_another_past);
 }
 
-/// The log was cut short as far as the engine had it; then the engine's files are lost.
+/// The log is purged up to the engine's durable position, and then the engine's files are lost.
 async fn an_engine_without_its_past(world: Shared) {
     for key in 0..200 {
         put_somewhere(&world, &format!("key-{key}")).await;
@@ -333,14 +333,14 @@ fn an_engine_that_lacks_what_the_log_forgot_is_refused() {
     run(0, Settings::default(), an_engine_without_its_past);
 }
 
-/// A replica loses one write, without any error: the others notice, and say which one it is.
+/// A replica silently loses one write. The consistency check must identify it.
 async fn one_write_is_lost(world: Shared) {
     let (leader, _) = put_somewhere(&world, "first").await;
     let loser = (leader + world.seed as usize % 3) % 3;
     tokio::time::sleep(SOON).await;
     let group = world.group(loser).unwrap();
     let at = group.applied();
-    // The engine takes the next entry for one that it has.
+    // Make the engine skip the next entry as already applied.
     let next = Position {
         term: at.term,
         index: at.index + 1,
@@ -355,11 +355,11 @@ async fn one_write_is_lost(world: Shared) {
         .map(|n| id_of(n).to_string())
         .collect();
     let odd = format!(
-        "node {} has another state than nodes {}",
+        "node {} has diverged from nodes {}",
         id_of(loser),
         others.join(", ")
     );
-    until("somebody says who is wrong", async || {
+    until("an alarm names the diverged replica", async || {
         let mut said = String::new();
         for raft in world.all().filter_map(|node| world.raft(node)) {
             said += &raft.local_report(false, "").await.node.unwrap().trouble;

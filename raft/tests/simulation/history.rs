@@ -1,4 +1,4 @@
-//! Old versions: readable until the keyspace's history has passed, and then gone from the disk.
+//! Old versions stay readable for the keyspace's history retention, and are then removed from disk.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const ROUNDS: u64 = 10;
 const VALUE_BYTES: usize = 500;
 const WITHIN: Duration = Duration::from_millis(400);
 
-/// Overwrites some keys again and again; says when the first round was whole.
+/// Overwrites a set of keys repeatedly. Returns the last revision of the first round.
 async fn overwrite(world: &Shared) -> u64 {
     let mut first = 0;
     for round in 0..ROUNDS {
@@ -38,11 +38,11 @@ async fn put_one(world: &Shared, key: &str, round: u64) -> u64 {
             world.count_answer();
             return done.applied.revision.0;
         }
-        assert!(Instant::now() < deadline, "a put does not succeed");
+        assert!(Instant::now() < deadline, "timed out retrying a put");
     }
 }
 
-/// Old versions in the files of all nodes: blocks and bytes.
+/// Total blocks and bytes of old versions in the files of all nodes.
 fn stored(world: &Shared) -> (u64, u64) {
     let rafts = world.all().map(|node| world.raft(node).unwrap());
     let sizes = rafts.map(|raft| raft.engine().stored_history().unwrap());
@@ -51,7 +51,7 @@ fn stored(world: &Shared) -> (u64, u64) {
     })
 }
 
-/// Waits until all nodes hold this at least, or nothing.
+/// Waits until the stored history satisfies `holds`.
 async fn await_stored(world: &Shared, what: &str, holds: impl Fn((u64, u64)) -> bool) {
     let deadline = within(PATIENCE);
     while !holds(stored(world)) {
@@ -66,13 +66,13 @@ async fn await_stored(world: &Shared, what: &str, holds: impl Fn((u64, u64)) -> 
     }
 }
 
-/// What a read as of then answers, on each node.
+/// Checks the result of a read at revision `at` on each node.
 fn read_at(world: &Shared, at: u64, is_right: impl Fn(Result<u8, EngineError>) -> bool) {
     for node in world.all() {
         let (group, key) = world.group_of(node, "default", b"key-0").unwrap();
         let found = group.table().get_at(&key, at).map(|v| v.unwrap().value[0]);
         if !is_right(found) {
-            world.report_violation(format!("node {} answers otherwise at {at}", node + 1));
+            world.report_violation(format!("node {}: wrong result at revision {at}", node + 1));
         }
     }
 }
@@ -88,7 +88,7 @@ async fn old_versions_leave(world: Shared) {
     let history = KeyspaceOptions::default().history;
     tokio::time::sleep_until(begun + history.mul_f64(0.9)).await;
     read_at(&world, first, |found| matches!(found, Ok(0)));
-    // Nobody writes any more: the range is quiet, and is to forget nevertheless.
+    // Writes have stopped. The range is quiesced, but must still collect garbage.
     tokio::time::sleep(history.mul_f64(0.2)).await;
     await_stored(&world, "collected", |stored| stored == (0, 0)).await;
     read_at(&world, first, |found| {

@@ -1,6 +1,6 @@
-//! Leases through killed leaders, cuts of power and network, and clocks of the wall that jump: none
-//! ends before its time by the clock of whoever holds it, a dead one goes in time, and all replicas
-//! say the same. And the mistakes that this must notice.
+//! Leases under leader kills, power cuts, partitions and wall clock jumps. No lease expires early by its
+//! holder's clock, abandoned leases expire on time, and all replicas agree. Includes planted bugs that the
+//! test must detect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,30 +20,30 @@ use crate::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
 
 const HOLDERS: usize = 24;
 const WITHIN: Duration = Duration::from_millis(500);
-/// Times to live of leases, seconds: up to so many.
+/// Maximum lease TTL, in seconds.
 const TTL_MAX_SECONDS: u64 = 4;
-/// A dead lease is gone within its time and this, where a leader stays.
+/// With a stable leader, an abandoned lease is deleted within its TTL plus this.
 const GONE_WITHIN: Duration = Duration::from_secs(2);
 const CLOCK_JUMP_MAX_MICROSECONDS: u64 = 20_000_000;
 
-/// All leases that were ever granted, or may have been.
+/// All leases that were, or may have been, granted.
 #[derive(Default)]
 struct Ledger {
     next: AtomicU64,
     ids: Mutex<Vec<u64>>,
     kept: AtomicU64,
-    /// Leaders that were killed, or lost their power.
+    /// The number of leaders that were killed or lost power.
     killed: AtomicU64,
-    /// And those that were cut off.
+    /// The number of leaders that were partitioned.
     cut_off: AtomicU64,
     stop: AtomicBool,
 }
 
-/// One lease as whoever holds it sees it.
+/// A lease as its holder sees it.
 struct Held {
     id: u64,
     ttl: Duration,
-    /// Until then it lives for certain.
+    /// The lease is guaranteed to be alive until this time.
     lives_until: Instant,
 }
 
@@ -71,7 +71,7 @@ async fn propose(world: &Shared, operation: Operation) -> Result<ApplyOutcome, P
     Ok(proposed.applied.outcome)
 }
 
-/// Grants a lease and puts a key with it; none: it is not known whether that was done.
+/// Grants a lease and attaches a key to it. Returns `None` unless both are known to have succeeded.
 async fn begin(world: &Shared, ledger: &Ledger) -> Option<Held> {
     let id = ledger.next.fetch_add(1, Ordering::Relaxed) + 1;
     ledger.ids.lock().push(id);
@@ -102,13 +102,13 @@ async fn begin(world: &Shared, ledger: &Ledger) -> Option<Held> {
             None
         }
         other => {
-            world.report_violation(format!("a put came to {other:?}"));
+            world.report_violation(format!("unexpected outcome of a put: {other:?}"));
             None
         }
     }
 }
 
-/// Renews a lease. False: it is over.
+/// Renews a lease. Returns `false` if it has expired.
 async fn renew(world: &Shared, held: &mut Held) -> bool {
     let sent = Instant::now();
     let Some(group) = leader(world) else {
@@ -118,7 +118,7 @@ async fn renew(world: &Shared, held: &mut Held) -> bool {
     match kept.await.as_deref() {
         Ok([0]) => {
             if held.must_live() {
-                world.report_violation(format!("lease {} ended early: not kept", held.id));
+                world.report_violation(format!("lease {} ended early: renewal failed", held.id));
             }
             false
         }
@@ -130,7 +130,7 @@ async fn renew(world: &Shared, held: &mut Held) -> bool {
     }
 }
 
-/// Reads the key at any node: while its lease lives for certain it is there.
+/// Reads the key on a random node. It must exist while the lease is guaranteed to be alive.
 async fn look(world: &Shared, held: &Held) {
     let Some((group, key)) = world.group_of(world.any_node(), "default", &held.key()) else {
         return;
@@ -138,7 +138,7 @@ async fn look(world: &Shared, held: &Held) {
     if group.read_barrier(within(WITHIN)).await.is_err() {
         return;
     }
-    // What cannot be read is another test's concern.
+    // Read errors are covered by another test.
     if let Ok(None) = group.table().get(&key)
         && held.must_live()
     {
@@ -148,7 +148,7 @@ async fn look(world: &Shared, held: &Held) {
     world.count_answer();
 }
 
-/// Takes leases, keeps them for a while, early or at the last moment, and lets them go.
+/// Repeatedly acquires a lease, renews it a few times, early or at the last moment, and lets it expire.
 async fn hold(world: Shared, ledger: Arc<Ledger>) {
     while !ledger.stop.load(Ordering::Relaxed) {
         let Some(mut held) = begin(&world, &ledger).await else {
@@ -209,14 +209,14 @@ async fn disturb(world: &Shared, ledger: &Ledger) {
     world.make_whole().await;
 }
 
-/// Nobody keeps any lease any more, and all nodes are well: all go, on every replica.
+/// With no more renewals and all nodes healthy, every lease must expire on every replica.
 async fn all_go(world: &Shared, ledger: &Ledger) {
     world.await_leader().await;
     tokio::time::sleep(Duration::from_secs(TTL_MAX_SECONDS) + GONE_WITHIN).await;
     let ids = ledger.ids.lock().clone();
     if let Some(group) = leader(world) {
         for id in ids.iter().filter(|id| group.lease(LeaseId(**id)).is_some()) {
-            world.report_violation(format!("lease {id} stays though nobody keeps it"));
+            world.report_violation(format!("lease {id} stays without being renewed"));
         }
     }
     let last = leader(world).map_or(0, |group| group.applied().index);
@@ -237,7 +237,7 @@ async fn all_go(world: &Shared, ledger: &Ledger) {
                 .table()
                 .get(&key)
                 .is_ok_and(|version| version.is_some());
-            // A key whose put was lost with its lease's grant has never been.
+            // If the put was lost together with the grant, the key never existed.
             if stays || group.lease(LeaseId(*id)).is_some() {
                 world.report_violation(format!("lease {id} or its key stays at node {node} alone"));
             }
@@ -263,7 +263,7 @@ async fn leases(world: Shared) {
     let (granted, kept) = (ledger.ids.lock().len(), ledger.kept.load(Ordering::Relaxed));
     if granted < HOLDERS || kept == 0 {
         world.report_violation(format!(
-            "{granted} leases, {kept} keep-alives: nothing was tried"
+            "too little activity: {granted} leases, {kept} keep-alives"
         ));
     }
     let lost = [&ledger.killed, &ledger.cut_off].map(|lost| lost.load(Ordering::Relaxed));
@@ -301,8 +301,7 @@ fn leases_that_a_new_leader_shortens_are_noticed() {
 #[test]
 fn the_expiry_of_a_lease_that_was_renewed_is_noticed() {
     let planted = Bug::ExpireRenewed.into();
-    // A renewal must be committed between the proposal of an expiry and its decision: that takes long
-    // where the disks are slow.
+    // A renewal must commit between the proposal of an expiry and its commit. Slow disks widen that window.
     let settings = Settings {
         sync_latency: Duration::from_millis(25),
         ..with(planted)

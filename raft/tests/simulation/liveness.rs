@@ -1,5 +1,4 @@
-//! Nodes that are silent for a while, and what others make of it: being thought dead must cost
-//! nothing but time.
+//! Failure detection for nodes that are temporarily silent. A false suspicion may only cost latency.
 
 use std::time::Duration;
 
@@ -9,13 +8,13 @@ use tokio::time::Instant;
 use crate::clients::{Clients, within};
 use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
-/// Longer than a regular peer may be silent.
+/// Longer than the failure detector tolerates from a peer with regular heartbeats.
 const PAUSE: Duration = Duration::from_secs(1);
-/// After this nothing of the last pause is in the rhythm that peers remember.
+/// After this long, the last pause has left the failure detector's window of heartbeat intervals.
 const RHYTHM: Duration = Duration::from_secs(7);
 const POLL: Duration = Duration::from_millis(10);
 
-/// How node `by` sees node `of`.
+/// Node `by`'s failure detector view of node `of`.
 fn view(world: &Shared, by: usize, of: usize) -> PeerLiveness {
     world.raft(by).unwrap().peer_liveness(id_of(of))
 }
@@ -34,7 +33,7 @@ async fn await_views(world: &Shared, of: usize, is_so: impl Fn(PeerLiveness) -> 
     }
 }
 
-/// Pauses of a second, of any node, while clients write and read.
+/// Pauses random nodes for one second while clients write and read.
 async fn pauses(world: Shared) {
     let mut clients = Clients::start(&world, 1, 1);
     for _ in 0..3 {
@@ -52,11 +51,11 @@ async fn pauses(world: Shared) {
         let back = paused.elapsed().saturating_sub(PAUSE);
         if back > Duration::from_millis(200) {
             world.report_violation(format!(
-                "node {} is away {back:?} after its pause",
+                "node {} took {back:?} to become reachable after its pause",
                 node + 1
             ));
         }
-        // The next pause, too, is to come out of a regular rhythm.
+        // The next pause must also follow regular heartbeats.
         tokio::time::sleep(RHYTHM + Duration::from_millis(world.roll(1_500))).await;
     }
     clients.stop().await;
@@ -74,7 +73,7 @@ fn a_node_wrongly_thought_dead_loses_nothing_but_latency() {
     );
 }
 
-/// A node that comes and goes, then stays.
+/// A node flaps, then stays up.
 async fn flapping(world: Shared) {
     let mut clients = Clients::start(&world, 1, 1);
     let node = world.any_node();
@@ -88,7 +87,7 @@ async fn flapping(world: Shared) {
     }
     let back = Instant::now();
     await_views(&world, node, |view| view.steady).await;
-    // It had to stay well for ten seconds, two of which have passed.
+    // It must stay up for ten seconds, two of which have passed.
     if back.elapsed() < Duration::from_secs(7) {
         world.report_violation(format!("trusted again after {:?}", back.elapsed()));
     }
@@ -114,7 +113,7 @@ async fn alone(world: Shared) {
     let began = Instant::now();
     let (led, _) = world.raft(0).unwrap().hand_over().await;
     if led == 0 || began.elapsed() > Duration::from_millis(100) {
-        world.report_violation(format!("handed over {led} for {:?}", began.elapsed()));
+        world.report_violation(format!("handover of {led} ranges took {:?}", began.elapsed()));
     }
     clients.settle().await;
 }

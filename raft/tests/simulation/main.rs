@@ -1,11 +1,11 @@
-//! Whole clusters in one process, on simulated clocks, network and disks, by seed: what the
-//! project promises about lost power, damage, stale reads, retries and reads in time.
+//! Seeded simulations of whole clusters in one process, with simulated clocks, network and disks. They test
+//! the guarantees for power loss, corruption, stale reads, retries and snapshot reads.
 //!
-//! `QUORATE_SEEDS` says how many seeds each test tries, `QUORATE_SEED` with which it begins. The
-//! negative controls break the code or the disk on purpose, and fail if no seed notices.
+//! `QUORATE_SEEDS` sets the number of seeds per test, and `QUORATE_SEED` the first seed. Negative controls
+//! deliberately break the code or the disk, and fail if no seed detects it.
 //!
-//! A seed decides the whole course only where tokio is built with `--cfg tokio_unstable`: else
-//! tokio wakes those who wait for the same value in an order of its own chance.
+//! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio wakes
+//! tasks that wait for the same value in random order.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod bank;

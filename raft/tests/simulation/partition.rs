@@ -1,11 +1,11 @@
-//! Nodes that lose sight of each other; and what a seed replays.
+//! Network partitions, and deterministic replay of a seed.
 
 use std::time::Duration;
 
 use crate::clients::Clients;
 use crate::world::{Settings, Shared, run, run_all};
 
-/// Partitions that come and go while clients write and read.
+/// Creates and heals partitions while clients write and read.
 async fn partitions(world: Shared) {
     let mut clients = Clients::start(&world, 3, 3);
     for _ in 0..6 {
@@ -32,7 +32,7 @@ fn acknowledged_writes_survive_partitions() {
     );
 }
 
-/// Needs tokio's own randomness under the seed, which only `--cfg tokio_unstable` allows.
+/// Requires seeding tokio's own RNG, which only `--cfg tokio_unstable` allows.
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs RUSTFLAGS='--cfg tokio_unstable'")]
 fn a_seed_replays_the_same_run() {
@@ -46,6 +46,6 @@ fn a_seed_replays_the_same_run() {
         (delivered, shown.answered)
     };
     for seed in 100..103 {
-        assert_eq!(once(seed), once(seed), "seed {seed} took two courses");
+        assert_eq!(once(seed), once(seed), "seed {seed} is not deterministic");
     }
 }

@@ -1,5 +1,5 @@
-//! Lost power, of all nodes at once and of single ones, while the log is written and the engine
-//! flushes: no acknowledged write is lost. And the mistakes that this must notice.
+//! Power loss on one or all nodes during log writes and engine flushes. No acknowledged write may be lost.
+//! Includes planted bugs that the test must detect.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use quorate_types::planted::Bug;
 use crate::clients::Clients;
 use crate::world::{Settings, Shared, Syncs, must_be_found, run_all};
 
-/// Changing operations of a disk within which a planned cut strikes.
+/// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 40;
-/// Longest that cuts which are planned on several disks lie apart.
+/// Maximum time between the scheduled power cuts of different disks.
 const APART: Duration = Duration::from_millis(30);
 
-/// Cuts the power of all nodes, in the midst of what their disks do.
+/// Cuts power to all nodes in the middle of disk operations.
 async fn cut_all(world: &Shared) {
     if world.syncs_are_ignored() {
         world.all().for_each(|n| world.disk(n).hold_back_from_now());
@@ -70,18 +70,17 @@ fn with_syncs(syncs: Syncs) -> Settings {
     }
 }
 
-/// Without syncs a power cut loses any unsynced sector and keeps any other. A log of which a later
-/// part was kept proves that an earlier one is missing, and says so rather than forget: with such
-/// disks a node that does not open is the usual finding, and hides what else would be lost.
+/// Without syncs, a power cut loses an arbitrary subset of the unsynced sectors. If a later part of the log
+/// survives, the log detects the gap and reports corruption. The usual symptom is therefore a node that fails
+/// to start, which masks any lost writes.
 #[test]
 fn disks_that_never_sync_are_noticed() {
     let is_found = |violation: &str| is_lost_write(violation) || violation.contains("damaged");
     must_be_found(20, &with_syncs(Syncs::Never), is_found, cuts);
 }
 
-/// A cache that ignores syncs but writes back in order loses an end of the log as a whole, and
-/// leaves nothing that would show it. Then the writes themselves must be missed, by the check that
-/// all other tests here rely on.
+/// A cache that ignores syncs but writes back in order loses the whole tail of the log, without a trace. The
+/// lost writes must then be detected by the check that all other tests here rely on.
 #[test]
 fn writes_that_were_never_synced_are_missed() {
     must_be_found(20, &with_syncs(Syncs::Late), is_lost_write, cuts);

@@ -1,4 +1,4 @@
-//! Ranges that nobody uses for a while: how fast their first write is, and that many of them rest.
+//! Idle ranges: the latency of their first write, and quiescence of many ranges.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn use_a_little(world: &Shared) {
 async fn await_quiet(world: &Shared) {
     let deadline = within(PATIENCE);
     while !world.all().all(|n| world.group(n).unwrap().is_quiet()) {
-        assert!(Instant::now() < deadline, "the range does not go quiet");
+        assert!(Instant::now() < deadline, "the range did not quiesce");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -47,7 +47,7 @@ async fn first_puts(world: Shared) {
     for _ in 0..TIMES {
         timed_put(&world, leader).await;
         await_quiet(&world).await;
-        // Longer than the lease, so that a majority must be heard again.
+        // Longer than the leader lease, so that a majority must confirm the leader again.
         tokio::time::sleep(Duration::from_secs(1)).await;
         first.push(timed_put(&world, leader).await);
         second.push(timed_put(&world, leader).await);
@@ -70,7 +70,7 @@ fn a_quiet_range_answers_its_first_put_a_round_trip_later() {
     );
 }
 
-/// On a node that its groups keep busy, near nodes look as far as these are.
+/// On a node that is kept busy by its groups, nearby peers appear to have this much latency.
 #[test]
 fn many_ranges_go_quiet_however_far_their_nodes_seem() {
     let settings = Settings {
@@ -98,7 +98,7 @@ fn many_ranges_go_quiet_however_far_their_nodes_seem() {
                 .count()
                 < 130
             {
-                assert!(Instant::now() < deadline, "the ranges do not go quiet");
+                assert!(Instant::now() < deadline, "the ranges did not quiesce");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         },
@@ -121,7 +121,7 @@ fn quiet_replicas_whose_candidate_dies_elect_another() {
                 .partition(&[id_of(leader)], &[id_of(candidate)]);
             let deadline = within(PATIENCE);
             while voter.leader().is_some() {
-                assert!(Instant::now() < deadline, "nobody asks for a vote");
+                assert!(Instant::now() < deadline, "no replica started an election");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             world.kill(candidate);
@@ -131,7 +131,7 @@ fn quiet_replicas_whose_candidate_dies_elect_another() {
             {
                 assert!(
                     Instant::now() < deadline,
-                    "the range stays without a leader"
+                    "the range did not elect a leader"
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

@@ -1,6 +1,5 @@
-//! Clients that name their writes and send them again and again, through any node, over
-//! connections that are cut at random; and what they were told. What disturbs the cluster is in
-//! `twice`.
+//! Clients that retry writes with request IDs through any node, over connections that break at random, and
+//! record the results. See `twice` for the injected faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +16,17 @@ use quorate_raft::{ProposeError, Proposed};
 use crate::clients::{put, within};
 use crate::world::Shared;
 
-/// Named puts that one client has under way at once.
+/// Puts that one client has in flight at once.
 const PIPELINE: u64 = 12;
 const WITHIN: Duration = Duration::from_millis(250);
-/// Of so many attempts one ends by a cut before it, one in the midst, and one request is held up.
+/// Per this many attempts, one is disconnected before sending, one mid-request, and one is delayed.
 const ATTEMPTS_BETWEEN_CUTS: u64 = 20;
-/// A client notices a cut after at most this.
+/// Maximum time for a client to notice a disconnect.
 const CUT_MAX: Duration = Duration::from_millis(10);
-/// A request that was held up arrives after at most this: its client has long asked elsewhere.
+/// Maximum delay of a delayed request. By then its client has retried on another node.
 const HELD_UP_MAX: Duration = Duration::from_millis(500);
 
-/// How much was done, and whether it is enough.
+/// Operation counters, and the stop flag.
 #[derive(Default)]
 pub struct Progress {
     pub puts: AtomicU64,
@@ -46,21 +45,21 @@ fn one_more(count: &AtomicU64) {
     count.fetch_add(1, Ordering::Relaxed);
 }
 
-/// What is known of a named put.
+/// The known outcome of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     Applied(u64),
-    /// Closed before it was applied.
+    /// Its request ID was closed before it was applied.
     Never,
     TooOld,
 }
 
-/// One client, and what it was told of its puts.
+/// One client, and the reported outcomes of its puts.
 pub struct Sender {
     world: Shared,
     client: u64,
     progress: Arc<Progress>,
-    /// The node that answered last.
+    /// The node that responded last.
     served: AtomicUsize,
     pub fates: Mutex<BTreeMap<u64, Fate>>,
 }
@@ -89,8 +88,8 @@ impl Sender {
         format!("put-{}-{sequence}", self.client)
     }
 
-    /// Sends a command through one node after the other until one decides it; now and then
-    /// through two at once. After so many attempts without an answer, gives up.
+    /// Sends a command to one node after another, sometimes to two at once, until one commits it. Returns
+    /// `None` after `attempts` attempts without a response.
     async fn send(
         &self,
         key: &str,
@@ -129,8 +128,8 @@ impl Sender {
         None
     }
 
-    /// One attempt, over a connection that may be cut before it, in its midst, or so that the
-    /// request is held up somewhere and arrives when nobody waits for it any more.
+    /// Makes one attempt. The connection may break before or during the request, or the request may be
+    /// delayed until the client has stopped waiting.
     async fn once(
         &self,
         node: usize,
@@ -164,7 +163,7 @@ impl Sender {
         longest.mul_f64(self.world.roll(1_000) as f64 / 1_000.0)
     }
 
-    /// Two answers about one name are about one decision.
+    /// Checks that two responses for the same request ID report the same commit.
     fn compare(&self, key: &str, one: &Applied, other: &Applied) {
         let refused = |a: &Applied| matches!(a.outcome, ApplyOutcome::Refused(_));
         if !refused(one) && !refused(other) && one.revision != other.revision {
@@ -188,7 +187,7 @@ impl Sender {
         }
     }
 
-    /// One named put, as often as it takes. Some are not repeated but asked about.
+    /// Sends one put with up to `attempts` attempts, and queries its outcome if none gets a response.
     async fn put(self: Arc<Self>, sequence: u64, attempts: u64) {
         let first_tried = self.world.clock_now();
         let value = Bytes::from(vec![sequence as u8; 600]);
@@ -206,7 +205,7 @@ impl Sender {
         self.note(sequence, fate_of_put(&answer));
     }
 
-    /// What became of a write: the question closes its name.
+    /// Queries the outcome of a write, which closes its request ID.
     async fn close(&self, key: &str, sequence: u64) -> Applied {
         let request = CloseRequest {
             client: self.client,
@@ -218,10 +217,10 @@ impl Sender {
             ..Command::default()
         };
         let answer = self.send(key, u64::MAX, make).await;
-        answer.expect("so many attempts do not end")
+        answer.expect("attempts are unlimited")
     }
 
-    /// Most writes are sent until they are answered; some are given up, and asked about.
+    /// Most writes are retried until they get a response. The rest are tried once and then queried.
     fn attempts(&self) -> u64 {
         match self.world.roll(6) {
             0 => 1,
@@ -229,7 +228,7 @@ impl Sender {
         }
     }
 
-    /// A pipeline of new puts, and late copies of old ones.
+    /// Sends a pipeline of new puts, mixed with late duplicates of old ones.
     pub async fn run(self: Arc<Self>) {
         let mut under_way = tokio::task::JoinSet::new();
         let mut next = 1;
@@ -256,8 +255,8 @@ impl Sender {
         }
     }
 
-    /// Adds one to a counter again and again, by compare-and-set. Answers how often it was told
-    /// that it did, and how often nobody could tell.
+    /// Repeatedly increments a counter by compare-and-set. Returns the number of acknowledged increments, and
+    /// the number with an unknown outcome.
     pub async fn count(self: Arc<Self>) -> (u64, u64) {
         let (mut done, mut unknown, mut sequence) = (0, 0, 0);
         let mut expected = 0;
@@ -280,8 +279,8 @@ impl Sender {
         (done, unknown)
     }
 
-    /// Whether one increment was applied, as its answer or the question about it says; none where
-    /// nobody can tell any more.
+    /// Whether an increment was applied, according to its response or a query of its outcome. Returns `None`
+    /// if that can no longer be determined.
     async fn increment(&self, sequence: u64, expected: u64) -> Option<bool> {
         let first_tried = self.world.clock_now();
         let make = |key| named(self.client, sequence, first_tried, increment(key, expected));
@@ -298,11 +297,11 @@ impl Sender {
             } => Some(succeeded),
             ApplyOutcome::Refused(_) => None,
             ApplyOutcome::Remembered { closed: true, .. } => Some(false),
-            other => panic!("an increment is answered by {other:?}"),
+            other => panic!("unexpected outcome of an increment: {other:?}"),
         }
     }
 
-    /// The counter, as soon as some node can say.
+    /// Reads the counter, retrying until a node serves the read.
     pub async fn counter(&self) -> u64 {
         loop {
             let node = self.world.any_node();

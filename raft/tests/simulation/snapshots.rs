@@ -1,4 +1,4 @@
-//! A node that can only be helped by a snapshot, while the transfer breaks, or loses messages.
+//! Snapshot transfers to a lagging node, with interruptions and message loss.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use crate::world::{PATIENCE, Settings, Shared, folder, id_of, run_all};
 
 const WITHIN: Duration = Duration::from_millis(400);
 const VALUE_BYTES: usize = 2_000;
-/// Together with the above several chunks.
+/// Enough keys for a snapshot of several chunks.
 const KEYS: u64 = 900;
 const BREAKS: u64 = 4;
-/// A break comes so soon after a transfer's first chunk.
+/// A transfer is interrupted within this time after its first chunk.
 const TRANSFER_MICROSECONDS: u64 = 20_000;
 /// Longer than a sender waits for a silent receiver.
 const BREAK: Duration = Duration::from_secs(35);
-/// Messages of a whole transfer, one way.
+/// Messages per direction in a complete transfer.
 const MESSAGES: u64 = 10;
-/// A transfer that loses one message is over by then.
+/// Maximum duration of a transfer that loses one message.
 const PROMPTLY: Duration = Duration::from_secs(5);
 
-/// Puts on the leader's node until it succeeds.
+/// Retries a put on the leader until it succeeds or times out.
 async fn put_at(world: &Shared, leader: usize, key: u64, longest: Duration) -> bool {
     let deadline = within(longest);
     let name = format!("key-{key}");
@@ -39,7 +39,7 @@ async fn put_at(world: &Shared, leader: usize, key: u64, longest: Duration) -> b
     false
 }
 
-/// Waits until a part of a snapshot has arrived, or all of it.
+/// Waits until part or all of a snapshot has arrived.
 async fn await_transfer(world: &Shared, node: usize) {
     let before = world.group(node).unwrap().applied();
     let deadline = within(PATIENCE);
@@ -53,16 +53,15 @@ async fn await_transfer(world: &Shared, node: usize) {
     }
 }
 
-/// Of three nodes only the leader is left with one that needs a snapshot: nothing can be committed,
-/// so the snapshot's position does not move, and each attempt is about the same one. Answers the
-/// leader, who needs it, and who is to be kept out.
+/// Leaves the leader with only one follower, which needs a snapshot. Nothing can commit, so every attempt
+/// sends a snapshot at the same position. Returns the leader, that follower, and the node to keep isolated.
 async fn make_needy(world: &Shared) -> (usize, usize, usize) {
     let leader = world.await_leader().await;
     let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let last = world.group(away).unwrap().applied().index;
     world.isolate(away);
     for key in 0..KEYS {
-        assert!(put_at(world, leader, key, PATIENCE).await, "a put fails");
+        assert!(put_at(world, leader, key, PATIENCE).await, "put failed");
     }
     let deadline = within(PATIENCE);
     while !world.has_forgotten(away, last) {
@@ -103,7 +102,7 @@ fn a_transfer_that_broke_is_made_good() {
     );
 }
 
-/// One message of a transfer is lost, a chunk or the answer to one, the last of each included.
+/// Loses one message of a transfer: any chunk or response, including the last.
 async fn a_lost_message(world: Shared) {
     let (leader, away, other) = make_needy(&world).await;
     let (from, to) = match world.seed % 2 {
@@ -115,7 +114,7 @@ async fn a_lost_message(world: Shared) {
     world.network.heal();
     world.isolate(other);
     if !put_at(&world, leader, 0, PROMPTLY).await {
-        world.report_violation(format!("message {passing} from {from} was not sent again"));
+        world.report_violation(format!("message {passing} from {from} was not resent"));
     }
     if world.network.loss_is_due() {
         world.report_violation(format!("there was no message {passing} from {from}"));
@@ -133,13 +132,13 @@ fn a_lost_chunk_is_sent_again_at_once() {
     );
 }
 
-/// Bytes of log that a range may have before it is purged, where few and large entries make it up.
+/// Log size at which a range with few, large entries is purged.
 const PURGE_BYTES: u64 = 100_000;
 
 async fn large_values(world: Shared) {
     let leader = world.await_leader().await;
     for key in 0..200 {
-        assert!(put_at(&world, leader, key, PATIENCE).await, "a put fails");
+        assert!(put_at(&world, leader, key, PATIENCE).await, "put failed");
     }
     let range = world.group(leader).unwrap().range_id().0;
     let kept = |node| {

@@ -1,5 +1,5 @@
-//! Linearizable reads at old leaders that are cut off, and at followers that have just started:
-//! never stale. With reads from the lease, or reads that join a running round, they would be.
+//! Linearizable reads on partitioned old leaders and on restarted followers must never be stale. They would
+//! be if reads relied on openraft's leader lease, or joined a confirmation round in flight.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ async fn pause(world: &Shared, from: u64, to: u64) {
     tokio::time::sleep(Duration::from_millis(time)).await;
 }
 
-/// A leader is cut off while all others start anew, so that they remember no lease and may vote
-/// at once.
+/// Isolates the leader and restarts all other nodes, so that they forget its lease and can vote immediately.
 async fn old_leader_and_new_followers(world: &Shared) {
     let leader = world.await_leader().await;
     world.isolate(leader);
@@ -75,7 +74,7 @@ fn linearizable_reads_are_never_stale() {
     );
 }
 
-/// They confirm their reads in another way.
+/// High-latency groups confirm reads differently, with overlapping rounds.
 #[test]
 fn linearizable_reads_of_far_nodes_are_never_stale() {
     let settings = Settings {
@@ -102,7 +101,7 @@ fn joining_a_running_round_is_noticed() {
     must_be_found(40, &with_planted(planted), is_stale, disturbances);
 }
 
-/// Terms of the last entries that the nodes have applied, and whom they take for the leader.
+/// Each node's last applied term and presumed leader.
 fn who_leads(world: &Shared) -> Vec<(u64, Option<quorate_types::NodeId>)> {
     let groups = world.all().map(|n| world.group(n).unwrap());
     groups.map(|g| (g.applied().term, g.leader())).collect()

@@ -1,19 +1,19 @@
-//! Reads at one time over many ranges, by any replica, while money moves within ranges: every
-//! total is right, and what was promised closed stays as it was. Leaders are killed, five nodes
-//! lose their power or each other, and clocks that are 400 ms apart jump.
+//! Snapshot reads across many ranges, from any replica, during transfers within ranges. Every total must be
+//! correct, and the state at a closed revision must not change. The five nodes suffer leader kills, power
+//! cuts, partitions, and clock jumps with up to 400 ms of skew.
 
 use std::time::Duration;
 
 use crate::bank::{Bank, RANGES};
 use crate::world::{Settings, Shared, id_of, number_from, run_all};
 
-/// Clocks are wrong by up to this.
+/// Maximum skew between clocks.
 const OFFSET_MAX_MICROSECONDS: u64 = 400_000;
 const WRITERS: usize = 8;
 const SCANNERS: usize = 4;
-/// `QUORATE_SCANS=5000` for the long run: so many by each of two seeds.
+/// Scans per seed, for each of two seeds. Set `QUORATE_SCANS=5000` for a long run.
 const SCANS_USUAL: u64 = 40;
-/// A disturbance during which so little is read, and the rest after it, has stopped the bank.
+/// The workload counts as stalled once the fault rounds outnumber the requested scans by more than this.
 const DISTURBANCES_MAX: u64 = 20;
 
 async fn clocks_jump(world: Shared) {
@@ -26,7 +26,7 @@ async fn clocks_jump(world: Shared) {
     }
 }
 
-/// Cuts the cluster's network in two, a minority of any size on one side.
+/// Partitions the cluster in two, with a minority of random size on one side.
 fn cut_network(world: &Shared) {
     let mut ids: Vec<_> = world.all().map(id_of).collect();
     ids.rotate_left(world.any_node());
@@ -53,7 +53,7 @@ async fn disturb(world: &Shared, bank: &Bank) {
 
 async fn snapshots_in_time(world: Shared) {
     let scans = number_from("QUORATE_SCANS").unwrap_or(SCANS_USUAL);
-    // With three replicas on five nodes ranges live apart; with five each cut meets them all.
+    // With three replicas, ranges are on different nodes. With five, each fault affects all ranges.
     let replication = [3, 5][(world.seed % 2) as usize];
     let bank = Bank::open(&world, replication).await;
     let clocks = tokio::spawn(clocks_jump(world.clone()));

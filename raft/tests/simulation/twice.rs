@@ -1,5 +1,5 @@
-//! Writes under names, sent again and again through any node: each is applied once, or its sender
-//! is told that nobody can say; and `close` then tells what became of it, for good.
+//! Exactly-once writes with request IDs, retried through any node. Each is applied once, or its client learns
+//! that the outcome is unknown. `close` then resolves the outcome permanently.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,13 +13,13 @@ use crate::world::{PATIENCE, Settings, Shared, number_from, run_all};
 
 const WINDOW: u32 = 100;
 const WITHIN: Duration = Duration::from_millis(250);
-/// Logs are purged within this. A snapshot whose end was lost is sent again after 120 s only, and
-/// the two nodes that are left may need one of each other first.
+/// Maximum time until the logs are purged. A snapshot whose end was lost is resent only after 120 s, and one
+/// of the two remaining nodes may first need a snapshot from the other.
 const LAG_MAX: Duration = Duration::from_secs(150);
-/// `QUORATE_OPERATIONS=10000` for the long run: so many puts, and so many increments, a seed.
+/// Puts and increments per seed. Set `QUORATE_OPERATIONS=10000` for a long run.
 const OPERATIONS_USUAL: u64 = 300;
 
-/// Sets the window by the cluster's setting, and waits until the range has it.
+/// Sets the size of the deduplication window in the catalog, and waits for the range to apply it.
 async fn limit_window(world: &Shared) {
     let raft = world.raft(0).unwrap();
     let change = |base: &quorate_proto::internal::Catalog| {
@@ -30,12 +30,12 @@ async fn limit_window(world: &Shared) {
         Ok(next)
     };
     raft.update_catalog(within(PATIENCE), change).await.unwrap();
-    // The leader looks at the catalog a few times a second.
+    // The leader checks the catalog a few times per second.
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
-/// Keeps one node away until the others have forgotten what it would need next: it can only come
-/// back by a snapshot.
+/// Isolates one node until the others have purged the entries that it needs, so that it can only catch up
+/// from a snapshot.
 async fn lag_behind_a_snapshot(world: &Shared, deadline: Instant) {
     let leader = world.await_leader().await;
     let away = (leader + 1 + world.roll(2) as usize) % 3;
@@ -57,7 +57,7 @@ async fn lag_behind_a_snapshot(world: &Shared, deadline: Instant) {
     }
     let away = away + 1;
     world.report_violation(format!(
-        "the log was not purged behind node {away}, which is at {last}"
+        "the log was not purged past node {away}, which is at index {last}"
     ));
     world.network.heal();
 }
@@ -117,7 +117,7 @@ async fn retries(world: Shared) {
         check_puts(&world, node, &putters).await;
     }
     let (puts, cuts) = (done(&progress.puts), done(&progress.cuts));
-    println!("{added} increments and {unknown} that nobody can tell, {puts} puts, {cuts} cuts");
+    println!("{added} increments, {unknown} unknown, {puts} puts, {cuts} disconnects");
     print_fates(&putters);
 }
 
@@ -135,7 +135,7 @@ fn print_fates(putters: &[Arc<Sender>]) {
     println!("puts applied: {applied}, not applied: {never}, too old to tell: {too_old}");
 }
 
-/// Each put has left as many versions as its sender was told.
+/// Checks that each put's stored versions match the outcome reported to its client.
 async fn check_puts(world: &Shared, node: usize, putters: &[Arc<Sender>]) {
     let deadline = within(PATIENCE);
     let group = world.group(node).unwrap();

@@ -1,5 +1,5 @@
-//! The simulated cluster: nodes that can be cut off, killed, lose their power and come back; what
-//! the clients found wrong is collected here. What clients do is in `clients`.
+//! The simulated cluster. Nodes can be partitioned, killed, powered off and restarted, and the violations
+//! that clients find are collected here. See `clients` for the workload.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -22,31 +22,31 @@ use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
 const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
-/// Simulated time that anything may take to work again once all is whole.
+/// Maximum simulated time for the cluster to recover once all faults are healed.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a disk's sync does.
+/// The behaviour of disk syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syncs {
-    /// What it should.
+    /// Syncs work correctly.
     Done,
-    /// Nothing: a power cut loses any part of all that was ever written.
+    /// Syncs are ignored, so a power cut can lose any data ever written.
     Never,
-    /// Nothing in the last moments before all nodes lose their power, which lose just these.
+    /// Syncs are ignored just before all nodes lose power, so only the latest writes are lost.
     Late,
 }
 
-/// What kind of cluster.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub nodes: u64,
     pub planted: Bugs,
     pub syncs: Syncs,
-    /// Small: the engine flushes all the time, segments of the log are many.
+    /// Small by default, so that the engine flushes constantly and the log has many segments.
     pub memory_bytes: usize,
     pub segment_bytes: u64,
     pub sync_latency: Duration,
-    /// What every message takes at the least, one way.
+    /// Minimum one-way message latency.
     pub distance: Duration,
     pub purge_entries: u64,
     pub kept_entries: u64,
@@ -77,11 +77,11 @@ struct Member {
     clock: SimulatedClock,
     raft: Option<RaftNode>,
     starts: u64,
-    /// Damaged by the test: it need not serve any more, but what it says must be right.
+    /// Corrupted by the test. The node need not serve, but any data that it returns must be correct.
     condemned: bool,
 }
 
-/// A cluster, and what is known against it.
+/// A simulated cluster, and the violations found in it.
 pub struct World {
     pub seed: u64,
     pub network: SimulatedNetwork,
@@ -89,7 +89,7 @@ pub struct World {
     members: Vec<Mutex<Member>>,
     dice: Mutex<Dice>,
     violations: Mutex<Vec<String>>,
-    /// Reads and writes that were answered.
+    /// The number of completed reads and writes.
     pub answered: AtomicU64,
 }
 
@@ -99,7 +99,7 @@ impl World {
     /// Starts all nodes and waits until the default keyspace is known everywhere.
     pub async fn start(seed: u64, settings: Settings) -> Shared {
         seed_thread(Some(seed));
-        // What lying disks lose is to be missed by those who read.
+        // Skip the disk checks, so that readers detect the writes that faulty disks lose.
         plant_in_thread(match settings.syncs {
             Syncs::Done => settings.planted,
             _ => settings.planted.and(Bug::TrustAnyDisk),
@@ -139,7 +139,7 @@ impl World {
         world
     }
 
-    /// Whether what is synced just before a power cut is lost by it.
+    /// Whether a power cut loses writes that were synced just before it.
     pub fn syncs_are_ignored(&self) -> bool {
         self.settings.syncs == Syncs::Late
     }
@@ -157,7 +157,7 @@ impl World {
         self.roll(self.members.len() as u64) as usize
     }
 
-    /// A node's process, if it runs.
+    /// A node's process, or `None` if it is down.
     pub fn raft(&self, node: usize) -> Option<RaftNode> {
         self.members[node].lock().raft.clone()
     }
@@ -166,7 +166,7 @@ impl World {
         self.members[node].lock().clock.clone()
     }
 
-    /// What some node's clock shows.
+    /// The current time on a random node's clock.
     pub fn clock_now(&self) -> u64 {
         self.clock(self.any_node()).now().0
     }
@@ -175,7 +175,7 @@ impl World {
         self.members[node].lock().disk.clone()
     }
 
-    /// Whether a node knows the default keyspace, and its replica of it, if it is to have one.
+    /// Whether a node knows the default keyspace and has opened its replica, if it is assigned one.
     fn serves_default(&self, node: usize) -> bool {
         let Some(raft) = self.raft(node) else {
             return false;
@@ -188,12 +188,12 @@ impl World {
         !range.replicas.contains(&id_of(node)) || raft.group(range.id).is_some()
     }
 
-    /// The default keyspace's one range on a node.
+    /// A node's replica of the default keyspace's only range.
     pub fn group(&self, node: usize) -> Option<Arc<Group>> {
         self.group_of(node, "default", b"").map(|(group, _)| group)
     }
 
-    /// The replica on a node of the range that holds a key, and the encoded key.
+    /// A node's replica of the range that contains a key, and the encoded key.
     pub fn group_of(&self, node: usize, keyspace: &str, key: &[u8]) -> Option<(Arc<Group>, Bytes)> {
         let raft = self.raft(node)?;
         let catalog = raft.catalog();
@@ -201,7 +201,7 @@ impl World {
         Some((raft.group(range.id)?, encoded))
     }
 
-    /// The node that leads the default keyspace's range by its own belief and a majority's.
+    /// The leader of the default keyspace's range, according to a majority of nodes.
     pub fn leader(&self) -> Option<usize> {
         let believed: Vec<_> = self
             .all()
@@ -226,8 +226,7 @@ impl World {
         }
     }
 
-    /// Whether the other nodes' logs have forgotten what a node would need next that is at `last`:
-    /// then only a snapshot helps it.
+    /// Whether all other nodes have purged the entry after `last`, so that node `away` needs a snapshot.
     pub fn has_forgotten(&self, away: usize, last: u64) -> bool {
         self.all().filter(|n| *n != away).all(|node| {
             let Some((raft, group)) = self.raft(node).zip(self.group(node)) else {
@@ -238,18 +237,18 @@ impl World {
         })
     }
 
-    /// Cuts one node off from all others.
+    /// Partitions one node from all others.
     pub fn isolate(&self, node: usize) {
         let others: Vec<NodeId> = self.all().filter(|n| *n != node).map(id_of).collect();
         self.network.partition(&[id_of(node)], &others);
     }
 
-    /// Kills a node's process: what it wrote stays, whether synced or not.
+    /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, node: usize) {
         self.end(node, SimDisk::process_kill);
     }
 
-    /// Cuts a node's power: what was not synced is lost, torn or reordered.
+    /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, node: usize) {
         let seed = self.roll(u64::MAX);
         self.end(node, |disk| disk.power_cut(seed));
@@ -264,7 +263,7 @@ impl World {
         }
     }
 
-    /// Starts a node that does not run, on what its disk holds.
+    /// Starts a node from its disk, unless it is already running.
     pub async fn restart(&self, node: usize) -> Result<(), String> {
         if self.raft(node).is_some() {
             return Ok(());
@@ -335,7 +334,7 @@ impl World {
         }
     }
 
-    /// Frees a node from having to serve.
+    /// Marks a node as corrupt, so that it is no longer required to serve.
     pub fn mark_damaged(&self, node: usize) {
         self.members[node].lock().condemned = true;
     }
@@ -344,7 +343,7 @@ impl World {
         self.members[node].lock().condemned
     }
 
-    /// Takes nodes down whose log or engine has failed, as the server does.
+    /// Kills nodes whose log or engine has failed, as the server does.
     pub fn reap_failed(&self) {
         let failed: Vec<usize> = self
             .all()
@@ -356,7 +355,7 @@ impl World {
         failed.iter().for_each(|node| self.kill(*node));
     }
 
-    /// Puts down what must not be.
+    /// Records a violation.
     pub fn report_violation(&self, what: String) {
         self.violations.lock().push(what);
     }
@@ -369,17 +368,17 @@ impl World {
         self.answered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Everything runs and reaches everything again.
+    /// Heals the network and restarts all nodes that are down.
     pub async fn make_whole(&self) {
         self.network.heal();
         for node in self.all() {
             if let Err(problem) = self.restart(node).await {
-                self.report_violation(format!("node {} does not start: {problem}", node + 1));
+                self.report_violation(format!("node {} failed to start: {problem}", node + 1));
             }
         }
     }
 
-    /// The nodes compare their replicas all the time: whatever a test does, they must be equal.
+    /// Reports a violation if the nodes' continuous consistency check has found diverged replicas.
     async fn accuse_if_replicas_differ(&self) {
         for raft in self.all().filter_map(|node| self.raft(node)) {
             let said = raft.local_report(false, "").await.node.unwrap().trouble;
@@ -389,7 +388,7 @@ impl World {
         }
     }
 
-    /// Ends all processes, so that the runtime has nothing left to do.
+    /// Kills all nodes, so that the runtime has no tasks left.
     pub fn end_all(&self) {
         self.all().for_each(|node| self.kill(node));
     }
@@ -403,7 +402,7 @@ pub fn folder(node: usize) -> PathBuf {
     PathBuf::from(format!("/node{}", node + 1))
 }
 
-/// An error with its causes.
+/// Formats an error with its causes.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -414,12 +413,12 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A number from the environment.
+/// Reads a number from an environment variable.
 pub fn number_from(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// What one seed showed.
+/// The result of running one seed.
 pub struct Shown {
     pub answered: u64,
     pub violations: Vec<String>,
@@ -432,7 +431,7 @@ where
 {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true);
-    // Without it tokio wakes those who wait for one value in an order that no seed decides.
+    // Otherwise tokio wakes tasks that wait for the same value in an order independent of the seed.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     let runtime = builder.build().unwrap();
@@ -448,8 +447,8 @@ where
     })
 }
 
-/// Runs many seeds, none of which may show a violation, and all of which must do something. As many
-/// at once as there are processors: the longest test would else end with one of them alone.
+/// Runs many seeds, and asserts that there are no violations and that enough operations completed. Uses one
+/// thread per CPU, so that the longest test does not end up running on a single one.
 pub fn run_all<Test>(
     name: &str,
     seeds_default: u64,
@@ -487,15 +486,15 @@ pub fn run_all<Test>(
             .map(|ended| ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .sum()
     });
-    println!("{seeds} seeds, {answered} answers");
+    println!("{seeds} seeds, {answered} operations");
     assert!(
         answered >= seeds * 20,
-        "too little was done for {name} to mean anything: {answered}"
+        "too few operations for {name} to be meaningful: {answered}"
     );
 }
 
-/// Runs seeds with something broken on purpose, until one shows what `is_found` looks for. With
-/// `QUORATE_SHARE` set it plays so many seeds to their ends, and says how many show it.
+/// Runs seeds with a planted fault until one produces a violation that matches `is_found`. If `QUORATE_SHARE`
+/// is set, runs that many seeds instead and prints how many detect the fault.
 pub fn must_be_found<Test>(
     seeds: u64,
     settings: &Settings,
@@ -512,8 +511,8 @@ pub fn must_be_found<Test>(
     };
     if let Some(share_of) = number_from("QUORATE_SHARE") {
         let found = (0..share_of).filter_map(&show).count();
-        return println!("{found} of {share_of} seeds show it; {seeds} are tried");
+        return println!("{found} of {share_of} seeds detect it; the test tries {seeds}");
     }
     let is_noticed = (0..seeds).any(|seed| show(seed).is_some());
-    assert!(is_noticed, "{seeds} seeds do not notice {settings:?}");
+    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
 }

@@ -131,7 +131,7 @@ impl Replicas {
             limits,
         }));
         let ApplyOutcome::Etcd(outcome) = outcome else {
-            panic!("not an outcome of etcd");
+            panic!("expected an etcd outcome");
         };
         let Some(Response::ResponseTxn(txn)) = outcome.answer? else {
             panic!("not a transaction");

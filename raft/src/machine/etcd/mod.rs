@@ -46,10 +46,10 @@ pub enum EtcdRefusal {
     #[error("requested lease not found")]
     LeaseNotFound,
     /// The lease already has the maximum number of keys.
-    #[error("too many keys of one lease")]
+    #[error("too many keys attached to the lease")]
     LeaseFull,
     /// The change would exceed a prefix quota.
-    #[error("a prefix is full")]
+    #[error("prefix quota exceeded")]
     PrefixFull(Box<PrefixFull>),
     /// The change reads or returns too much.
     #[error("the change exceeds its limit of {limit_bytes} bytes")]
@@ -96,7 +96,7 @@ enum Failed {
 pub fn key_value(key: Bytes, version: Version) -> Result<KeyValue, EngineError> {
     let decoded = KeyValue::decode(version.value);
     let decoded =
-        decoded.map_err(|_| EngineError::corrupt(&key, "it is no value of an etcd keyspace"))?;
+        decoded.map_err(|_| EngineError::corrupt(&key, "invalid etcd key-value record"))?;
     Ok(KeyValue { key, ..decoded })
 }
 

@@ -192,11 +192,11 @@ impl Revisions {
     pub(in crate::machine) fn validate(&self) -> Result<(), String> {
         let rises = self.moments.iter().zip(self.moments.iter().skip(1));
         if self.moments.is_empty() || !rises.into_iter().all(|(left, right)| left < right) {
-            return Err("revisions of an etcd keyspace do not rise".to_owned());
+            return Err("etcd revisions are not strictly increasing".to_owned());
         }
         if self.compacted > self.first.max(self.compacted) || self.compacted > self.current() {
             return Err(format!(
-                "compacted {} of {}",
+                "compacted revision {} is invalid at revision {}",
                 self.compacted,
                 self.current()
             ));

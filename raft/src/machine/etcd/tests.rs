@@ -189,7 +189,7 @@ fn revisions_have_no_gaps_and_old_ones_are_read_until_they_are_compacted() {
         ..DeleteRangeRequest::default()
     };
     let (revision, _) = keyspace.ask(Request::DeleteRange(nothing));
-    assert_eq!(revision, 4, "what changes nothing takes no revision");
+    assert_eq!(revision, 4, "a no-op does not advance the revision");
     let old = |revision| RangeRequest { revision, ..all() };
     assert_eq!(shown(&keyspace.range(old(2))), [("a".to_owned(), 2, 2, 1)]);
     let newest = [("a".to_owned(), 2, 4, 2), ("b".to_owned(), 3, 3, 1)];
@@ -484,7 +484,7 @@ fn a_prefix_takes_what_its_quota_allows_of_what_clients_see() {
         revision
     };
     let at = refused(&mut keyspace, put("app/c", "1234567890123456"));
-    assert_eq!(at, before, "nothing was done");
+    assert_eq!(at, before, "a rejected put has no effect");
     takes(&keyspace, 2, 20);
     keyspace.put("app/c", "123456789012345");
     refused(&mut keyspace, put("app/d", ""));

@@ -181,7 +181,7 @@ fn several_may_compare_a_key_and_none_may_write_it_then() {
     range.apply(14, finish(2, 0));
     let free = range.apply(15, plain_put("a"));
     assert!(matches!(free.outcome, ApplyOutcome::Written { .. }));
-    assert!(range.1.get(&key("b")).unwrap().is_none(), "it was given up");
+    assert!(range.1.get(&key("b")).unwrap().is_none(), "it was aborted");
 }
 
 fn decide(number: u64, above: u64) -> Operation {
@@ -218,7 +218,7 @@ fn a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up
     home.apply(81, finish(3, 0));
     let attempts = attempt(1).into_iter().collect();
     home.apply(81, Operation::Forget(Forget { attempts }));
-    assert_eq!(verdict(&home, 1), decided(71, true), "its time goes on");
+    assert_eq!(verdict(&home, 1), decided(71, true), "kept until deadline");
     assert_eq!(verdict(&home, 3), Verdict::Over);
     for (proposed, number) in [(82, 3), (UNTIL + 1, 4)] {
         let late = home.apply(proposed, decide(number, 0));
@@ -267,7 +267,7 @@ fn a_range_ends_once_nothing_is_reserved_and_its_heirs_know_what_it_has_decided(
 fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
     let mut range = Range::new();
     let Operation::Prepare(prepare) = prepare(1, "b", "c") else {
-        unreachable!("a Prepare was made");
+        unreachable!("expected a Prepare");
     };
     range.apply(
         20,
