@@ -41,19 +41,19 @@ static NO_MOVES: wire::RangeMoves = wire::RangeMoves {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogError {
     /// The bytes are not a catalog.
-    #[error("the catalog does not decode: {0}")]
+    #[error("failed to decode the catalog: {0}")]
     Corrupt(String),
     /// The keyspace options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// The name is taken.
-    #[error("keyspace {0:?} exists already")]
+    #[error("keyspace {0:?} already exists")]
     KeyspaceExists(String),
     /// There is no such keyspace.
-    #[error("there is no keyspace {0:?}")]
+    #[error("keyspace {0:?} does not exist")]
     KeyspaceMissing(String),
     /// More replicas than nodes.
-    #[error("{wanted} replicas are wanted, but there are {nodes} nodes")]
+    #[error("{wanted} replicas requested, but only {nodes} nodes are available")]
     TooFewNodes {
         /// The replication factor.
         wanted: u8,
@@ -529,7 +529,7 @@ pub(crate) fn keyspace_in<'a>(
 /// The next catalog, without a keyspace and its ranges.
 pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalog, CatalogError> {
     if name == KEYSPACE_DEFAULT {
-        let why = format!("keyspace {KEYSPACE_DEFAULT:?} always exists");
+        let why = format!("keyspace {KEYSPACE_DEFAULT:?} always exists and cannot be dropped");
         return Err(CatalogError::Refused(why));
     }
     let mut next = advance(base);
@@ -590,7 +590,7 @@ pub fn with_replica_replaced(
     let view = CatalogView::new(base.clone())?;
     if let Some(current) = view.moves(range).current {
         return Err(CatalogError::Refused(format!(
-            "range {range} is moving from node {} to node {}: try again once that is over",
+            "range {range} is moving from node {} to node {}; retry when the move has finished",
             current.from, current.to
         )));
     }

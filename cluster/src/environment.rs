@@ -22,7 +22,7 @@ pub trait Clock: Send + Sync + Debug {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    #[allow(clippy::disallowed_methods)] // this is the seam
+    #[allow(clippy::disallowed_methods)] // This type is the wrapper that all other code must use.
     fn now(&self) -> Timestamp {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         Timestamp(since.map_or(0, |d| d.as_micros() as u64))
@@ -92,7 +92,7 @@ pub trait Randomness: Send + Sync + Debug {
 pub struct SystemRandomness;
 
 impl Randomness for SystemRandomness {
-    #[allow(clippy::disallowed_methods)] // this is the seam
+    #[allow(clippy::disallowed_methods)] // This type is the wrapper that all other code must use.
     fn next(&self) -> u64 {
         rand::random()
     }

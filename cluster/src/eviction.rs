@@ -20,7 +20,7 @@ pub fn set_eviction(
     let keyspace = keyspace_in(next, name)?;
     let mode = keyspace.options.as_ref().map(|options| &*options.mode);
     if above_bytes > 0 && mode != Some(Mode::Eventual.as_str()) {
-        let why = "only keyspaces of mode eventual evict keys; others can have a quota, which refuses writes";
+        let why = "eviction requires mode eventual; other keyspaces can have a quota, which rejects writes";
         return Err(CatalogError::Refused(why.to_owned()));
     }
     keyspace.evict_above_bytes = above_bytes;

@@ -110,17 +110,17 @@ pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), F
         return Err(FieldError::new("on", error.to_string()));
     }
     let (field, problem) = if options.api != Api::Quorate {
-        ("keyspace", "keyspaces of etcd's API have no indexes")
+        ("etcd keyspaces do not support indexes", "keyspaces of etcd's API have no indexes")
     } else if options.conflict.is_typed() {
-        ("keyspace", "counters, sets and maps have no indexes")
+        ("counters, sets and maps do not support indexes", "counters, sets and maps have no indexes")
     } else if index.prefix.len() > options.key_max_bytes as usize {
-        ("prefix", "it is longer than any key")
+        ("longer than the maximum key size", "it is longer than any key")
     } else if index.unique && options.mode != Mode::Strong {
         let problem =
-            "only a keyspace of mode strong can refuse every duplicate: eventual writes ask nobody";
+            "a unique index requires mode strong: eventual writes cannot be checked for duplicates";
         ("unique", problem)
     } else if index.unique && options.history.is_zero() {
-        let problem = "duplicates are looked for in a snapshot: first give the keyspace a history";
+        let problem = "the duplicate check reads a snapshot: enable history on the keyspace first";
         ("unique", problem)
     } else {
         return Ok(());
@@ -153,7 +153,7 @@ pub fn add_index(
     }
     if indexes.len() >= INDEXES_MAX {
         return Err(CatalogError::Refused(format!(
-            "a keyspace has at most {INDEXES_MAX} indexes: `quorate index drop` makes room"
+            "a keyspace has at most {INDEXES_MAX} indexes; remove one with `quorate index drop`"
         )));
     }
     let index = v1::Index {

@@ -60,7 +60,7 @@ pub fn with_history_kept(
     }
     if requests(&next).count() >= HOLDERS_MAX {
         return Err(CatalogError::Refused(format!(
-            "{HOLDERS_MAX} backups run, or were broken off within the last hour"
+            "too many backups: {HOLDERS_MAX} are running or were interrupted within the last hour"
         )));
     }
     let known = base.keyspaces.iter().map(|keyspace| keyspace.incarnation);

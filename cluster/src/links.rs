@@ -44,14 +44,14 @@ impl KeyspaceView {
 pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), CatalogError> {
     all_know(base, REGIONS_VERSION, "links")?;
     if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
-        let why = format!("a link's name has 1 to {NAME_MAX_BYTES} of a-z 0-9 . _ -");
+        let why = format!("a link name must have 1 to {NAME_MAX_BYTES} characters from a-z 0-9 . _ -");
         return Err(CatalogError::Refused(why));
     }
     let mut links = base.keyspaces.iter().filter_map(|it| it.link.as_ref());
     match links.find(|link| link.name == name || link.keyspace == keyspace) {
         None => Ok(()),
         Some(Link { name, keyspace, .. }) => Err(CatalogError::Refused(format!(
-            "there is a link {name} already, of keyspace {keyspace}; `quorate link list` shows all"
+            "link {name} already exists for keyspace {keyspace}; list links with `quorate link list`"
         ))),
     }
 }
@@ -115,7 +115,8 @@ pub(crate) fn before_drop(
     let mut links = next.keyspaces.iter().filter_map(|it| it.link.as_ref());
     if let Some(Link { name, .. }) = links.find(|link| memory_of(link) == keyspace.name) {
         let why = format!(
-            "link {name} keeps there what it has carried: `quorate link drop {name}` drops both"
+            "this keyspace stores the replication state of link {name}; drop both with `quorate link \
+             drop {name}`"
         );
         return Err(CatalogError::Refused(why));
     }

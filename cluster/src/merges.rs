@@ -1,6 +1,6 @@
 //! The catalog's side of merging two adjacent ranges.
 //!
-//! A merge ends two ranges and starts one successor ("heir"), as a split ends one and starts two. A
+//! A merge ends two ranges and starts one successor, as a split ends one and starts two. A
 //! node starts the successor only after *both* ranges have ended there, so every replica must be
 //! able to reach both ends from the logs alone. First, replica moves put both ranges on the same
 //! nodes. Then both logs are held: no replica truncates its log any more. Once all replicas of both
@@ -44,10 +44,10 @@ pub fn with_merge(
     all_know(base, MERGES_VERSION, "merges")?;
     let mut next = advance(base);
     let mut keyspaces = next.keyspaces.iter();
-    let missing = || refused("there is no such keyspace");
+    let missing = || refused("the keyspace does not exist");
     let known = keyspaces.find(|known| known.id == keyspace);
     let known = known.ok_or_else(missing)?;
-    if can_change(known, "joined")?.mode == Mode::Mixed {
+    if can_change(known, "merged")?.mode == Mode::Mixed {
         all_know(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
     }
     let served = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
@@ -56,7 +56,7 @@ pub fn with_merge(
     let left = ranges.find(|range| range.end == at);
     let (Some(left), Some(right)) = (left, right) else {
         return Err(refused(
-            "no range begins with this key: `quorate ranges` shows where they do",
+            "no range starts at this key; list range boundaries with `quorate ranges`",
         ));
     };
     let pair = [left.id, right.id];
@@ -99,7 +99,7 @@ pub fn with_old_names(
     }
     found
         .then_some(next)
-        .ok_or_else(|| refused("the merge is over, or has its names"))
+        .ok_or_else(|| refused("the merge has ended, or its old dots are already recorded"))
 }
 
 /// The next catalog, which records that a range's log is held for a merge. The second hold creates
@@ -117,12 +117,12 @@ pub fn with_held(
     let mut known = next.ranges.iter_mut().filter(|one| one.id == range.0);
     let merge = known.next().and_then(|one| one.merge.as_mut());
     let merge = merge.filter(|merge| merge.number == number && !merge.is_held);
-    let merge = merge.ok_or_else(|| refused("the merge is over"))?;
+    let merge = merge.ok_or_else(|| refused("the merge has ended"))?;
     merge.is_held = true;
     let pair = [range.0, merge.with];
     let mut both = next.ranges.iter().filter(|one| pair.contains(&one.id));
     let (Some(one), Some(other)) = (both.next().cloned(), both.next().cloned()) else {
-        return Err(refused("the other range is gone"));
+        return Err(refused("the other range no longer exists"));
     };
     if !other.merge.as_ref().is_some_and(|merge| merge.is_held)
         || !one.merge.as_ref().is_some_and(|merge| merge.is_held)
@@ -173,7 +173,7 @@ pub fn with_merge_given_up(
     if found {
         return Ok(next);
     }
-    Err(refused("the merge is over"))
+    Err(refused("the merge has ended"))
 }
 
 /// The successor of two adjacent ranges. It has the nodes and replica IDs of the left one.
@@ -377,7 +377,7 @@ mod tests {
 
     fn held_for(catalog: &wire::Catalog, pair: [RangeId; 2], number: u64) -> wire::Catalog {
         let one = with_held(catalog, pair[0], number).unwrap();
-        assert!(with_held(&one, pair[0], number).is_err(), "that is known");
+        assert!(with_held(&one, pair[0], number).is_err(), "the hold is already recorded");
         with_held(&one, pair[1], number).unwrap()
     }
 
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(keys("z", middle), None);
         assert_eq!(keys("z", right).unwrap().0, key("t"));
         assert_eq!(keys("z", left), None);
-        assert_eq!(keys("h", first), Some((key("g"), key("t"))), "it had all");
+        assert_eq!(keys("h", first), Some((key("g"), key("t"))), "it had all keys");
     }
 
     #[test]
@@ -465,9 +465,9 @@ mod tests {
         };
         let apart = merge(&moved(&base, from, free).unwrap(), "m").unwrap();
         let number = apart.epoch;
-        assert!(moved(&apart, nodes[1], from).is_err(), "no nearer");
+        assert!(moved(&apart, nodes[1], from).is_err(), "the move does not align them");
         let both = with_held(&apart, pair[0], number).unwrap();
-        assert!(with_held(&both, pair[1], number).is_err(), "they are apart");
+        assert!(with_held(&both, pair[1], number).is_err(), "the nodes differ");
         let now = view(&apart, &[]);
         let [one, other] = pair.map(|range| now.range(range).unwrap().1);
         assert_eq!(nearer(&now, other, one), Some((free, from)));
@@ -486,7 +486,7 @@ mod tests {
         let second = merge(&given_up, "m").unwrap();
         assert!(
             with_held(&second, pair[0], first.epoch).is_err(),
-            "a late hold of the first one"
+            "a late hold from the first merge"
         );
         let named = held(&second, pair);
         assert!(with_merge_given_up(&named, pair[0], second.epoch).is_err());
@@ -500,7 +500,7 @@ mod tests {
             merge(&first, "m")
                 .unwrap_err()
                 .to_string()
-                .contains("joined")
+                .contains("merged")
         );
     }
 }

@@ -85,7 +85,7 @@ fn keeps_promise(
     let view = CatalogView::new(base.clone())?;
     match view.geography(range).survive {
         Some(what) if !view.keeps_promise(range, from, to) => Err(refused(format!(
-            "range {range} would not survive the loss of node {to}'s {what} any more: choose a node elsewhere"
+            "range {range} would no longer survive the loss of node {to}'s {what}; choose a node elsewhere"
         ))),
         Some(_) | None => Ok(()),
     }
@@ -95,7 +95,7 @@ fn keeps_promise(
 fn present(catalog: &mut wire::Catalog, node: NodeId) -> Result<&mut CatalogNode, CatalogError> {
     let known = catalog.nodes.iter_mut().find(|known| known.id == node.0);
     match known {
-        None => Err(refused(format!("there is no node {node}"))),
+        None => Err(refused(format!("node {node} does not exist"))),
         Some(known) if known.removed => Err(refused(format!("node {node} was removed"))),
         Some(known) => Ok(known),
     }
@@ -124,25 +124,25 @@ pub fn with_move(
     }
     let mut next = advance(base);
     if present(&mut next, to)?.draining {
-        let why = format!("node {to} is being drained: `quorate node drain {to} --cancel`");
+        let why = format!("node {to} is being drained; cancel that with `quorate node drain {to} --cancel`");
         return Err(refused(why));
     }
     let holders =
-        holders(&mut next, range).ok_or_else(|| refused(format!("there is no range {range}")))?;
+        holders(&mut next, range).ok_or_else(|| refused(format!("range {range} does not exist")))?;
     let moves = holders.moves;
     if let Some(current) = &moves.current {
         let (from, to) = (current.from, current.to);
-        let why = format!("range {range} is moving from node {from} to node {to}: wait for it");
+        let why = format!("range {range} is moving from node {from} to node {to}; wait for it to finish");
         return Err(refused(why));
     }
     if !holders.replicas.contains(&from.0) {
         return Err(refused(format!("node {from} does not hold range {range}")));
     }
     if holders.replicas.contains(&to.0) {
-        return Err(refused(format!("node {to} holds range {range} already")));
+        return Err(refused(format!("node {to} already holds range {range}")));
     }
     if let Some(leaving) = moves.leaving.first() {
-        let why = format!("node {leaving} still hands over what it had of range {range}");
+        let why = format!("node {leaving} is still handing off its data of range {range}");
         return Err(refused(why));
     }
     moves.count += 1;
@@ -171,7 +171,7 @@ pub fn with_move_taken(
     let free = |current: &&mut RangeMove| current.number == number && current.term < term;
     match current.take().filter(free) {
         Some(current) => current.term = term,
-        None => return Err(refused("the move is another leader's, or over")),
+        None => return Err(refused("the move has ended or belongs to another leader")),
     }
     Ok(next)
 }
@@ -193,7 +193,7 @@ pub fn with_move_ended(
         current.is_some_and(|current| (current.number, current.term) == (number, term))
     };
     let Some(Holders { replicas, moves }) = found.filter(own) else {
-        return Err(refused("the move is another leader's, or over"));
+        return Err(refused("the move has ended or belongs to another leader"));
     };
     let Some(current) = moves.current.take() else {
         return Ok(next);
@@ -221,7 +221,7 @@ pub fn with_left(
     let mut next = advance(base);
     let found = holders(&mut next, range);
     let Some(found) = found.filter(|found| found.moves.leaving.contains(&node.0)) else {
-        return Err(refused("the node does not leave the range"));
+        return Err(refused("the node is not leaving the range"));
     };
     forget(found.moves, node);
     Ok(next)
@@ -313,7 +313,7 @@ mod tests {
         let first = number(&base, held[0]);
         let away = moved(&base, held[0], free);
         assert_eq!(part(&away, held[0]), Some(Part::Leaves));
-        assert_eq!(number(&away, held[0]), first, "it still has to hand over");
+        assert_eq!(number(&away, held[0]), first, "its handoff is pending");
         let left = with_left(&away, RANGE, held[0]).unwrap();
         assert_eq!(part(&left, held[0]), None);
         let back = moved(&left, free, held[0]);
@@ -349,13 +349,13 @@ mod tests {
         let begun = with_move(&base, RANGE, held[0], free).unwrap();
         assert!(why(&begun, held[1], free).contains("is moving"));
         let away = moved(&base, held[0], free);
-        assert!(why(&away, held[1], held[0]).contains("hands over"));
+        assert!(why(&away, held[1], held[0]).contains("handing off"));
         assert!(why(&base, held[0], held[1]).contains("already"));
         assert!(why(&base, free, held[1]).contains("does not hold"));
         let drained = with_draining(&base, free, true).unwrap();
         assert!(why(&drained, held[0], free).contains("--cancel"));
         let removed = with_node_removed(&away, held[0]);
-        assert_eq!(part(&removed, held[0]), None, "nobody waits for it");
+        assert_eq!(part(&removed, held[0]), None, "no handoff is awaited");
     }
 
     #[test]

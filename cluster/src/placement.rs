@@ -378,13 +378,13 @@ mod tests {
             let Some(one) = moves_to_begin(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
-            assert!(count < 100, "it does not come to rest");
+            assert!(count < 100, "placement does not converge");
             let range = catalog.ranges.iter_mut().find(|r| r.id == one.range.0);
             let replicas = range.map_or(&mut catalog.meta_voters, |range| &mut range.replicas);
             let leaving = replicas.iter_mut().filter(|node| **node == one.from.0);
             leaving.for_each(|node| *node = one.to.0);
         }
-        unreachable!("it counts on")
+        unreachable!("the loop only ends by returning")
     }
 
     #[test]
@@ -405,7 +405,7 @@ mod tests {
         // A node holds at most one replica of a range, so a high weight may not get its full share.
         let possible = share.min(view.wire().ranges.len());
         assert!(held(4) + 3 > possible && held(4) <= possible, "{}", held(4));
-        assert_eq!(moves, held(4), "none moves twice");
+        assert_eq!(moves, held(4), "no range moves twice");
     }
 
     #[test]
@@ -430,7 +430,7 @@ mod tests {
             for (at, range) in (0..).zip(&mut base.ranges) {
                 range.replicas = vec![1 + at % 4];
             }
-            assert_eq!(settle(base.clone(), &EQUAL).1, 0, "their numbers are even");
+            assert_eq!(settle(base.clone(), &EQUAL).1, 0, "replica counts are already balanced");
             let ids = base.ranges.iter().map(|range| RangeId(range.id));
             let heavy: Vec<RangeId> = ids.clone().step_by(4).take(heavy).collect();
             let costs = ids.map(|id| (id, if heavy.contains(&id) { 30.0 } else { 1.0 }));

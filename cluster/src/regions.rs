@@ -255,14 +255,14 @@ fn cannot_survive(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String>
     let may_go = copies.saturating_sub(1) / 2;
     if may_go == 0 {
         return Some(format!(
-            "{copies} copies survive the loss of nothing: it takes --replication 3 or more"
+            "{copies} replicas cannot survive any failure; use --replication 3 or more"
         ));
     }
     let best = view.least_crowding(keyspace.ranges.first()?.id);
     (best.beyond_promise > 0).then(|| {
         format!(
-            "to survive the loss of a {what}, none may hold more than {may_go} of the {copies} copies, and the \
-             nodes are not spread so: it takes three {what}s, named by `quorate server --locality region=R,zone=Z`"
+            "to survive the loss of a {what}, none may hold more than {may_go} of the {copies} replicas; \
+             this requires nodes in three {what}s, set with `quorate server --locality region=R,zone=Z`"
         )
     })
 }
@@ -278,10 +278,10 @@ fn cannot_lead(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
         return None;
     }
     Some(if regions.is_empty() {
-        "no node has a region: `quorate server --locality region=R,zone=Z` names it".to_owned()
+        "no node has a region; set one with `quorate server --locality region=R,zone=Z`".to_owned()
     } else {
         format!(
-            "no node is in region {wanted}; there are {}",
+            "no node is in region {wanted}; known regions: {}",
             Vec::from_iter(regions).join(", ")
         )
     })
@@ -290,16 +290,17 @@ fn cannot_lead(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
 fn cannot_lease(keyspace: &KeyspaceView) -> Option<String> {
     let bound = keyspace.geography.lease_reads?;
     if keyspace.options.mode == Mode::Eventual {
-        Some("a keyspace of mode eventual has no leaders that could hold a lease".to_owned())
+        Some("lease reads need a leader, and a keyspace in mode eventual has none".to_owned())
     } else if keyspace.options.api == Api::Etcd {
         Some(
-            "reads of etcd's API have no receipt that could name a lease, and ask a majority"
+            "etcd keyspaces do not support lease reads: their reads have no receipt to report a lease, \
+             and always contact a majority"
                 .to_owned(),
         )
     } else {
         let most = format_duration(CLOCK_OFFSET_MAX);
         (bound > CLOCK_OFFSET_MAX)
-            .then(|| format!("for lease reads clocks are at most {most} apart"))
+            .then(|| format!("the clock offset for lease reads must be at most {most}"))
     }
 }
 

@@ -144,7 +144,7 @@ pub fn with_restore_begun(
     let starts = || [&open].into_iter().chain(&saved.cuts);
     if saved.origin.is_empty() || !starts().is_sorted_by(|left, right| left < right) {
         return Err(CatalogError::Refused(
-            "a restore has an origin, and cuts that rise".to_owned(),
+            "a restore requires an origin and ascending split keys".to_owned(),
         ));
     }
     let mut without = base.clone();

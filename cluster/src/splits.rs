@@ -1,6 +1,6 @@
 //! The catalog's side of splitting a range.
 //!
-//! A range's bounds never change. A split ends one range and starts two successors ("heirs"), with
+//! A range's bounds never change. A split ends one range and starts two successors, with
 //! new IDs and on the same nodes. First the catalog records the successors. Then the range's log
 //! decides where it ends, and each node starts the successors when it reaches that entry. Once a
 //! majority has started both, the catalog drops the parent. Whichever node leads finishes a split
@@ -134,8 +134,8 @@ pub(crate) fn stays(base: &wire::Catalog, range: RangeId) -> Result<(), CatalogE
     match found {
         Some(known) if Lineage::of(known).is_changing() => {
             let joins = known.merge.is_some() || known.heirs.len() == 1 || known.parents.len() > 1;
-            let what = if joins { "joined" } else { "split" };
-            let why = format!("range {range} is being {what}: try again once that is over");
+            let what = if joins { "merged" } else { "split" };
+            let why = format!("range {range} is being {what}; retry when that has finished");
             Err(refused(why))
         }
         Some(_) | None => Ok(()),
@@ -155,7 +155,7 @@ pub(crate) fn fit(
         .filter(|range| keyspace.is_some_and(|k| k.id == range.keyspace));
     if options.partitioning == Partitioning::Ordered && has_quota(options) && ranges.count() > 1 {
         return Err(refused(format!(
-            "keyspace `{name}` has been split, and a quota is counted in one range"
+            "keyspace `{name}` has been split, and a quota requires a single range"
         )));
     }
     Ok(())
@@ -171,7 +171,8 @@ fn can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError
     let name = &keyspace.name;
     if keyspace.split == Splitting::Never.as_str() {
         let why = format!(
-            "ranges of keyspace `{name}` are never split: `quorate keyspace alter {name} --split by-hand`"
+            "splitting is disabled for keyspace `{name}`; enable it with `quorate keyspace alter {name} \
+             --split by-hand`"
         );
         return Err(refused(why));
     }
@@ -187,13 +188,13 @@ pub(crate) fn can_change(
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
     let why = if options.api == Api::Etcd {
-        "it serves etcd's clients, who need one counter of revisions"
+        "it serves etcd clients, which need a single revision counter"
     } else if options.mode == Mode::Eventual {
-        "it is of mode eventual"
+        "it is in mode eventual"
     } else if options.partitioning != Partitioning::Ordered {
-        "its keys are spread by hash, over as many ranges as it was made with"
+        "it is hash-partitioned into a fixed number of ranges"
     } else if has_quota(&options) {
-        "it has a quota, which is counted in one range"
+        "it has a quota, which requires a single range"
     } else {
         return Ok(options);
     };
@@ -238,11 +239,11 @@ pub(crate) fn is_settled(range: &CatalogRange) -> Result<(), CatalogError> {
     let moves = range.moves.as_ref();
     if let Some(current) = moves.and_then(|moves| moves.current) {
         let (from, to) = (current.from, current.to);
-        let why = format!("range {id} is moving from node {from} to node {to}: wait for it");
+        let why = format!("range {id} is moving from node {from} to node {to}; wait for it to finish");
         return Err(refused(why));
     }
     if let Some(leaving) = moves.and_then(|moves| moves.leaving.first()) {
-        let why = format!("node {leaving} still hands over what it had of range {id}");
+        let why = format!("node {leaving} is still handing off its data of range {id}");
         return Err(refused(why));
     }
     Ok(())
@@ -261,7 +262,7 @@ pub fn with_split(
     all_know_splits(base)?;
     stays(base, range)?;
     let mut next = advance(base);
-    let missing = || refused(format!("there is no range {range}"));
+    let missing = || refused(format!("range {range} does not exist"));
     let found = next.ranges.iter().position(|known| known.id == range.0);
     let parent = next.ranges[found.ok_or_else(missing)?].clone();
     let mut keyspaces = next.keyspaces.iter();
@@ -319,7 +320,7 @@ pub fn with_heir_begun(base: &wire::Catalog, heir: RangeId) -> Result<wire::Cata
     let waits = |known: &&mut CatalogRange| !known.parents.is_empty() && !known.has_begun;
     let mut known = next.ranges.iter_mut().filter(|known| known.id == heir.0);
     let Some(known) = known.find(waits) else {
-        return Err(refused(format!("range {heir} has begun, or was dropped")));
+        return Err(refused(format!("range {heir} has already started, or was dropped")));
     };
     known.has_begun = true;
     let parents = known.parents.clone();

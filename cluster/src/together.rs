@@ -34,7 +34,7 @@ pub(crate) fn check_cut(separator: &str, at: &[u8]) -> Result<(), CatalogError> 
         return Ok(());
     };
     Err(refused(format!(
-        "keys that begin with `{prefix}` stay together: cut at `{prefix}`"
+        "keys with prefix `{prefix}` must stay together; split at `{prefix}` instead"
     )))
 }
 
@@ -57,10 +57,10 @@ pub fn set_together(
     name: &str,
     separator: &str,
 ) -> Result<(), CatalogError> {
-    all_know(next, TOGETHER_VERSION, "keys that stay together")?;
+    all_know(next, TOGETHER_VERSION, "key colocation")?;
     if separator.len() > SEPARATOR_MAX_BYTES {
         return Err(refused(format!(
-            "a separator has at most {SEPARATOR_MAX_BYTES} bytes"
+            "a separator must not exceed {SEPARATOR_MAX_BYTES} bytes"
         )));
     }
     let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
@@ -75,7 +75,7 @@ pub fn set_together(
     if let Some(range) = ranges.find(|range| parted(separator, &range.start).is_some()) {
         let at = shown(&range.start);
         return Err(refused(format!(
-            "a range begins among such keys: first `quorate range merge {at}`"
+            "a range boundary separates such keys; first run `quorate range merge {at}`"
         )));
     }
     separator.clone_into(&mut keyspace.together);

@@ -106,8 +106,8 @@ pub(crate) fn all_know(
         return Ok(());
     }
     Err(CatalogError::Refused(format!(
-        "the cluster may still go back to an older program, which does not know of {what}: \
-         run the new one on all nodes, then `quorate upgrade finish`"
+        "the cluster can still be downgraded to a version that does not support {what}; upgrade all \
+         nodes, then run `quorate upgrade finish`"
     )))
 }
 
@@ -142,14 +142,14 @@ pub fn too_old_to_join(
     }
     if needed >= crate::moves::MOVES_VERSION {
         return Some(format!(
-            "it comes from a program of version {version}; the cluster is at version {needed}"
+            "the change comes from a binary of version {version}; the cluster is at version {needed}"
         ));
     }
     let is_new = |node: &&wire::CatalogNode| !current.nodes.iter().any(|old| old.id == node.id);
     let new = next.nodes.iter().find(is_new)?;
     let endpoint = &new.endpoint;
     Some(format!(
-        "node {} at {endpoint} runs a program of version {version}; the cluster is at version {needed}",
+        "node {} at {endpoint} runs a binary of version {version}; the cluster is at version {needed}",
         new.id
     ))
 }

@@ -131,7 +131,7 @@ impl Inner {
             if is_planted(Bug::TrimWhenProposed)
                 && let Err(error) = replica.trim_at_once(&next.items)
             {
-                tracing::error!(range = %replica.range, %error, "rows are not trimmed");
+                tracing::error!(range = %replica.range, %error, "failed to trim rows");
             }
             let (mut small, mut large) = (Waiting::default(), Waiting::default());
             for (item, since) in next.items.into_iter().zip(next.since) {
@@ -205,7 +205,7 @@ impl Inner {
                 Ok(Trimming::GoOn) => tokio::task::yield_now().await,
                 Ok(Trimming::Flush) => return self.committed_state.flush(replica.range).await,
                 Err(error) => {
-                    tracing::debug!(range = %replica.range, %error, "rows are not trimmed");
+                    tracing::debug!(range = %replica.range, %error, "failed to trim rows");
                     return;
                 }
             }

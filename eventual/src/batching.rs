@@ -211,7 +211,7 @@ impl Inner {
         if let Err(error) = taken
             && !batch.is_empty()
         {
-            tracing::debug!(%range, %error, writes = batch.len(), "writes were not taken");
+            tracing::debug!(%range, %error, writes = batch.len(), "failed to replicate writes");
         }
         for (place, waiting) in batch.iter().enumerate() {
             let refused = taken.as_ref().ok().and_then(|taken| {

@@ -113,7 +113,7 @@ fn dropped() -> EventualError {
 }
 
 impl Inner {
-    /// A number that no earlier start of this node has used.
+    /// A number that no earlier incarnation of this node has used.
     fn next_transfer(&self) -> u64 {
         let mut buffers = self.transfers.0.lock();
         buffers.numbered = buffers.numbered.wrapping_add(1);

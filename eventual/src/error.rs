@@ -19,17 +19,18 @@ pub const REQUEST_ID_REUSED: &str = "the request ID was already used for a diffe
 
 /// Why a request of the eventual path failed.
 #[derive(Clone, Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages document the fields")]
 pub enum EventualError {
     /// The range is not one of this node's, or has no eventual store. No effect.
-    #[error("range {0} has no eventual store here")]
+    #[error("range {0} has no eventual store on this node")]
     NoRange(RangeId),
     /// The level requires more copies than the range has primaries. No effect.
     #[error(transparent)]
     TooMany(#[from] TooMany),
     /// Fewer nodes are reachable than the level requires. No effect.
     #[error(
-        "{wanted} holders of range {range} are wanted, {reachable} can be reached; not reachable: {missing:?}"
+        "{wanted} replicas of range {range} are required, but only {reachable} are reachable; \
+         unreachable: {missing:?}"
     )]
     Unreachable {
         range: RangeId,
@@ -42,7 +43,8 @@ pub enum EventualError {
     },
     /// The write is stored, but on fewer nodes than the level requires. It may still take effect.
     #[error(
-        "the write is on {stored} of the {wanted} holders that the level wants; it is kept, and will spread"
+        "the write reached only {stored} of the {wanted} replicas that the level requires; it is stored, \
+         and replication continues"
     )]
     TooFewHolders {
         /// The number of copies that the level requires.
@@ -51,7 +53,7 @@ pub enum EventualError {
         stored: usize,
     },
     /// Too few nodes responded to a read in time. No effect.
-    #[error("{answered} of {wanted} holders of range {range} answered in time")]
+    #[error("only {answered} of {wanted} replicas of range {range} responded in time")]
     TooFewAnswers {
         range: RangeId,
         /// The number of responses that the level requires.
@@ -61,7 +63,8 @@ pub enum EventualError {
     },
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
-        "no reachable holder of range {range} knows all that the session has seen: missing {missing}; asked: {asked:?}"
+        "no reachable replica of range {range} has all writes that the session has seen: missing \
+         {missing}; queried: {asked:?}"
     )]
     SessionBehind {
         range: RangeId,
@@ -72,18 +75,19 @@ pub enum EventualError {
     },
     /// No primary responded and no stand-in has a value, so it is unknown whether the key exists. No effect.
     #[error(
-        "no primary of range {range} can be reached, and no stand-in has seen the key: whether it exists is unknown"
+        "cannot determine whether the key exists: no primary of range {range} is reachable, and no \
+         stand-in has seen the key"
     )]
     AbsenceUnknown {
         /// The range of the key.
         range: RangeId,
     },
     /// This primary is new, and is being filled. No effect.
-    #[error("this replica of range {0} is being filled from its peers")]
+    #[error("this replica of range {0} is still catching up from its peers")]
     Filling(RangeId),
     /// This node cannot tell whether an earlier attempt was applied, for example because it restarted since.
     /// The outcome is unknown.
-    #[error("the write was tried before this node started: whether it was applied is unknown")]
+    #[error("the write was first attempted before this node started; whether it was applied is unknown")]
     RetryUnknown,
     /// The request ID belongs to a different write. No effect.
     #[error("{REQUEST_ID_REUSED}")]
@@ -99,45 +103,45 @@ pub enum EventualError {
     Evaluate(#[from] EvaluateError),
     /// Concurrent writes have made a key larger than a response. No effect.
     #[error(
-        "the values of the key take {bytes} bytes together, more than the {max_bytes} that a response holds: \
+        "the key's values total {bytes} bytes, more than the {max_bytes} allowed in a response; \
          overwrite or delete the key without a context, or remove elements or fields"
     )]
     KeyTooLarge { bytes: usize, max_bytes: usize },
     /// Space for hints is used up. No effect.
-    #[error("the space for hints is used up ({limit_bytes} bytes)")]
+    #[error("hint storage is full ({limit_bytes} bytes)")]
     HintsFull { limit_bytes: u64 },
     /// The Raft log did not commit a proposal in time. It may still do so later.
-    #[error("the log of range {range} has not committed: {why}")]
+    #[error("failed to commit to the log of range {range}: {why}")]
     NotCommitted {
         /// The range of the proposal.
         range: RangeId,
         why: String,
     },
     /// A peer's message was malformed or unexpected. No effect.
-    #[error("what a peer sent does not decode: {0}")]
+    #[error("peer exchange failed: {0}")]
     Peer(String),
     /// A request to another node failed. No effect on this node.
     #[error(transparent)]
     PeerFailed(#[from] PeerFailure),
     /// Peers know a later incarnation of this node: its disk is an old copy.
     #[error(
-        "a later start of this node is known to its peers: this disk is an old copy; replace the node"
+        "peers know a later incarnation of this node, so this disk is an old copy; replace the node"
     )]
     OldCopy,
     /// The node's data directory is new or must not be used, so the node does not participate. No effect.
-    #[error("this node does not take part in its cluster, or not yet")]
+    #[error("this node is not an active member of its cluster, or has not joined yet")]
     NotTakenIn,
     /// The WAL failed. The outcome of a write is unknown.
-    #[error("the log has failed")]
+    #[error("the write-ahead log has failed")]
     Log(#[source] Arc<LogError>),
     /// The storage engine failed. No effect.
-    #[error("the engine has failed")]
+    #[error("the storage engine has failed")]
     Engine(#[source] Arc<EngineError>),
     /// A row or entry does not decode: corruption that no checksum detected. No effect.
-    #[error("a stored {0} is damaged")]
+    #[error("a stored {0} is corrupt")]
     DamagedRow(&'static str),
     /// A stored record does not decode: corruption that no checksum detected. No effect.
-    #[error("a stored record is damaged: {0}")]
+    #[error("a stored record is corrupt: {0}")]
     Damaged(#[from] DecodeError),
 }
 

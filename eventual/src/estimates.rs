@@ -98,9 +98,9 @@ mod tests {
             estimates.recall(of, Instant::now(), make)
         };
         assert_eq!(recall(3), Some(Duration::from_millis(3)));
-        assert_eq!(recall(4), Some(Duration::from_millis(3)), "remembered");
+        assert_eq!(recall(4), Some(Duration::from_millis(3)), "cached");
         tokio::time::advance(AGE_MAX).await;
-        assert_eq!(recall(5), Some(Duration::from_millis(5)), "made again");
+        assert_eq!(recall(5), Some(Duration::from_millis(5)), "recomputed");
     }
 
     #[test]

@@ -196,7 +196,7 @@ impl Inner {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) | Err(_) => Err(EventualError::NotCommitted {
                 range: lane.range,
-                why: "a fence was not done in time".to_owned(),
+                why: "the fence timed out".to_owned(),
             }),
         }
     }
@@ -304,7 +304,7 @@ impl Inner {
                     shown.join(states);
                     told += 1;
                 }
-                Err(error) => tracing::debug!(%range, %error, "a fence goes on without this node"),
+                Err(error) => tracing::debug!(%range, %error, "fence skips this replica"),
             }
         }
         while told < wanted {
@@ -317,7 +317,7 @@ impl Inner {
                     shown.join(states);
                     told += 1;
                 }
-                Err(error) => tracing::debug!(%range, %node, %error, "a fence goes on without"),
+                Err(error) => tracing::debug!(%range, %node, %error, "fence skips a replica"),
             }
         }
         if told < wanted {
@@ -379,10 +379,10 @@ fn shown_of(replica: &Replica, collect: &Collect) -> Result<Shown, EventualError
 
 fn states_of(answer: Response) -> Result<Shown, EventualError> {
     let Response::Collected(collected) = answer else {
-        return Err(EventualError::Peer("an answer of another kind".to_owned()));
+        return Err(EventualError::Peer("unexpected response type".to_owned()));
     };
     if !collected.primary {
-        return Err(EventualError::Peer("no primary any more".to_owned()));
+        return Err(EventualError::Peer("the node is no longer a primary".to_owned()));
     }
     let states = collected.states.into_iter();
     let states = states.map(|known| Ok((known.key, KeyState::decode(&known.state)?)));

@@ -174,7 +174,7 @@ impl Inner {
             .chain(self.places.begun());
         for range in opened.filter(|range| self.places.place(*range).is_some()) {
             if let Err(error) = self.replica(range) {
-                tracing::debug!(%range, %error, "a range does not answer here yet");
+                tracing::debug!(%range, %error, "range is not ready on this node yet");
             }
         }
     }
@@ -306,7 +306,7 @@ impl Inner {
             let heirs = match given {
                 Ok(heirs) => heirs,
                 Err(error) => {
-                    tracing::debug!(%range, %error, "what is left of a range stays for now");
+                    tracing::debug!(%range, %error, "failed to pass state to successor ranges");
                     return;
                 }
             };
@@ -318,7 +318,7 @@ impl Inner {
                     None => Ok(()),
                 };
                 if let Err(error) = told.and(self.tell_leader(heir).await) {
-                    tracing::debug!(%range, %error, "what is left of a range stays for now");
+                    tracing::debug!(%range, %error, "failed to sync successor range");
                     return;
                 }
             }

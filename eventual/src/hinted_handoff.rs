@@ -36,7 +36,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
                 let delivered = inner.hand_over(&replica).await;
                 inner.record_task(Task::HintedHandoff, replica.range, &delivered);
                 if let Err(error) = delivered {
-                    tracing::debug!(range = %replica.range, %error, "hints stay for now");
+                    tracing::debug!(range = %replica.range, %error, "hinted handoff failed");
                 }
             }
         }

@@ -37,7 +37,7 @@ impl Inner {
             if self.committed_state.leader(range) == Some(self.node)
                 && let Err(error) = self.prepare_merge(range).await
             {
-                tracing::debug!(%range, %error, "old names stay open for now");
+                tracing::debug!(%range, %error, "failed to prepare range merge");
             }
         }
     }
@@ -84,7 +84,7 @@ impl Inner {
         let is_old =
             |dot: Dot| names.contains(dot) || !place.holders.is_present(NodeId(dot.actor.disk));
         if hinted(&held).any(is_old) {
-            return Err(EventualError::Peer("hints are on their way".to_owned()));
+            return Err(EventualError::Peer("hinted handoff is pending".to_owned()));
         }
         self.compare_with_all(replica, place).await?;
         self.close_by_log(replica, names).await
@@ -97,7 +97,7 @@ impl Inner {
         replica: &Replica,
         number: u64,
     ) -> Result<u64, EventualError> {
-        let unknown = || EventualError::Peer("the merge is not known here".to_owned());
+        let unknown = || EventualError::Peer("this node does not know the merge".to_owned());
         let neighbour = || {
             let place = self.places.place(replica.range)?;
             let merge = place.merge.as_ref()?;

@@ -186,7 +186,7 @@ impl Inner {
         if (is_leaving && !is_done || replica.is_filled())
             && let Err(error) = self.leave(replica, place).await
         {
-            tracing::debug!(%range, %error, "this node cannot leave yet");
+            tracing::debug!(%range, %error, "failed to hand off moved range");
         }
     }
 
@@ -204,7 +204,7 @@ impl Inner {
                 return Err(EventualError::Filling(range));
             }
         }
-        tracing::info!(%range, "all that was held here is with its holders");
+        tracing::info!(%range, "handed off all data to the current primaries");
         replica.do_step(&Step::Left)?.wait().await?;
         self.moved.handed_over.lock().insert(range);
         Ok(())
@@ -248,7 +248,7 @@ impl Inner {
         let id = crate::rows::plane_id(range);
         self.log.remove_group(id, Box::new(|_| {}));
         if let Err(error) = self.engine.drop_range_apart(id).await {
-            tracing::error!(%range, %error, "a dropped range stays in the engine");
+            tracing::error!(%range, %error, "failed to delete dropped range from the engine");
         }
         self.moved.dropping.lock().remove(&range);
     }

@@ -360,7 +360,7 @@ impl EventualNode {
 /// Converts a result, including an error, to a response.
 fn response_of(served: Result<Response, EventualError>) -> EventualResponse {
     let response = served.unwrap_or_else(|error| {
-        tracing::debug!(%error, "a peer's request was refused");
+        tracing::debug!(%error, "rejected a peer request");
         Response::Problem(error.to_string())
     });
     EventualResponse {
@@ -455,7 +455,7 @@ impl Inner {
         let left = !primary && place.leaving.contains(&self.node);
         let request = request
             .request
-            .ok_or_else(|| EventualError::Peer("a request of a kind unknown here".to_owned()))?;
+            .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
         match request {
             Request::Stores(stores) => self.take_stores(range, stores).await,
             Request::Fetch(fetch) => {
@@ -497,7 +497,7 @@ impl Inner {
             }
             Request::Page(_) => Err(EventualError::NoRange(range)),
             Request::Chunk(_) | Request::NextChunk(_) => {
-                Err(EventualError::Peer("a chunk inside a chunk".to_owned()))
+                Err(EventualError::Peer("nested chunk request".to_owned()))
             }
             Request::Decide(decide) => self.serve_decide(range, decide).await,
             Request::Collect(collect) => self.collect_here(range, &collect),
@@ -517,7 +517,7 @@ impl Inner {
             Request::ClockMerge(merge) => {
                 let clock = Clock::decode(&merge.clock)?;
                 self.check_clock(&replica, &clock)?;
-                tracing::trace!(%from, %range, "a repair has ended");
+                tracing::trace!(%from, %range, "repair finished");
                 let peer = PeerClock {
                     clock: Some(merge.clock),
                     committed: merge.committed,
@@ -626,13 +626,13 @@ impl Inner {
             let tended = settled.and_then(|()| replica.tend());
             self.record_task(Task::EventualMaintenance, replica.range, &tended);
             if let Err(error) = tended {
-                tracing::error!(range = %replica.range, %error, "a replica cannot be tended");
+                tracing::error!(range = %replica.range, %error, "replica maintenance failed");
             }
             self.warm(&replica).await;
             let expired = self.expire(&replica).await;
             self.record_task(Task::Expiry, replica.range, &expired);
             if let Err(error) = expired {
-                tracing::error!(range = %replica.range, %error, "expired values stay");
+                tracing::error!(range = %replica.range, %error, "failed to remove expired values");
             }
             if let Ok(place) = self.place(replica.range) {
                 self.sweep_hints(&replica, &place);
@@ -655,7 +655,7 @@ impl Inner {
                 Ok(false) => break,
                 Ok(true) => tokio::task::yield_now().await,
                 Err(error) => {
-                    tracing::error!(range = %replica.range, %error, "a tree cannot be built");
+                    tracing::error!(range = %replica.range, %error, "failed to build Merkle tree");
                     break;
                 }
             }
@@ -700,7 +700,7 @@ impl Inner {
             if !dots.is_empty()
                 && let Err(error) = replica.do_step(&Step::Forget { dots })
             {
-                tracing::error!(range = %replica.range, %error, "hints cannot be forgotten");
+                tracing::error!(range = %replica.range, %error, "failed to delete hints");
             }
         }
     }

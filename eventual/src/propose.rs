@@ -59,7 +59,7 @@ impl Inner {
                 turn += 1;
                 match self.decide_at(to, range, proposal, deadline).await {
                     Ok(revision) => return Some(revision),
-                    Err(error) => tracing::debug!(%range, %error, "not committed"),
+                    Err(error) => tracing::debug!(%range, %error, "failed to commit proposal"),
                 }
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -104,7 +104,7 @@ impl Inner {
         let request = Request::Decide(proposal.to_wire(timeout_ms));
         match self.ask(to, range, request, left).await? {
             Response::Committed(committed) => Ok(Revision(committed.revision)),
-            _ => Err(EventualError::Peer("an answer of another kind".to_owned())),
+            _ => Err(EventualError::Peer("unexpected response type".to_owned())),
         }
     }
 
@@ -232,7 +232,7 @@ impl EventualNode {
         let now = Instant::now();
         let half = now + first.saturating_duration_since(now) / 2;
         if !inner.committed_state.catch_up(request.range, half).await {
-            tracing::debug!(range = %request.range, "a ladder begins with what is seen here");
+            tracing::debug!(range = %request.range, "catch-up failed; ladder uses the local view");
         }
     }
 
@@ -249,7 +249,7 @@ impl EventualNode {
             return strong;
         }
         if beside.iter().map(Bytes::len).sum::<usize>() > BESIDE_BYTES_MAX {
-            let too_much = "more of the key waits for the log than one entry takes";
+            let too_much = "the key has too much uncommitted data for one log entry";
             strong.failed = vec![too_much; request.strong.len()];
             return strong;
         }

@@ -24,7 +24,7 @@ pub struct Holders {
 
 /// The level requires more copies than the range has primaries. No effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("{wanted} holders are wanted, but the range has {primaries} primaries")]
+#[error("{wanted} copies requested, but the range has only {primaries} primaries")]
 pub struct TooMany {
     /// The number of copies that the level requires.
     pub wanted: usize,

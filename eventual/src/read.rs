@@ -405,7 +405,7 @@ impl Reading {
                 });
                 let told = inner.ask(node, range, request, REPAIR_TIMEOUT).await;
                 if let Err(error) = told {
-                    tracing::debug!(%range, %error, "a read repair was not taken");
+                    tracing::debug!(%range, %error, "read repair failed");
                 }
             }
             inner.read_repairs.lock().remove(&place);

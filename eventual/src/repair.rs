@@ -215,7 +215,7 @@ impl Inner {
         match repaired {
             Ok(_) => self.note_ended(pair),
             Err(error) => {
-                tracing::debug!(range = %replica.range, peer = %node, %error, "not repaired");
+                tracing::debug!(range = %replica.range, peer = %node, %error, "repair failed");
             }
         }
     }
@@ -302,7 +302,7 @@ impl Inner {
                         done.bytes += repaired.bytes;
                     }
                     Err(error) if round == 0 => {
-                        tracing::debug!(%range, %peer, %error, "not repaired");
+                        tracing::debug!(%range, %peer, %error, "repair failed");
                         done.missing.push(peer.0);
                     }
                     Err(_) => {}
@@ -347,7 +347,7 @@ impl Inner {
     ) -> Result<(), EventualError> {
         if let Some(clock) = peer.clock {
             if !self.knows_on_disk(replica, peer.committed).await {
-                tracing::debug!(range = %replica.range, "a peer's clock waits for the log");
+                tracing::debug!(range = %replica.range, "clock merge skipped: log not durable yet");
                 return Ok(());
             }
             let merged = if replica.has_log() {
@@ -356,7 +356,7 @@ impl Inner {
                 Some(replica.do_step(&Step::Merge { clock })?)
             };
             let Some(merged) = merged else {
-                tracing::debug!(range = %replica.range, "rows went while they were compared");
+                tracing::debug!(range = %replica.range, "clock merge skipped: rows were trimmed");
                 return Ok(());
             };
             merged.wait().await?;
@@ -408,7 +408,7 @@ struct Session<'a> {
 }
 
 fn unexpected() -> EventualError {
-    EventualError::Peer("an answer of another kind".to_owned())
+    EventualError::Peer("unexpected response type".to_owned())
 }
 
 impl Session<'_> {
@@ -720,7 +720,7 @@ pub(crate) fn serve_keys(replica: &Replica, asked: &TreeKeys) -> Result<Response
         if more {
             if answer.keys.len() == had {
                 // All keys of the page were removed meanwhile, so there is no key to resume from.
-                return Err(EventualError::Peer("a leaf changes too fast".to_owned()));
+                return Err(EventualError::Peer("tree leaf changed too fast".to_owned()));
             }
             answer.begun = true;
             break;

@@ -496,7 +496,7 @@ impl Replica {
                     let after = settle(&state.clock, &before.record);
                     self.put_record(state, &key, &before, after.as_ref(), index, changes);
                 }
-                Err(error) => tracing::error!(range = %self.range, %error, "a record stays due"),
+                Err(error) => tracing::error!(range = %self.range, %error, "failed to settle record"),
             }
         }
     }

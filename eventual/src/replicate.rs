@@ -202,7 +202,7 @@ impl Replication {
         if is_lacking && self.primary_here && !hints_elsewhere {
             let kept = self.replica.keep(&self.store.key, &self.store.deltas, 0);
             if let Err(error) = kept {
-                tracing::debug!(range = %self.range, %error, "no hint is kept");
+                tracing::debug!(range = %self.range, %error, "failed to store hint");
             }
         }
     }

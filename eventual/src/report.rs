@@ -160,13 +160,13 @@ impl EventualNode {
             .map_err(|error| error.to_string())?;
         replica.validate(|clock, record: &Record| {
             if record.is_gone() {
-                return Some("a record says nothing");
+                return Some("a record is empty");
             }
             if let Err(dot) = record.validate(clock) {
-                tracing::error!(%dot, "a live value is not known");
-                return Some("a live value is not known");
+                tracing::error!(%dot, "a live value has an unknown dot");
+                return Some("a live value has an unknown dot");
             }
-            settle(clock, record).map(|_| "a record is not settled, and not due")
+            settle(clock, record).map(|_| "a record is neither settled nor due")
         })
     }
 }

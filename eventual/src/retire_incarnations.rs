@@ -57,14 +57,14 @@ impl Inner {
                 continue;
             }
             if let Err(error) = self.close_rows(&replica).await {
-                tracing::debug!(range = %replica.range, %error, "rows do not know of a closing yet");
+                tracing::debug!(range = %replica.range, %error, "failed to close overlay dots");
             }
             let closes = self.is_to_close(&replica, &place);
             if !closes || !replica.is_filled() || !has_old_starts(&self.taken_in(&replica)) {
                 continue;
             }
             if let Err(error) = self.close_starts(&replica, &place).await {
-                tracing::debug!(range = %replica.range, %error, "starts stay open for now");
+                tracing::debug!(range = %replica.range, %error, "failed to close incarnations");
             }
         }
     }
@@ -219,7 +219,7 @@ impl Inner {
                 held.hinted.clear();
             }
             if held.is_leaving {
-                return Err(EventualError::Peer(format!("{node} has not handed over")));
+                return Err(EventualError::Peer(format!("{node} has not finished its handoff")));
             }
             all.push((node, held));
         }
@@ -235,7 +235,7 @@ impl Inner {
     ) -> Result<StartsHeld, EventualError> {
         // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
         let count = if merge == 0 {
-            let merging = || EventualError::Peer("the range is being joined".to_owned());
+            let merging = || EventualError::Peer("the range is being merged".to_owned());
             replica.own_counter().ok_or_else(merging)?
         } else {
             self.count_together(replica, merge)?

@@ -219,7 +219,7 @@ impl Gathered {
 
 fn place(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
     IndexPlace::decode(encoded)
-        .ok_or_else(|| EventualError::Peer("no place in an index".to_owned()))
+        .ok_or_else(|| EventualError::Peer("invalid index position".to_owned()))
 }
 
 /// Fetches pages from at least `copies` primaries, and from more until they cover the session's writes.
@@ -249,7 +249,7 @@ async fn parts(
                     missing = missing.common(&part.missing);
                     parts.push(part);
                 }
-                Some(Err(error)) => tracing::debug!(%error, "a page was not told"),
+                Some(Err(error)) => tracing::debug!(%error, "failed to fetch page"),
                 None => break,
             },
             () = tokio::time::sleep_until(request.deadline) => break,
@@ -289,7 +289,7 @@ async fn part(
             .await?
         {
             Response::PageOf(told) => told,
-            _ => return Err(EventualError::Peer("an answer of another kind".to_owned())),
+            _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
         }
     };
     let states = told.states.into_iter().map(|WireState { key, state }| {

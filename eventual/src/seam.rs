@@ -34,16 +34,16 @@ pub struct EventualSeams {
 
 /// Why a request to another node failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages document the fields")]
 pub enum PeerFailure {
     /// The request was not sent, so it had no effect.
-    #[error("node {0} cannot be reached")]
+    #[error("node {0} is unreachable")]
     NotSent(NodeId),
     /// No response arrived. The node may have executed the request.
-    #[error("node {0} did not answer")]
+    #[error("node {0} did not respond")]
     NoAnswer(NodeId),
     /// The node rejected the request.
-    #[error("node {node} refused: {problem}")]
+    #[error("node {node} rejected the request: {problem}")]
     Refused { node: NodeId, problem: String },
 }
 

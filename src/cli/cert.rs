@@ -477,7 +477,7 @@ mod tests {
         run(&dir, "drop-old-ca").unwrap();
         assert_eq!(files::read_certificates(&ca).unwrap().len(), 1);
         let refused = open(quorate_tls::Holder::Node).unwrap_err().to_string();
-        assert!(refused.contains("signed by no CA"), "{refused}");
+        assert!(refused.contains("not signed by any CA"), "{refused}");
         run(&dir, "create-node localhost --overwrite").unwrap();
         open(quorate_tls::Holder::Node).unwrap();
         run(&dir, "list").unwrap();

@@ -123,7 +123,7 @@ async fn a_log_in_is_saved(dev: &Dev) {
     );
     let nobody = run(&elsewhere, "").await;
     assert!(
-        nobody.stderr.contains("it is not known who asks"),
+        nobody.stderr.contains("authentication required"),
         "{nobody:?}"
     );
     let unknown = run("get app/k --context-name there", "").await;
@@ -191,7 +191,7 @@ async fn users_do_what_their_roles_allow() {
     dev.refused(bob, "scan", "all keys").await;
     dev.refused(bob, "user add eve", "admin").await;
     dev.refused(bob, "token create", "admin").await;
-    dev.refused(None, "user remove admin", "nobody would be left")
+    dev.refused(None, "user remove admin", "no user would be left")
         .await;
 
     let set = dev
@@ -207,7 +207,7 @@ async fn users_do_what_their_roles_allow() {
         .run(None, "login bob --password-file -", "other\n")
         .await;
     assert!(
-        wrong.stderr.contains("the password is another one"),
+        wrong.stderr.contains("invalid user name or password"),
         "{wrong:?}"
     );
 
@@ -248,7 +248,7 @@ async fn users_do_what_their_roles_allow() {
     assert_eq!(bare.text(), "w", "{bare:?}");
     let nobody = dev.run_bare(None, "get app/k", "").await;
     assert!(
-        nobody.stderr.contains("it is not known who asks"),
+        nobody.stderr.contains("authentication required"),
         "{nobody:?}"
     );
     dev.done(None, "auth disable").await;

@@ -128,7 +128,7 @@ async fn certificates_and_then_the_ca_are_replaced_while_clients_write() {
     let refused = cluster.run(&line).await;
     assert_eq!(refused.code, 5, "{refused:?}");
     assert!(
-        refused.stderr.contains("does not know the CA"),
+        refused.stderr.contains("does not trust the CA"),
         "{refused:?}"
     );
 }
@@ -147,7 +147,7 @@ async fn files_that_do_not_fit_leave_the_last_ones_in_use() {
         })
         .await;
     };
-    log(&mut cluster, "node.crt ends in the middle of a block").await;
+    log(&mut cluster, "node.crt is truncated: it ends in the middle").await;
     cluster.expect(0, &["put", "k", "v"]).await;
     fs::write(&path, &whole).unwrap();
     cluster.node(1).signal("HUP");
@@ -189,7 +189,7 @@ async fn only_nodes_speak_the_protocol_of_peers() {
     let (client, node) = (certs(&cluster, 0), certs(&cluster, 1));
     let refused = speak_as_peer(&mut cluster, &client).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("for nodes alone"), "{refused}");
+    assert!(refused.message().contains("only nodes may call"), "{refused}");
     speak_as_peer(&mut cluster, &node).await.unwrap();
 }
 
@@ -228,8 +228,8 @@ async fn each_mistake_of_a_client_is_named_with_the_way_out() {
     let words = ["this port speaks TLS", "--certs-dir"];
     check(ask(&endpoint, None).await, 1, &words);
     let words = [
-        "signed by no CA that ca.crt has",
-        "take ca.crt from the cluster",
+        "not signed by any CA in ca.crt",
+        "copy ca.crt from the cluster",
     ];
     check(ask(&endpoint, Some(other.0.path())).await, 5, &words);
     let words = ["is for 127.0.0.1, localhost, and not for ::ffff:127.0.0.1"];
@@ -239,7 +239,7 @@ async fn each_mistake_of_a_client_is_named_with_the_way_out() {
     check(
         ask(&endpoint, Some(&missing)).await,
         3,
-        &["is not there", "create-ca"],
+        &["does not exist", "create-ca"],
     );
     drop(secure);
 
@@ -282,7 +282,7 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
     let refused = start().await;
     assert_eq!(refused.code, 1, "{refused:?}");
     let words = [
-        "node.key can be read by others",
+        "node.key is readable by other users",
         "mode 0644",
         "hint: chmod 6",
     ];
@@ -294,7 +294,7 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
     let refused = start().await;
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(
-        refused.stderr.contains("node.key is not there"),
+        refused.stderr.contains("node.key does not exist"),
         "{refused:?}"
     );
 }

@@ -77,5 +77,5 @@ async fn what_cannot_be_cut_says_why() {
     let refused = cluster
         .expect(2, &["range", "split", "m", "--keyspace", "h"])
         .await;
-    assert!(refused.stderr.contains("by hash"), "{refused:?}");
+    assert!(refused.stderr.contains("hash-partitioned"), "{refused:?}");
 }

@@ -88,7 +88,7 @@ impl Acceptor {
     fn config(&self, current: &Current) -> io::Result<Arc<ServerConfig>> {
         let serving = current.server.as_ref();
         let serving =
-            serving.ok_or_else(|| io::Error::other("these are no node's certificates"))?;
+            serving.ok_or_else(|| io::Error::other("no node certificate is loaded"))?;
         let clients = if self.credentials.admits_unproved() {
             &serving.anybody
         } else {
@@ -151,7 +151,7 @@ where
 /// An empty `SETTINGS` frame, and a `GOAWAY` whose error code and text the client's library
 /// displays.
 fn go_away() -> Vec<u8> {
-    let length = u8::try_from(8 + SPEAKS_TLS.len()).expect("the text is short");
+    let length = u8::try_from(8 + SPEAKS_TLS.len()).expect("the message fits in a one-byte length");
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let head = [0, 0, length, 7, 0, 0, 0, 0, 0];
     let reason = [0, 0, 0, 0, 0, 0, 0, INADEQUATE_SECURITY];

@@ -166,7 +166,8 @@ impl Connector {
             Ok(())
         } else {
             Err(Refusal(format!(
-                "the certificate of {host} is not a node's; `quorate cert create-node HOST…` makes one"
+                "the certificate of {host} is not a node certificate; create one with `quorate cert \
+                 create-node HOST…`"
             )))
         }
     }

@@ -359,7 +359,7 @@ impl Own {
             .map(|host| host.replace('*', "any"));
         let host = host.and_then(|host| ServerName::try_from(host).ok());
         let host = host.ok_or_else(|| {
-            let problem = "is for no host: others could not connect to it".to_owned();
+            let problem = "lists no host names, so clients could not connect".to_owned();
             CertsError::new(&path, Problem::Refused(problem))
         })?;
         WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone())
@@ -405,7 +405,7 @@ impl Own {
 fn of_own(error: &rustls::Error) -> Problem {
     Problem::Refused(match error {
         rustls::Error::InvalidCertificate(cause) => refusal::of_certificate(cause),
-        error => format!("is refused: {error}"),
+        error => format!("was rejected: {error}"),
     })
 }
 

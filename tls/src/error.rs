@@ -17,19 +17,19 @@ pub struct CertsError {
 
 /// What is wrong with a file of certificates or keys.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages document the fields")]
 pub enum Problem {
     /// The file does not exist.
-    #[error("is not there")]
+    #[error("does not exist")]
     Missing,
     /// Reading the file failed.
     #[error("cannot be read: {0}")]
     Unreadable(io::Error),
     /// The file is too large to be a certificate file.
-    #[error("has more than {max_bytes} bytes, and is no file of certificates")]
+    #[error("has more than {max_bytes} bytes, too large for a certificate file")]
     TooLarge { max_bytes: u64 },
     /// A private key that others can read.
-    #[error("can be read by others than its owner (mode {mode:04o})")]
+    #[error("is readable by other users (mode {mode:04o})")]
     Exposed {
         /// The file's permission bits.
         mode: u32,
@@ -40,19 +40,19 @@ pub enum Problem {
     #[error("is empty")]
     Empty,
     /// The file is not in PEM format.
-    #[error("is not PEM, the text form of certificates and keys")]
+    #[error("is not PEM, the text format for certificates and keys")]
     NotPem {
         /// Whether the file looks like DER.
         is_der: bool,
     },
     /// The last PEM block has no end marker.
-    #[error("ends in the middle of a block: it was not written or copied in full")]
+    #[error("is truncated: it ends in the middle of a PEM block")]
     Cut,
     /// The contents are malformed.
-    #[error("is damaged: {0}")]
+    #[error("is corrupt: {0}")]
     Damaged(String),
     /// The file is PEM, but has no block of the expected type.
-    #[error("holds no {wanted}, but {found}")]
+    #[error("contains no {wanted}, only {found}")]
     Other {
         /// The expected kind of block.
         wanted: &'static str,
@@ -60,31 +60,31 @@ pub enum Problem {
         found: String,
     },
     /// A key that needs a passphrase.
-    #[error("is protected by a passphrase, which nobody is there to type")]
+    #[error("is encrypted; provide a key without a passphrase")]
     Encrypted,
     /// A certificate in the CA file is not a CA certificate.
-    #[error("holds the certificate of {name:?}, which is no CA")]
+    #[error("contains the certificate of {name:?}, which is not a CA")]
     NoAuthority { name: String },
     /// The key does not match the certificate.
-    #[error("is not the key of {certificate}")]
+    #[error("does not match the certificate {certificate}")]
     OtherKey { certificate: String },
     /// A node certificate is required, but this is not one.
-    #[error("is not a node's certificate: its subject does not have O={organization}")]
+    #[error("is not a node certificate: its subject does not have O={organization}")]
     NoNode { organization: &'static str },
     /// The certificate fails validation, so the other side would reject it.
     #[error("{0}")]
     Refused(String),
     /// The directory has certificates for several users, and none was selected.
-    #[error("has certificates of several users: {}", users.join(", "))]
+    #[error("has certificates for several users: {}", users.join(", "))]
     SeveralUsers { users: Vec<String> },
     /// The directory has no certificate for this user.
-    #[error("has no certificate of user {user:?}")]
+    #[error("has no certificate for user {user:?}")]
     NoUser { user: String },
 }
 
 impl Problem {
     pub(crate) fn no_x509() -> Problem {
-        Problem::Damaged("a block is no X.509 certificate".to_owned())
+        Problem::Damaged("a block is not an X.509 certificate".to_owned())
     }
 }
 
@@ -101,28 +101,28 @@ impl CertsError {
     pub fn hint(&self) -> String {
         let path = self.path.display();
         match &self.problem {
-            Problem::Missing => "`quorate cert create-ca`, `create-node HOST…` and `create-client USER` \
-                                 write what is needed into --certs-dir"
+            Problem::Missing => "create the files in --certs-dir with `quorate cert create-ca`, \
+             `create-node HOST…` and `create-client USER`"
                 .to_owned(),
-            Problem::Unreadable(_) => "it must be readable for the user that runs this".to_owned(),
+            Problem::Unreadable(_) => "make it readable by the user running quorate".to_owned(),
             Problem::Exposed { is_roots: false, .. } => format!("chmod 600 {path}"),
             Problem::Exposed { is_roots: true, .. } => {
-                format!("chmod 640 {path}, or in Kubernetes `defaultMode: 0440` of the volume")
+                format!("chmod 640 {path}, or in Kubernetes set `defaultMode: 0440` on the volume")
             }
             Problem::NotPem { is_der: true } => {
-                format!("a certificate is converted by `openssl x509 -inform der -in {path}`")
+                format!("convert a DER certificate with `openssl x509 -inform der -in {path}`")
             }
-            Problem::Encrypted => format!("`openssl pkey -in {path}` writes it without one"),
+            Problem::Encrypted => format!("remove the passphrase with `openssl pkey -in {path}`"),
             Problem::OtherKey { .. } => {
-                "a certificate and its key are replaced together: one of the two is another one's"
+                "the certificate and key are from different pairs; replace both together"
                     .to_owned()
             }
-            Problem::NoNode { .. } => "`quorate cert create-node HOST…` makes one".to_owned(),
-            Problem::Refused(_) => "`quorate cert list` shows who signed it, and until when it is valid; \
-                                    `create-node` and `create-client` with --overwrite renew it"
+            Problem::NoNode { .. } => "create one with `quorate cert create-node HOST…`".to_owned(),
+            Problem::Refused(_) => "check its issuer and expiry with `quorate cert list`; renew it with \
+             `create-node` or `create-client` and --overwrite"
                 .to_owned(),
             Problem::SeveralUsers { .. } | Problem::NoUser { .. } => {
-                "--user NAME chooses one; `quorate cert create-client NAME` makes one".to_owned()
+                "select one with --user NAME, or create one with `quorate cert create-client NAME`".to_owned()
             }
             Problem::TooLarge { .. }
             | Problem::Empty

@@ -70,7 +70,7 @@ fn problem(error: Error) -> Problem {
         Error::MissingSectionEnd { .. } => Problem::Cut,
         Error::IllegalSectionStart { line } => {
             let line = String::from_utf8_lossy(&line);
-            Problem::Damaged(format!("a line {:?}", line.trim()))
+            Problem::Damaged(format!("invalid line {:?}", line.trim()))
         }
         Error::Base64Decode(_) => Problem::Damaged("a block is not base64".to_owned()),
         error => Problem::Damaged(error.to_string()),
@@ -143,10 +143,10 @@ mod tests {
             (b"hello", "is not PEM"),
             (b"\xff\xfe\xff", "is empty"),
             (&der[0], "is not PEM"),
-            (half.as_bytes(), "ends in the middle"),
+            (half.as_bytes(), "is truncated"),
             (garbled.as_bytes(), "not base64"),
-            (key.as_bytes(), "holds no certificate, but PRIVATE KEY"),
-            (b"-----BEGIN CERTIFICATE\n", "is damaged"),
+            (key.as_bytes(), "contains no certificate, only PRIVATE KEY"),
+            (b"-----BEGIN CERTIFICATE\n", "is corrupt"),
         ] {
             let refused = certificates(bytes).unwrap_err().to_string();
             assert!(refused.contains(cause), "{refused:?}, not {cause:?}");
@@ -154,7 +154,7 @@ mod tests {
         let locked = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
         for (text, cause) in [
             (locked.as_str(), "passphrase"),
-            (&certificate, "holds no private key, but CERTIFICATE"),
+            (&certificate, "contains no private key, only CERTIFICATE"),
         ] {
             let refused = private_key(text.as_bytes()).unwrap_err().to_string();
             assert!(refused.contains(cause), "{refused:?}, not {cause:?}");

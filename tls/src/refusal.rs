@@ -29,13 +29,13 @@ pub(crate) fn of_certificate(error: &CertificateError) -> String {
         CertificateError::ExpiredContext { not_after, .. } => {
             format!("has expired, at {}", date(not_after.as_secs()))
         }
-        CertificateError::NotValidYet => "is not valid yet: is a clock wrong?".to_owned(),
+        CertificateError::NotValidYet => "is not valid yet (check the system clocks)".to_owned(),
         CertificateError::NotValidYetContext { not_before, .. } => {
             let from = date(not_before.as_secs());
-            format!("is not valid before {from}: is a clock wrong?")
+            format!("is not valid before {from} (check the system clocks)")
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is signed by no CA that ca.crt has".to_owned()
+            "is not signed by any CA in ca.crt".to_owned()
         }
         CertificateError::NotValidForName => "is for another host".to_owned(),
         CertificateError::NotValidForNameContext {
@@ -44,18 +44,18 @@ pub(crate) fn of_certificate(error: &CertificateError) -> String {
         } => {
             let names: Vec<_> = presented.iter().map(|name| plain_name(name)).collect();
             let names = if names.is_empty() {
-                "no host at all".to_owned()
+                "no host".to_owned()
             } else {
                 names.join(", ")
             };
-            format!("is for {names}, and not for {}", expected.to_str())
+            format!("is valid for {names}, not for {}", expected.to_str())
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is not made for this: a node's needs the extended key usages serverAuth and clientAuth, \
-             a client's clientAuth"
+            "has the wrong extended key usage: a node certificate needs serverAuth and clientAuth, a \
+             client certificate needs clientAuth"
                 .to_owned()
         }
-        error => format!("is refused: {error}"),
+        error => format!("was rejected: {error}"),
     }
 }
 
@@ -72,14 +72,14 @@ pub(crate) fn of_connection(error: &io::Error, host: &str) -> Refusal {
         Some(rustls::Error::InvalidCertificate(cause)) => {
             let way_out = match cause {
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    "take ca.crt from the cluster's --certs-dir"
+                    "copy ca.crt from the cluster's --certs-dir"
                 }
                 CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. } => {
-                    "connect to a host that it is for, or make one with all names: \
-                     `quorate cert create-node HOST…`"
+                    "connect to a host that it lists, or create one for all host names with `quorate \
+                     cert create-node HOST…`"
                 }
-                _ => "`quorate cert create-node HOST… --overwrite` makes a new one",
+                _ => "create a new one with `quorate cert create-node HOST… --overwrite`",
             };
             let cause = of_certificate(cause);
             format!("the certificate of {host} {cause}; {way_out}")
@@ -91,40 +91,40 @@ pub(crate) fn of_connection(error: &io::Error, host: &str) -> Refusal {
              --certs-dir"
         ),
         Some(rustls::Error::AlertReceived(alert)) => of_alert(*alert, host),
-        Some(error) => format!("no TLS connection to {host}: {error}"),
+        Some(error) => format!("TLS connection to {host} failed: {error}"),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            format!("{host} hung up on a TLS connection; does this port speak TLS?")
+            format!("{host} closed the TLS connection; does this port speak TLS?")
         }
-        None => format!("no TLS connection to {host}: {error}"),
+        None => format!("TLS connection to {host} failed: {error}"),
     };
     Refusal(text)
 }
 
 /// Describes a TLS alert received from the server.
 fn of_alert(alert: AlertDescription, host: &str) -> String {
-    const RENEW: &str = "`quorate cert create-client USER` makes one";
+    const RENEW: &str = "create one with `quorate cert create-client USER`";
     match alert {
         AlertDescription::CertificateRequired => {
-            format!("{host} wants a client's certificate; {RENEW}")
+            format!("{host} requires a client certificate; {RENEW}")
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
-            "{host} does not know the CA that signed this client's certificate; {RENEW} with the \
+            "{host} does not trust the CA that signed this client's certificate; {RENEW} and the \
              cluster's ca.key"
         ),
         AlertDescription::CertificateExpired => {
-            format!("{host} says that this client's certificate has expired; {RENEW}")
+            format!("{host} reports that this client's certificate has expired; {RENEW}")
         }
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
         | AlertDescription::CertificateUnknown
         | AlertDescription::AccessDenied => {
-            format!("{host} refuses this client's certificate ({alert:?}); {RENEW}")
+            format!("{host} rejected this client's certificate ({alert:?}); {RENEW}")
         }
         AlertDescription::NoApplicationProtocol => {
-            format!("{host} speaks another protocol on this port: is it the one for gRPC?")
+            format!("{host} speaks another protocol on this port; check that it is the gRPC port")
         }
-        alert => format!("{host} refuses the TLS connection ({alert:?})"),
+        alert => format!("{host} rejected the TLS connection ({alert:?})"),
     }
 }
 

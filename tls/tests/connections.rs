@@ -1,4 +1,4 @@
-//! Connections on loopback between a node and its callers: who is let in, and what is said to whoever is not.
+//! Loopback connections to a node: which callers are accepted, and the errors that the others get.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const GREETING: &[u8] = b"hello";
 
-/// A CA, and the folders of those that it knows.
+/// A CA that issues certificate directories.
 struct Authority {
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
@@ -83,7 +83,7 @@ fn client(user: &str) -> CertificateParams {
     params
 }
 
-/// A port that greets whom it lets in, by name.
+/// Starts a server that greets each accepted caller by name, and returns its port.
 async fn serve(credentials: &Arc<Credentials>, port: Port) -> u16 {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -158,26 +158,26 @@ async fn each_mistake_has_its_name() {
         }
     };
     let alice = connector(&ours.client("alice"));
-    let words = ["is for localhost, and not for 127.0.0.1", "create-node"];
+    let words = ["is valid for localhost, not for 127.0.0.1", "create-node"];
     expect(&alice, "127.0.0.1", port, &words).await;
     let stranger = connector(&theirs.client("alice"));
-    let words = ["signed by no CA that ca.crt has", "take ca.crt"];
+    let words = ["not signed by any CA in ca.crt", "copy ca.crt"];
     expect(&stranger, "localhost", port, &words).await;
 
-    // Knows the node, which does not know it.
+    // This client trusts the node's CA, but the node does not trust the client's.
     let half_known = theirs.client("alice");
     fs::write(half_known.path().join("ca.crt"), &ours.certificate).unwrap();
-    let words = ["does not know the CA", "create-client"];
+    let words = ["does not trust the CA", "create-client"];
     expect(&connector(&half_known), "localhost", port, &words).await;
     let nobody = tempfile::tempdir().unwrap();
     fs::write(nobody.path().join("ca.crt"), &ours.certificate).unwrap();
-    let words = ["wants a client's certificate", "create-client"];
+    let words = ["requires a client certificate", "create-client"];
     expect(&connector(&nobody), "localhost", port, &words).await;
 
     let plain = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let plain_port = plain.local_addr().unwrap().port();
     tokio::spawn(async move {
-        // Empty settings, as a server of HTTP/2 begins.
+        // An empty `SETTINGS` frame, which an HTTP/2 server sends first.
         let (mut stream, _) = plain.accept().await.unwrap();
         stream
             .write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0])
@@ -203,7 +203,7 @@ async fn expired_certificates_are_refused_on_both_sides() {
         "{text}"
     );
 
-    // A node's certificate ends while the node serves.
+    // A node's certificate expires while the node is serving.
     let mut short = node(&["localhost"]);
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 2;
     short.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(now);
@@ -246,7 +246,7 @@ async fn new_files_are_used_once_they_fit_together() {
     )
     .unwrap();
     let refused = credentials.refresh().unwrap_err().to_string();
-    assert!(refused.contains("ca.crt ends in the middle"), "{refused}");
+    assert!(refused.contains("ca.crt is truncated"), "{refused}");
     greeted(&alice, "localhost", port).await.unwrap();
     greeted(&bob, "localhost", port).await.unwrap_err();
 
@@ -256,7 +256,7 @@ async fn new_files_are_used_once_they_fit_together() {
     fs::write(dir.path().join("node.key"), key).unwrap();
     let refused = credentials.refresh().unwrap_err().to_string();
     assert!(
-        refused.contains("node.key is not the key of node.crt"),
+        refused.contains("node.key does not match the certificate node.crt"),
         "{refused}"
     );
     fs::write(dir.path().join("node.key"), new_key).unwrap();
@@ -266,7 +266,7 @@ async fn new_files_are_used_once_they_fit_together() {
     changes.mark_unchanged();
     greeted(&bob, "localhost", port).await.unwrap();
     let refused = greeted(&alice, "localhost", port).await.unwrap_err();
-    assert!(refused.contains("does not know the CA"), "{refused}");
+    assert!(refused.contains("does not trust the CA"), "{refused}");
 }
 
 #[tokio::test]
@@ -300,7 +300,7 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
     };
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o644)).unwrap();
     let text = refused(Holder::Node);
-    assert!(text.contains("node.key can be read by others"), "{text}");
+    assert!(text.contains("node.key is readable by other users"), "{text}");
     assert!(
         text.contains("mode 0644") && text.contains("chmod 6"),
         "{text}"
@@ -309,7 +309,7 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
     Credentials::open(dir.path(), Holder::Node).unwrap();
 
     let text = refused(Holder::User("carol".to_owned()));
-    assert!(text.contains("no certificate of user \"carol\""), "{text}");
+    assert!(text.contains("no certificate for user \"carol\""), "{text}");
     authority.write(dir.path(), "client.a", &client("a"));
     authority.write(dir.path(), "client.b", &client("b"));
     let text = refused(Holder::AnyUser);
@@ -317,14 +317,14 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
 
     authority.write(dir.path(), "node", &client("a"));
     let text = refused(Holder::Node);
-    assert!(text.contains("not a node's certificate"), "{text}");
+    assert!(text.contains("not a node certificate"), "{text}");
     fs::copy(path("node.crt"), path("ca.crt")).unwrap();
     let text = refused(Holder::Node);
-    assert!(text.contains("which is no CA"), "{text}");
+    assert!(text.contains("which is not a CA"), "{text}");
     fs::remove_file(path("ca.crt")).unwrap();
     let text = refused(Holder::Node);
     assert!(
-        text.contains("ca.crt is not there") && text.contains("create-ca"),
+        text.contains("ca.crt does not exist") && text.contains("create-ca"),
         "{text}"
     );
 }

@@ -134,8 +134,8 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     let view = AccessView::new(access);
     if view.is_enabled() && !view.has_administrator() {
         return Err(refused(format!(
-            "nobody would be left with admin on everything; first `quorate user grant-role USER {ROLE_ROOT}`, \
-             or `quorate auth disable`"
+            "no user would be left with the admin permission on all keyspaces; first run `quorate user \
+             grant-role USER {ROLE_ROOT}` or `quorate auth disable`"
         )));
     }
     Ok(next)
@@ -146,7 +146,7 @@ pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result
     if !access.authors.iter().any(|known| known == name) {
         if access.authors.len() >= AUTHORS_MAX {
             return Err(refused(format!(
-                "users of this cluster have had {AUTHORS_MAX} names, which is the most: use one again"
+                "the cluster has reached its lifetime limit of {AUTHORS_MAX} user names; reuse a former name"
             )));
         }
         access.authors.push(name.to_owned());
@@ -274,7 +274,8 @@ impl Editing for wire::CatalogAccess {
         let found = self.users.iter_mut().find(|user| user.name == name);
         found.ok_or_else(|| {
             refused(format!(
-                "there is no user `{name}`; `quorate user list` shows all, `quorate user add` makes one"
+                "user `{name}` does not exist; list users with `quorate user list`, or create one with \
+                 `quorate user add`"
             ))
         })
     }
@@ -282,7 +283,7 @@ impl Editing for wire::CatalogAccess {
     fn role(&mut self, name: &str) -> Result<&mut v1::AccessRole, CatalogError> {
         if name == ROLE_ROOT {
             return Err(refused(format!(
-                "role `{ROLE_ROOT}` always exists, and may do everything"
+                "role `{ROLE_ROOT}` is built in and always has all permissions"
             )));
         }
         let found = self.roles.iter_mut().find(|role| role.name == name);
@@ -298,13 +299,14 @@ impl Editing for wire::CatalogAccess {
         let view = AccessView::new(self);
         if !view.has_administrator() {
             return Err(refused(format!(
-                "nobody has admin on everything yet: `quorate user add NAME --role {ROLE_ROOT}` makes such a user"
+                "no user has the admin permission on all keyspaces; create one with `quorate user add \
+                 NAME --role {ROLE_ROOT}`"
             )));
         }
         let Some(by) = by else {
             return Err(refused(
-                "you would be locked out, since it is not known who you are: connect with a client's \
-                 certificate, or with what `quorate token create USER` answers",
+                "you would be locked out because you are not authenticated; connect with a client \
+                 certificate, or with a token from `quorate token create USER`",
             ));
         };
         let asking = view.identify(Claim::Proved(by), Timestamp(0));
@@ -317,7 +319,8 @@ impl Editing for wire::CatalogAccess {
                 None => format!("quorate user add {by} --role {ROLE_ROOT}"),
             };
             return Err(refused(format!(
-                "you, `{by}`, would be locked out: first `{first}`, or have an administrator enable it"
+                "your user `{by}` would be locked out; first run `{first}`, or have an administrator \
+                 enable access control"
             )));
         }
         self.enabled = true;
@@ -327,7 +330,7 @@ impl Editing for wire::CatalogAccess {
     fn add_user(&mut self, name: &str, roles: &[String], epoch: u64) -> Result<(), CatalogError> {
         validate_name("user", name).map_err(|error| refused(error.problem))?;
         if self.users.iter().any(|user| user.name == name) {
-            return Err(refused(format!("user `{name}` exists already")));
+            return Err(refused(format!("user `{name}` already exists")));
         }
         if self.users.len() >= USERS_MAX {
             return Err(refused(format!("a cluster has at most {USERS_MAX} users")));
@@ -349,7 +352,7 @@ impl Editing for wire::CatalogAccess {
     fn add_role(&mut self, name: &str) -> Result<(), CatalogError> {
         validate_name("role", name).map_err(|error| refused(error.problem))?;
         if self.has_role(name).is_ok() {
-            return Err(refused(format!("role `{name}` exists already")));
+            return Err(refused(format!("role `{name}` already exists")));
         }
         if self.roles.len() >= ROLES_MAX {
             return Err(refused(format!("a cluster has at most {ROLES_MAX} roles")));
@@ -368,7 +371,7 @@ impl Editing for wire::CatalogAccess {
         let mut users = self.users.iter_mut().filter(|user| may(user));
         let Some(user) = users.find(|user| user.tokens.iter().any(is_it)) else {
             return Err(refused(format!(
-                "there is no token `{id}`; `quorate token list` shows all"
+                "token `{id}` does not exist; list tokens with `quorate token list`"
             )));
         };
         user.tokens.retain(|kept| !is_it(kept));
@@ -390,7 +393,8 @@ fn set_limits(user: &mut wire::CatalogUser, new: &v1::UserLimits) {
 
 fn no_role(name: &str) -> CatalogError {
     refused(format!(
-        "there is no role `{name}`; `quorate role list` shows all, `quorate role add` makes one"
+        "role `{name}` does not exist; list roles with `quorate role list`, or create one with `quorate \
+         role add`"
     ))
 }
 
@@ -400,13 +404,13 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
     }
     if grant.prefix.len() > PREFIX_MAX_BYTES {
         return Err(refused(format!(
-            "a prefix has at most {PREFIX_MAX_BYTES} bytes"
+            "a prefix must not exceed {PREFIX_MAX_BYTES} bytes"
         )));
     }
     if let Some(end) = grant.end.as_ref().filter(|end| !end.is_empty())
         && (*end <= grant.prefix || end.len() > PREFIX_MAX_BYTES + 1)
     {
-        return Err(refused("the end of a grant is a key behind its first one"));
+        return Err(refused("the end of a grant must be a valid key after its start"));
     }
     let is_known = |it: &i32| {
         Permission::ALL
@@ -414,7 +418,7 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
             .any(|known| known.to_wire() as i32 == *it)
     };
     if grant.permissions.is_empty() || !grant.permissions.iter().all(is_known) {
-        return Err(refused("say which permissions: read, write, admin"));
+        return Err(refused("specify one or more permissions: read, write, admin"));
     }
     let present = role.grants.iter().position(|it| is_on_same(it, grant));
     let at = present.unwrap_or(role.grants.len());
@@ -437,8 +441,8 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
 fn take_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), CatalogError> {
     let Some(present) = role.grants.iter_mut().find(|it| is_on_same(it, grant)) else {
         return Err(refused(format!(
-            "role `{0}` has no grant on exactly that keyspace and prefix; `quorate role describe {0}` shows \
-             those that it has",
+            "role `{0}` has no grant on exactly that keyspace and prefix; list its grants with `quorate \
+             role describe {0}`",
             role.name
         )));
     };
@@ -462,7 +466,7 @@ fn add_token(
 ) -> Result<(), CatalogError> {
     if token.label.len() > LABEL_MAX_BYTES {
         return Err(refused(format!(
-            "a label has at most {LABEL_MAX_BYTES} bytes"
+            "a label must not exceed {LABEL_MAX_BYTES} bytes"
         )));
     }
     let ends = |kept: &wire::CatalogToken| kept.token.as_ref().map_or(0, |token| token.ends_at_ms);
@@ -470,7 +474,7 @@ fn add_token(
     user.tokens.retain(|kept| !is_over(kept));
     if user.tokens.len() >= TOKENS_MAX {
         return Err(refused(format!(
-            "user `{}` has {TOKENS_MAX} tokens, which is the most: `quorate token revoke ID` ends one",
+            "user `{}` has the maximum of {TOKENS_MAX} tokens; revoke one with `quorate token revoke ID`",
             user.name
         )));
     }

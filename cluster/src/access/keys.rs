@@ -85,7 +85,7 @@ impl fmt::Display for Keys {
         match self {
             Keys::One(key) => write!(formatter, "key `{}`", shown(key)),
             Keys::Prefix(prefix) if prefix.is_empty() => formatter.write_str("all keys"),
-            Keys::Prefix(prefix) => write!(formatter, "keys of prefix `{}`", shown(prefix)),
+            Keys::Prefix(prefix) => write!(formatter, "keys with prefix `{}`", shown(prefix)),
             Keys::Interval(start, end) if end.is_empty() => {
                 write!(formatter, "keys from `{}` on", shown(start))
             }

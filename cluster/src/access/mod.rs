@@ -77,8 +77,8 @@ pub fn validate_name(field: &'static str, text: &str) -> Result<(), FieldError> 
         return Ok(());
     }
     let problem = format!(
-        "`{text}` is no {field}; wanted: up to {NAME_MAX_BYTES} letters, digits, `-`, `.`, `_`, `:` and `@`, \
-         beginning with a letter or digit"
+        "invalid {field} `{text}`: expected up to {NAME_MAX_BYTES} letters, digits, `-`, `.`, `_`, `:` \
+         and `@`, beginning with a letter or digit"
     );
     Err(FieldError::new(field, problem))
 }

@@ -101,7 +101,7 @@ impl Session<'_> {
     }
 
     fn mac(&self, key: &[u8]) -> String {
-        let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key has any length");
+        let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
         mac.update(self.content().as_bytes());
         hex(&mac.finalize().into_bytes())
     }
@@ -117,7 +117,7 @@ pub fn kind(text: &str) -> String {
     match read(text) {
         Some(Shown::Token { id }) => format!("token {}", id.escape_default()),
         Some(Shown::Session { .. }) => "session".to_owned(),
-        None => "something that is no token".to_owned(),
+        None => "malformed token".to_owned(),
     }
 }
 

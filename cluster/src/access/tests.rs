@@ -157,8 +157,8 @@ fn it_is_not_switched_on_where_somebody_would_be_locked_out() {
         user: "ann".to_owned(),
         role: ROLE_ROOT.to_owned(),
     };
-    assert!(refusal(&on, &revoke).contains("nobody would be left"));
-    assert!(refusal(&on, &Change::RemoveUser("ann".to_owned())).contains("nobody"));
+    assert!(refusal(&on, &revoke).contains("no user would be left"));
+    assert!(refusal(&on, &Change::RemoveUser("ann".to_owned())).contains("no user would be left"));
     let off = after(&on, &[Change::Disable, revoke]);
     assert!(!view(&off).is_enabled());
 }
@@ -209,7 +209,7 @@ fn a_token_holds_until_it_ends_or_is_revoked() {
         id: made.id.clone(),
         of: Some(of.to_owned()),
     };
-    assert!(refusal(&base, &revoke("eve")).contains("no token"));
+    assert!(refusal(&base, &revoke("eve")).contains("does not exist"));
     let revoked = after(&base, &[revoke("bob")]);
     assert_eq!(holder(&revoked, &made.text, NOW), Err(Refusal::BadSecret));
 }

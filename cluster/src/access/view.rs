@@ -30,28 +30,28 @@ pub enum Claim<'a> {
 pub enum Refusal {
     /// The request has no credentials.
     #[error(
-        "it is not known who asks: connect with a client's certificate, or show an access token \
+        "authentication required: connect with a client certificate, or provide an access token \
          (`--access-token-file`, QUORATE_ACCESS_TOKEN)"
     )]
     Unknown,
     /// The token or session is invalid, expired or revoked.
     #[error(
-        "the access token is not valid: it has ended, was revoked, or is of another cluster; \
-         `quorate token create` makes one, `quorate login USER` a session"
+        "the access token is not valid: it has expired, was revoked, or belongs to another cluster; \
+         create one with `quorate token create`, or start a session with `quorate login USER`"
     )]
     BadSecret,
     /// The JWT is invalid.
-    #[error("the JWT is not accepted: {why}")]
+    #[error("invalid JWT: {why}")]
     BadJwt {
         /// Why the JWT was rejected.
         why: &'static str,
     },
     /// A login that failed.
-    #[error("there is no such user, or the password is another one")]
+    #[error("invalid user name or password")]
     BadPassword,
     /// A certificate or JWT names a user that does not exist.
     #[error(
-        "there is no user `{user}`, whom the certificate or JWT names: `quorate user add {user}` makes one"
+        "user `{user}` from the certificate or JWT does not exist; add it with `quorate user add {user}`"
     )]
     NoUser {
         /// The name in the certificate or JWT.
@@ -59,8 +59,8 @@ pub enum Refusal {
     },
     /// No grant allows the request.
     #[error(
-        "user `{user}` has no {permission} permission for {what}; `quorate role grant ROLE {} {permission}` \
-         gives it to a role",
+        "user `{user}` has no {permission} permission for {what}; grant it to a role with `quorate role \
+         grant ROLE {} {permission}`",
         if keyspace == EVERY_KEYSPACE { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
     )]
     Missing {

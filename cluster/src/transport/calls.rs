@@ -14,28 +14,28 @@ use super::{Class, ENVELOPE_MAX_BYTES, SendError, SharedTransport};
 
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages document the fields")]
 pub enum CallError {
     /// The request was never sent, so the peer did not execute it.
     #[error("not sent: {0}")]
     NotSent(#[from] SendError),
     /// The connection broke. The peer may have executed the request.
-    #[error("the connection broke before an answer came")]
+    #[error("connection lost before a response arrived")]
     Lost,
     /// No response arrived in time. The peer may have executed the request.
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     TimedOut,
     /// The peer cannot serve the request.
-    #[error("the peer says: {0}")]
+    #[error("peer returned an error: {0}")]
     Refused(String),
     /// The request exceeds the message size limit and was not sent.
     #[error(
-        "{bytes} bytes are more than the {ENVELOPE_MAX_BYTES} that a message between nodes holds"
+        "the request has {bytes} bytes, more than the {ENVELOPE_MAX_BYTES} allowed in a message between nodes"
     )]
     TooLarge { bytes: u64 },
     /// The peer executed the request, but its response exceeds the message size limit.
     #[error(
-        "the answer has {bytes} bytes, more than the {ENVELOPE_MAX_BYTES} that a message between nodes holds"
+        "the response has {bytes} bytes, more than the {ENVELOPE_MAX_BYTES} allowed in a message between nodes"
     )]
     AnswerTooLarge { bytes: u64 },
 }
@@ -99,7 +99,7 @@ impl Calls {
         };
         let bytes = envelope.encoded_len();
         if bytes > ENVELOPE_MAX_BYTES {
-            tracing::warn!(%to, bytes, "an answer is larger than a message between nodes");
+            tracing::warn!(%to, bytes, "response exceeds the peer message limit");
             let answer_bytes = bytes as u64;
             // A message for older nodes that do not know `answer_bytes`.
             let problem = CallError::AnswerTooLarge {
@@ -112,7 +112,7 @@ impl Calls {
             }));
         }
         if let Err(error) = self.transport.send(to, class, envelope) {
-            tracing::debug!(%to, %error, "an answer was dropped");
+            tracing::debug!(%to, %error, "failed to send a response");
         }
     }
 

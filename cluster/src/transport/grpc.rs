@@ -254,7 +254,7 @@ impl Dialler {
             Ok(channel) => channel,
             Err(problem) => {
                 // Keep using the old connection.
-                tracing::debug!(to = %self.to, class = ?self.class, problem, "not renewed");
+                tracing::debug!(to = %self.to, class = ?self.class, problem, "failed to reconnect");
                 return Ok(());
             }
         };
@@ -271,7 +271,7 @@ impl Dialler {
             }
         });
         let delivered = delivered.await;
-        delivered.unwrap_or_else(|_| Err("the old connection does not end".to_string()))?;
+        delivered.unwrap_or_else(|_| Err("old connection did not close in time".to_string()))?;
         *answers = self.call(channel, receiver).await?;
         tracing::debug!(to = %self.to, class = ?self.class, "connected with new certificates");
         Ok(())
@@ -292,11 +292,11 @@ impl Dialler {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
                 if matches!(status.code(), Code::PermissionDenied | Code::NotFound) {
-                    self.tell_refusal(&format!("refuses this node: {}", said_in(&status)));
+                    self.tell_refusal(&format!("rejected this node: {}", said_in(&status)));
                 }
                 Err(status.message().to_string())
             }
-            Err(_) => Err("no answer to the dialling".to_string()),
+            Err(_) => Err("timed out opening the peer stream".to_string()),
         }
     }
 
@@ -351,7 +351,7 @@ impl Dialler {
         for (name, value) in headers {
             let value = value
                 .parse()
-                .map_err(|_| format!("{name} cannot be a header"))?;
+                .map_err(|_| format!("invalid value for header {name}"))?;
             request.metadata_mut().insert(name, value);
         }
         Ok(request)
@@ -422,7 +422,7 @@ fn can_be_sent(envelope: &Envelope) -> bool {
         tracing::error!(
             bytes,
             range = envelope.group,
-            "a message is too large to be sent"
+            "dropped an oversized message"
         );
     }
     fits
@@ -463,8 +463,8 @@ impl PeerService {
         let caller = request.extensions().get::<Caller>();
         if self.options.credentials.is_some() && !caller.is_some_and(Caller::is_node) {
             return Err(Status::permission_denied(
-                "this is for nodes alone, and the caller's certificate is not a node's: \
-                 `quorate cert create-node HOST…` makes one",
+                "only nodes may call this service, and the caller's certificate is not a node \
+                 certificate; create one with `quorate cert create-node HOST…`",
             ));
         }
         let header = |name: &str| {
@@ -476,21 +476,21 @@ impl PeerService {
         };
         if header(HEADER_CLUSTER) != self.options.cluster {
             return Err(Status::permission_denied(format!(
-                "it is of cluster {0:?}, the other one of {1:?}: start that with --cluster {0} and an \
-                 empty --dir",
+                "it belongs to cluster {0:?}, but the caller belongs to {1:?}; start the caller with \
+                 --cluster {0} and an empty --dir",
                 self.options.cluster,
                 header(HEADER_CLUSTER)
             )));
         }
         if header(HEADER_TO) != self.options.node.0.to_string() {
             return Err(Status::not_found(format!(
-                "it is node {}, not node {}: see --peer",
+                "it is node {}, not node {}; check --peer",
                 self.options.node,
                 header(HEADER_TO)
             )));
         }
         let from = header(HEADER_FROM).parse().map(NodeId);
-        from.map_err(|_| Status::invalid_argument(format!("no {HEADER_FROM} header")))
+        from.map_err(|_| Status::invalid_argument(format!("missing {HEADER_FROM} header")))
     }
 }
 

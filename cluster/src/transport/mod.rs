@@ -64,13 +64,13 @@ impl Class {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// No address of that node is known.
-    #[error("the node is not known")]
+    #[error("unknown node")]
     Unknown,
     /// There is no connection at the moment.
     #[error("the node is not connected")]
     NotConnected,
     /// The peer does not keep up: its queue is full.
-    #[error("the queue to the node is full")]
+    #[error("the send queue for the node is full")]
     Full,
 }
 

@@ -117,6 +117,6 @@ impl Calls {
     ) -> Result<Q::Answer, CallError> {
         let (class, body) = (question.class(), question.into_body());
         let answer = self.call(to, class, range.0, body, timeout).await?;
-        Q::answer(answer).ok_or_else(|| CallError::Refused("an answer of another kind".to_owned()))
+        Q::answer(answer).ok_or_else(|| CallError::Refused("unexpected response type".to_owned()))
     }
 }

@@ -95,7 +95,7 @@ impl Replica {
     fn load_hints(&self) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         self.each_row(self.rows.hints(), |row, version| {
-            let damaged = EventualError::DamagedRow("name of a hint");
+            let damaged = EventualError::DamagedRow("hint key");
             let dot = Rows::dot_of(&row).ok_or(damaged)?;
             let hint = Hint::decode(version.value);
             let hint = hint.ok_or(EventualError::DamagedRow("hint"))?;

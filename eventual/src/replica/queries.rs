@@ -332,7 +332,7 @@ impl Replica {
             return Err(found);
         }
         if state.warming.is_none() && tree.root() != state.tree.root() {
-            return Err("the hash tree is not that of the records".to_owned());
+            return Err("the hash tree does not match the records".to_owned());
         }
         Ok(())
     }

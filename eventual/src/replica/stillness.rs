@@ -52,7 +52,7 @@ mod tests {
         assert!(!still.is_kept());
         tokio::time::sleep(second * 4).await;
         still.comparison_ends(true);
-        assert!(!still.is_kept(), "none goes on");
+        assert!(!still.is_kept(), "no comparison is running");
         still.comparison_begins();
         tokio::time::sleep(second * 7).await;
         assert!(still.is_kept());

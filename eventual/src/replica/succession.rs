@@ -69,7 +69,7 @@ impl Replica {
         })?;
         let mut hints = Vec::new();
         self.each_row(self.rows.hints(), |row, version| {
-            let dot = Rows::dot_of(&row).ok_or(EventualError::DamagedRow("name of a hint"))?;
+            let dot = Rows::dot_of(&row).ok_or(EventualError::DamagedRow("hint key"))?;
             let hint = Hint::decode(version.value).ok_or(EventualError::DamagedRow("hint"))?;
             hints.push((dot, hint));
             Ok(())

@@ -1,5 +1,5 @@
-//! What clients do: puts, deletes and reads of a few keys at all levels, with and without
-//! contexts, through any node; each answer is judged at once.
+//! The client workload: puts, deletes and reads of a few keys at all levels, with and without
+//! contexts, through any node. Each response is checked immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use tokio::time::Instant;
 use crate::oracle::Promise;
 use crate::world::{SIBLINGS, Shared};
 
-/// Attempts of one write.
+/// Maximum number of attempts per write.
 const ATTEMPTS_MAX: usize = 3;
 
 pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("key-{number}"))
 }
 
-/// A write at one rung.
+/// Builds a write request with a single rung.
 pub fn write_of(range: RangeId, key: Bytes, update: Update, rung: WriteRung) -> WriteRequest {
     WriteRequest {
         strong: Vec::new(),
@@ -110,7 +110,7 @@ struct Client {
     keys: u64,
     pause_max_millis: u64,
     sequence: u64,
-    /// Contexts of the last reads.
+    /// The causal context of the last read of each key.
     seen: BTreeMap<Bytes, Dots>,
 }
 

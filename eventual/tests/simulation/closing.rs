@@ -1,5 +1,5 @@
-//! Starts that are over are closed: clocks stay small however often nodes start, and nothing that
-//! was acknowledged goes with the gaps.
+//! Closing finished incarnations keeps clocks small however often nodes restart, and loses no
+//! acknowledged write.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,28 +15,28 @@ use crate::run::{must_be_found, number_from, run_all};
 use crate::storm::{Storm, storm};
 use crate::world::{NODES, PATIENCE, PRIMARIES, SIBLINGS, Settings, Shared};
 
-/// Restarts of nodes, unless `QUORATE_RESTARTS` says otherwise.
+/// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 100;
-/// Writes of nodes that are cut off.
+/// Number of writes made on isolated nodes.
 const ROUNDS: u64 = 12;
-/// A clock takes no more, however many starts there were.
+/// Maximum size of an encoded clock, regardless of the number of incarnations.
 const CLOCK_MAX_BYTES: usize = 4 << 10;
 
-/// Starts are closed whenever they can be.
+/// Settings that close incarnations as early as possible.
 fn closing(planted: Bugs) -> Settings {
     let mut settings = Settings::with_planted(planted);
     settings.options.close_interval = Duration::ZERO;
     settings
 }
 
-/// Nodes write, crash and start, one after the other.
+/// Nodes write, crash and restart, one at a time.
 async fn start_often(world: Shared) {
     for _ in 0..number_from("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
         let at = world.any();
         if let Some(node) = world.node(at) {
             let rung = rung(Copies::One, Duration::from_secs(1));
             let update = Update::Put(Bytes::from_static(b"value"));
-            // One that fails leaves a gap all the same.
+            // A failed write also leaves a gap.
             let request = write_of(SIBLINGS, key(world.roll(4)), update, rung);
             if node.write(&request).await.is_ok() {
                 world.answered.fetch_add(1, Ordering::Relaxed);
@@ -58,13 +58,13 @@ async fn start_often(world: Shared) {
     world.converge(SIBLINGS).await;
 }
 
-/// Which primary's clock still names starts that are over.
+/// Describes a primary whose clock still lists finished incarnations, if there is one.
 fn large_clock(world: &Shared) -> Option<String> {
     (0..PRIMARIES).find_map(|at| {
         let clock = world.node(at)?.clock(SIBLINGS).ok()?;
         let (starts, bytes) = (clock.dots().actors().count(), clock.encode().len());
         (starts > NODES || bytes > CLOCK_MAX_BYTES)
-            .then(|| format!("the clock of node {at} names {starts} starts, in {bytes} bytes"))
+            .then(|| format!("the clock of node {at} lists {starts} incarnations in {bytes} bytes"))
     })
 }
 
@@ -81,15 +81,15 @@ fn clocks_stay_small_however_often_nodes_start() {
 #[test]
 fn nothing_is_lost_while_starts_are_closed() {
     run_all(
-        "nothing_is_lost_while_starts_are_closed",
+        "closing_incarnations_loses_no_writes",
         100,
         &closing(Bugs::default()),
         |world| storm(world, Storm::ALL),
     );
 }
 
-/// Nodes write while they are cut off, crash before anyone else has it, and start again: each time
-/// there is a start to be closed, and a write of it on one node alone.
+/// Nodes write while isolated, crash before replicating, and restart. Each round leaves an
+/// incarnation to close, with a write that only one node has.
 async fn write_alone(world: Shared) {
     let mut kept = Vec::new();
     for number in 0..ROUNDS {
@@ -128,7 +128,7 @@ async fn write_alone(world: Shared) {
 fn what_one_node_alone_has_survives_the_closing_of_its_start() {
     let settings = closing(Bugs::default());
     run_all(
-        "what_one_node_alone_has_survives_the_closing_of_its_start",
+        "unreplicated_write_survives_closing_its_incarnation",
         30,
         &settings,
         write_alone,

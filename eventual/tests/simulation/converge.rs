@@ -1,5 +1,5 @@
-//! A partition of five nodes into two and three, with writes on both sides: all primaries hold
-//! the same soon after the heal, by hints and repair, and by either alone.
+//! Partitions five nodes into two and three, with writes on both sides. All primaries converge soon
+//! after the heal, with hinted handoff, repair, or both.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,12 +18,12 @@ use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
 const PARTITION: Duration = Duration::from_secs(20);
 const KEYS: u64 = 500;
-/// Of each node's writer, between two writes.
+/// Pause between two writes of each node's writer.
 const PAUSE: Duration = Duration::from_millis(25);
-/// So little that some courtesies are dropped, and only repair brings what they were for.
+/// Small enough that some best-effort hints are dropped, so that only repair delivers their writes.
 const COURTESY_MAX_BYTES: usize = 4 << 10;
 
-/// Puts through one node until the time is over. Returns how many were acknowledged.
+/// Writes through one node until the deadline. Returns the number of acknowledged puts.
 async fn put_through(world: Shared, at: usize, until: Instant) -> u64 {
     let mut done = 0;
     for sequence in 0_u64.. {
@@ -53,13 +53,13 @@ fn work(world: &Shared) -> BackgroundWork {
     sum
 }
 
-/// Returns how long it took after the heal, and the work that was done since.
+/// Returns the time to converge after the heal, and the background work done in that time.
 fn partitioned(settings: Settings, hints_gone: bool) -> (Duration, BackgroundWork) {
     let took = Arc::new(parking_lot::Mutex::new(None));
     let (took_inside, acknowledged) = (took.clone(), AtomicU64::new(0));
     let shown = run(5, settings, |world: Shared| async move {
         let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();
-        // One primary with one stand-in, and two with the other.
+        // One side has one primary, the other has two. Each has a stand-in.
         world
             .network
             .partition(&[ids[0], ids[3]], &[ids[1], ids[2], ids[4]]);

@@ -1,5 +1,5 @@
-//! Counters and sets under cuts, kills and retries: increments count once, additions are all
-//! there.
+//! Counters and sets under partitions, kills and retries: each increment counts once, and no
+//! addition is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -19,25 +19,25 @@ use crate::world::{COUNTERS, PRIMARIES, SETS, Settings, Shared};
 
 const CLIENTS: u64 = 8;
 const FAULTS: u64 = 6;
-/// Attempts of one write.
+/// Maximum number of attempts per write.
 const ATTEMPTS_MAX: usize = 4;
-/// Increments of the test that counts many, unless `QUORATE_INCREMENTS` says otherwise.
+/// Number of increments in the high-volume test, unless `QUORATE_INCREMENTS` is set.
 const MANY_DEFAULT: u64 = 1_500;
-/// Rounds of faults while they are made.
+/// Rounds of faults during that test.
 const MANY_ROUNDS: u64 = 3;
 
 fn key() -> Bytes {
     Bytes::from_static(b"key")
 }
 
-/// What clients know of their writes.
+/// The outcomes of the clients' writes.
 #[derive(Default)]
 struct Tally {
     acknowledged: AtomicI64,
     unknown: AtomicI64,
     added: Mutex<Vec<Bytes>>,
     stop: AtomicBool,
-    /// All clients increment, and never pause for long.
+    /// All clients only increment, with short pauses.
     counts_alone: bool,
 }
 
@@ -48,7 +48,7 @@ impl Tally {
     }
 }
 
-/// Tries a write until its outcome is known, or not to be known. `None`: it may have happened.
+/// Retries a write, and returns whether it was applied. `None` if the outcome is unknown.
 async fn write(world: &Shared, request: WriteRequest, at: usize) -> Option<bool> {
     let mut was_unknown = false;
     for _ in 0..ATTEMPTS_MAX {
@@ -137,7 +137,7 @@ async fn judge(world: &Shared, tally: &Tally) {
     };
     if sum < acknowledged || sum > acknowledged + unknown {
         world.report_violation(format!(
-            "the counter is {sum}; {acknowledged} increments were acknowledged, {unknown} may have happened"
+            "the counter is {sum}; {acknowledged} increments were acknowledged, {unknown} are indeterminate"
         ));
     }
     let set = read(&node, SETS, key(), Copies::One).await.unwrap();
@@ -164,7 +164,7 @@ async fn count(world: Shared) {
     settle(world, clients, &tally).await;
 }
 
-/// As `count`, until so many increments were acknowledged, or may have happened.
+/// Like `count`, but runs until the target number of increments is acknowledged or indeterminate.
 async fn count_many(world: Shared) {
     let wanted = number_from("QUORATE_INCREMENTS").unwrap_or(MANY_DEFAULT);
     let tally = Arc::new(Tally {
@@ -181,7 +181,7 @@ async fn count_many(world: Shared) {
     }
     settle(world, clients, &tally).await;
     println!(
-        "{} increments were acknowledged, {} more may have happened",
+        "{} increments were acknowledged, {} more are indeterminate",
         tally.acknowledged.load(Ordering::Relaxed),
         tally.unknown.load(Ordering::Relaxed)
     );

@@ -1,7 +1,7 @@
-//! Deletes leave nothing behind, also while a primary is away, and nothing brings deleted keys
-//! back; stand-ins never show absence.
+//! Deletes leave no records, even while a primary is down, and deleted keys never reappear.
+//! Stand-ins never report a key as absent.
 //!
-//! `QUORATE_KEYS` says how many keys are written and deleted.
+//! `QUORATE_KEYS` sets how many keys are written and deleted.
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ use crate::run::{number_from, run};
 use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
 const KEYS: u64 = 2_000;
-/// Writes that are under way at once.
+/// Number of concurrent writes.
 const IN_FLIGHT: usize = 64;
-/// Within this no record is left.
+/// Maximum time until all records are removed.
 const GONE: Duration = Duration::from_secs(10);
 
 fn settings() -> Settings {
@@ -36,7 +36,7 @@ fn keys() -> u64 {
     number_from("QUORATE_KEYS").unwrap_or(KEYS)
 }
 
-/// Does the same to all keys, through those nodes that run.
+/// Applies an update to every key, through running nodes.
 async fn all_keys(world: &Shared, update: impl Fn(u64) -> Update) {
     let nodes: Vec<_> = world.all().filter_map(|at| world.node(at)).collect();
     let nodes = &nodes[..2];
@@ -69,7 +69,7 @@ fn record_bytes(world: &Shared, at: usize) -> u64 {
         .map_or(0, |report| report.record_bytes)
 }
 
-/// Waits until those primaries that run hold no record.
+/// Waits until no running primary holds a record.
 async fn until_gone(world: &Shared) {
     let began = Instant::now();
     while (0..PRIMARIES).any(|at| record_bytes(world, at) > 0) {
@@ -88,8 +88,8 @@ fn deletes_leave_nothing_behind() {
     });
 }
 
-/// The primary has the first half of the keys when it goes, and a stand-in copies of the others
-/// when it does.
+/// The primary is killed after the first round of puts, and a stand-in after it has stored hints
+/// for the second.
 #[test]
 fn who_comes_back_late_brings_no_deleted_key_back() {
     let shown = run(2, settings(), |world: Shared| async move {
@@ -144,7 +144,8 @@ fn stand_ins_alone_never_show_absence() {
             .unwrap();
         assert!(shown.partial);
         assert_eq!(shown.state.live().len(), 1);
-        // A delete that only a stand-in knows is no absence: it has not seen what there is.
+        // A delete known only to a stand-in does not prove absence: the stand-in has not seen the
+        // existing values.
         let rung = rung(Copies::One, Duration::from_secs(1));
         let delete = write_of(SIBLINGS, key(2), Update::Delete, rung);
         stand_in.write(&delete).await.unwrap();

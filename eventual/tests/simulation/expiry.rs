@@ -1,5 +1,4 @@
-//! Values that expire, with clocks that are wrong: none goes before its time, and all go after it,
-//! from memory and disk.
+//! Expiry under clock skew: no value is removed early, and all are eventually removed from memory and disk.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,16 +18,16 @@ use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 const KEYS: u64 = 12;
 const LIFE_MIN_MILLIS: u64 = 500;
 const LIFE_MAX_MILLIS: u64 = 3_000;
-/// Crashes while values expire.
+/// Maximum number of crashes while values expire.
 const CRASHES: u64 = 4;
-/// No node may be this late in removing what has expired.
+/// Maximum time for a node to remove expired values.
 const REMOVED_AFTER: Duration = Duration::from_secs(10);
 
 fn later(at: Timestamp, millis: u64) -> Timestamp {
     Timestamp(at.0 + millis * 1_000)
 }
 
-/// Puts all keys, each with an expiry of its own. Returns those expiries.
+/// Puts all keys, each with its own expiry time. Returns those times.
 async fn put_all(world: &Shared) -> Vec<Timestamp> {
     let mut expiries = Vec::new();
     for number in 0..KEYS {
@@ -36,7 +35,7 @@ async fn put_all(world: &Shared) -> Vec<Timestamp> {
         let expiry = later(world.network.now(), life);
         let update = Update::Put(Bytes::from_static(b"value"));
         let rung = WriteRung {
-            // A stand-in that counts would leave a primary without the value for a while.
+            // If a stand-in counted, a primary could lack the value for a while.
             strict: true,
             ..rung(Copies::All, Duration::from_secs(2))
         };
@@ -46,14 +45,14 @@ async fn put_all(world: &Shared) -> Vec<Timestamp> {
         };
         let node = world.node(world.any()).unwrap();
         if let Err(error) = node.write(&request).await {
-            world.report_violation(format!("key {number} was not put: {error}"));
+            world.report_violation(format!("failed to put key {number}: {error}"));
         }
         expiries.push(expiry);
     }
     expiries
 }
 
-/// Accuses those primaries that do not hold a value whose time is not over.
+/// Reports a violation for each primary that lacks an unexpired value.
 async fn judge(world: &Shared, expiries: &[Timestamp]) {
     for (number, expiry) in (0..).zip(expiries) {
         for at in 0..PRIMARIES {
@@ -62,7 +61,7 @@ async fn judge(world: &Shared, expiries: &[Timestamp]) {
                 continue;
             };
             if world.network.now() < *expiry && found.state.live().len() == 0 {
-                world.report_violation(format!("node {at} removed key {number} before its time"));
+                world.report_violation(format!("node {at} removed key {number} before it expired"));
             }
             world.answered.fetch_add(1, Ordering::Relaxed);
         }
@@ -120,14 +119,15 @@ fn settings() -> Settings {
 #[test]
 fn what_expires_goes_and_nothing_before_its_time() {
     run_all(
-        "what_expires_goes_and_nothing_before_its_time",
+        "values_are_removed_only_after_expiry",
         30,
         &settings(),
         expire,
     );
 }
 
-/// A primary whose clock is ten minutes ahead removes nothing by it, and learns from the others.
+/// A primary whose clock is ten minutes ahead expires nothing itself, and learns of removals from
+/// the others.
 #[test]
 fn a_clock_that_is_far_ahead_removes_nothing() {
     let settings = Settings {
@@ -149,5 +149,5 @@ fn a_clock_that_is_trusted_blindly_is_noticed() {
         ..settings()
     };
     settings.planted = Bug::TrustAnyClock.into();
-    must_be_found(100, &settings, |v| v.contains("before its time"), expire);
+    must_be_found(100, &settings, |v| v.contains("before it expired"), expire);
 }

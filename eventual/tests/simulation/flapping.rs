@@ -1,5 +1,4 @@
-//! A primary that comes and goes: nobody waits for it a second time, it loses nothing, and it
-//! misses nothing.
+//! A flapping primary delays writes only the first time it fails, and ends up with every write.
 
 use std::time::Duration;
 
@@ -12,15 +11,15 @@ use crate::network::Quality;
 use crate::run::run;
 use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
-/// Longer than it takes to notice.
+/// Downtime per round; longer than the failure detection delay.
 const AWAY: Duration = Duration::from_secs(1);
-/// Long enough to be noticed, too short to be trusted.
+/// Uptime per round; long enough to be detected, too short to count as steady.
 const BACK: Duration = Duration::from_millis(600);
 const ROUNDS: u64 = 4;
-/// What a write takes that waits for nobody who is gone: round trips and syncs.
+/// Latency bound of a write that waits only for round trips and syncs, not for a failed node.
 const PROMPT: Duration = Duration::from_millis(20);
 
-/// Writes through the first node, to as many holders as there are primaries.
+/// Writes through the first node with as many copies as there are primaries. Returns the latency.
 async fn put(world: &Shared, number: u64) -> Duration {
     let node = world.node(0).unwrap();
     let value = Update::Put(format!("value {number}").into());
@@ -45,21 +44,21 @@ fn nobody_waits_twice_for_a_primary_that_comes_and_goes() {
         let others = [ids[0], ids[1], ids[3], ids[4]];
         world.network.lose_silently();
         let mut took = Vec::new();
-        // Until all have found each other.
+        // Wait until all nodes see each other.
         tokio::time::sleep(AWAY).await;
         for round in 0..ROUNDS {
             world.network.partition(&[ids[2]], &others);
-            // It is gone, and nobody knows yet.
+            // The failure has not been detected yet.
             took.push(put(&world, round).await);
             tokio::time::sleep(AWAY).await;
             world.network.heal();
             tokio::time::sleep(BACK).await;
             put(&world, ROUNDS + round).await;
         }
-        println!("all three of a range, one of them just gone: {took:?}");
+        println!("latencies of writes to all three replicas, right after one failed: {took:?}");
         if took[0] < PROMPT || took[1..].iter().any(|took| *took > PROMPT) {
             world.report_violation(format!(
-                "only the first time should be waited for: {took:?}"
+                "only the first write should be delayed: {took:?}"
             ));
         }
         world.converge(SIBLINGS).await;

@@ -1,11 +1,11 @@
-//! Whole eventual paths in one process, on simulated network and disks, by seed: what the project
-//! promises about lost and returning writes, convergence, deletes and counters.
+//! Seeded simulations of the eventual store in one process, on a simulated network and disks. They
+//! check the guarantees about lost and resurrected writes, convergence, deletes and counters.
 //!
-//! `QUORATE_SEEDS` says how many seeds each test tries, `QUORATE_SEED` with which it begins. The
-//! negative controls break the code on purpose, and fail if no seed notices.
+//! `QUORATE_SEEDS` sets how many seeds each test runs, and `QUORATE_SEED` the first one. The
+//! negative controls plant a bug, and fail if no seed detects it.
 //!
-//! A seed decides the whole course only where tokio is built with `--cfg tokio_unstable`: else
-//! tokio wakes those who wait for the same value in an order of its own chance.
+//! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio
+//! wakes the tasks that wait for one value in random order.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod clients;

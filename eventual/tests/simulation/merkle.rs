@@ -1,6 +1,6 @@
-//! What it costs to find and mend differences by hash trees, and to keep them up. Prints figures.
+//! Measures and prints the cost of Merkle repair, and of maintaining the trees.
 //!
-//! `QUORATE_KEYS` says how many keys there are: 1,000,000 for the figures of the documentation.
+//! `QUORATE_KEYS` sets the number of keys. The figures in the documentation use 1,000,000.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,9 +20,9 @@ use crate::world::{SIBLINGS, Settings, Shared};
 const KEYS: u64 = 5_000;
 const DIFFERENT: u64 = 1_000;
 const VALUE_BYTES: usize = 256;
-/// Writes that are under way at once.
+/// Number of concurrent writes.
 const IN_FLIGHT: usize = 256;
-/// Measurements of which the median is taken.
+/// Number of measurements from which the median is taken.
 const UPKEEP_ROUNDS: usize = 5;
 
 fn settings() -> Settings {
@@ -53,14 +53,14 @@ async fn put_all(world: &Shared, keys: impl Iterator<Item = u64>, copies: Copies
     while writes.next().await.is_some() {}
 }
 
-/// Processor time of this thread so far; where the system does not tell it, the time of day.
+/// This thread's CPU time so far. Falls back to wall time if the system does not report it.
 fn processor_time(since: Instant) -> Duration {
     let told = std::fs::read_to_string("/proc/thread-self/schedstat").ok();
     let nanos = told.and_then(|told| told.split(' ').next()?.parse().ok());
     nanos.map_or_else(|| since.elapsed(), Duration::from_nanos)
 }
 
-/// Processor time of puts, with hash trees kept up or not.
+/// CPU time of puts, with or without hash tree maintenance.
 fn put_time(puts: u64, leave_trees_cold: bool) -> Duration {
     let mut settings = settings();
     if leave_trees_cold {
@@ -82,8 +82,8 @@ fn put_time(puts: u64, leave_trees_cold: bool) -> Duration {
     *took.lock()
 }
 
-/// `QUORATE_PUTS` says how many puts are measured: with 200,000, built for release, the figure of
-/// the documentation. On simulated disks, which cost less than real ones.
+/// `QUORATE_PUTS` sets how many puts are measured. The figure in the documentation uses 200,000 and
+/// a release build. The disks are simulated, and cheaper than real ones.
 #[test]
 fn upkeep_of_hash_trees_costs_little() {
     let puts = number_from("QUORATE_PUTS").unwrap_or(2_000);
@@ -93,7 +93,7 @@ fn upkeep_of_hash_trees_costs_little() {
     ratios.sort_by(f64::total_cmp);
     let median = ratios[UPKEEP_ROUNDS / 2];
     println!("puts with hash trees take {median:.3} times as long as without: {ratios:.3?}");
-    // Far above the figure, which is that of a build for release.
+    // The bound is far above the documented figure, which is for a release build.
     assert!(median < 1.5, "{ratios:?}");
 }
 
@@ -113,7 +113,7 @@ fn repair_costs_what_differs() {
         let began = tokio::time::Instant::now();
         let repaired = node.repair(SIBLINGS, ids[1]).await.unwrap();
         println!(
-            "{keys} keys: {repaired:?}; {:?} of processor, {:?} simulated",
+            "{keys} keys: {repaired:?}; {:?} of CPU time, {:?} simulated",
             clock.elapsed(),
             began.elapsed()
         );

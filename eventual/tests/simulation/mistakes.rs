@@ -1,4 +1,4 @@
-//! Mistakes that this field is known for, planted one at a time: the storm must find each.
+//! Well-known replication bugs, planted one at a time. The random fault test must detect each.
 
 use quorate_types::planted::Bug;
 
@@ -6,7 +6,7 @@ use crate::run::must_be_found;
 use crate::storm::{Storm, storm};
 use crate::world::Settings;
 
-/// Within so many seeds each is found: the rarest shows in three of a thousand.
+/// Each bug is detected within this many seeds. The rarest shows in three seeds per thousand.
 const SEEDS_MAX: u64 = 5_000;
 
 fn is_lost(violation: &str) -> bool {
@@ -14,7 +14,7 @@ fn is_lost(violation: &str) -> bool {
 }
 
 fn is_wrong(violation: &str) -> bool {
-    is_lost(violation) || violation.contains("came back") || violation.contains("beside")
+    is_lost(violation) || violation.contains("came back") || violation.contains("along with")
 }
 
 fn found(storms: Storm, settings: &Settings, is_found: impl Fn(&str) -> bool) {
@@ -46,7 +46,7 @@ fn a_primary_that_comes_back_empty_under_its_old_name_is_noticed() {
         ..Settings::default()
     };
     found(Storm::LOST_DISKS, &settings, |violation| {
-        is_wrong(violation) || violation.contains("given twice")
+        is_wrong(violation) || violation.contains("issued twice")
     });
 }
 

@@ -1,7 +1,7 @@
-//! The simulated network between nodes: late, lost, repeated and reordered messages, and cuts in
-//! either direction, by seed.
+//! The seeded, simulated network: delayed, lost, duplicated and reordered messages, and partitions
+//! in either direction.
 //!
-//! Who is reachable follows the cuts with a delay, as a failure detector does.
+//! Reachability follows partitions with a delay, like a failure detector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const EPOCH_MICROSECONDS: u64 = 1_700_000_000_000_000;
-/// After this a node knows that another cannot be reached, or can be again.
+/// Time for a node to detect that another has failed or recovered.
 const DETECTION: Duration = Duration::from_millis(300);
-/// Who has come, gone, and come back, is taken to flap for so long.
+/// A node that has failed and recovered counts as flapping for this long.
 const FLAPPING: Duration = Duration::from_secs(2);
-/// Changes of a belief before that: a node's first coming, and its first going.
+/// Reachability changes that do not count as flapping: a node's first appearance and first failure.
 const FIRST_CHANGES: u32 = 2;
-/// Most messages take less.
+/// Maximum delay of an ordinary message.
 const DELAY_MAX_MICROSECONDS: u64 = 4_000;
-/// Some take up to this.
+/// Maximum delay of a late message.
 const LATE_MAX_MICROSECONDS: u64 = 3_000_000;
 
-/// How bad the network is, in percent of messages.
+/// Fault rates, in percent of messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Quality {
     pub lost: u64,
@@ -53,16 +53,16 @@ struct State {
     dice: Dice,
     quality: Quality,
     nodes: BTreeMap<NodeId, WeakEventualNode>,
-    /// Directions in which nothing goes.
+    /// Blocked directions, as (from, to).
     cuts: BTreeSet<(NodeId, NodeId)>,
-    /// What each node believes of each other.
+    /// Each node's view of each other node's reachability.
     beliefs: BTreeMap<(NodeId, NodeId), Belief>,
     started: Instant,
-    /// Whoever waits for what was lost learns it by the time that passes, not at once.
+    /// Callers detect a lost message only by timeout, not immediately.
     is_silent: bool,
 }
 
-/// Whether another node can be reached: as it was, as it is, and since when.
+/// A peer's previous and current reachability, and when it changed.
 #[derive(Clone, Copy)]
 struct Belief {
     was: bool,
@@ -101,7 +101,7 @@ impl Network {
         })
     }
 
-    /// The time by a clock that is right.
+    /// The true time, without clock skew.
     pub fn now(&self) -> Timestamp {
         let elapsed = self.0.lock().started.elapsed();
         let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
@@ -120,7 +120,7 @@ impl Network {
         });
     }
 
-    /// From now on losses are noticed by the time that passes alone.
+    /// From now on, lost messages are detected only by timeout.
     pub fn lose_silently(&self) {
         self.0.lock().is_silent = true;
     }
@@ -129,14 +129,14 @@ impl Network {
         self.0.lock().quality = quality;
     }
 
-    /// Cuts one direction.
+    /// Blocks messages in one direction.
     pub fn cut(&self, from: NodeId, to: NodeId) {
         self.change(|state| {
             state.cuts.insert((from, to));
         });
     }
 
-    /// Cuts two sides off from each other.
+    /// Partitions two groups of nodes from each other.
     pub fn partition(&self, left: &[NodeId], right: &[NodeId]) {
         self.change(|state| {
             for one in left {
@@ -152,7 +152,7 @@ impl Network {
         self.change(|state| state.cuts.clear());
     }
 
-    /// Changes the network, and notes what changes in what nodes will believe.
+    /// Changes the network, and records the reachability changes that nodes will detect.
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.0.lock();
         change(&mut state);
@@ -163,7 +163,7 @@ impl Network {
             .flat_map(|one| ids.iter().map(move |other| (*one, *other)));
         let now = Instant::now();
         for pair in pairs.chain(known).collect::<BTreeSet<_>>() {
-            // A node is heard where its messages arrive.
+            // A node is reachable for those that receive its messages.
             let heard =
                 state.nodes.contains_key(&pair.1) && !state.cuts.contains(&(pair.1, pair.0));
             let belief = state.beliefs.entry(pair).or_insert(Belief {
@@ -228,7 +228,7 @@ impl Network {
         state.dice.percent(percent)
     }
 
-    /// Brings a message there, and its answer back.
+    /// Delivers a request and returns its response.
     async fn carry(
         self,
         pair: (NodeId, NodeId),
@@ -270,13 +270,13 @@ impl Peers for Link {
         if self.network.is_repeated() {
             tokio::spawn(self.network.clone().carry(pair, range, request.clone()));
         }
-        // The message goes its way whatever becomes of who waits for its answer.
+        // The message is delivered even if the caller stops waiting.
         let (answered, answer) = oneshot::channel();
         let carried = self.network.clone().carry(pair, range, request);
         let is_silent = self.network.0.lock().is_silent;
         tokio::spawn(async move {
             match carried.await {
-                // Whoever waited may be gone.
+                // The caller may have stopped waiting.
                 Some(answer) => drop(answered.send(answer)),
                 None if is_silent => tokio::time::sleep(timeout).await,
                 None => {}

@@ -1,28 +1,28 @@
-//! What is known of all writes: their names, what each had seen, and what clients were promised.
-//! The judge of reads and of the end; the same rules as the randomized model's.
+//! Records all writes: their dots, their causal past, and their acknowledgements. Checks reads and
+//! the final state by the same rules as the randomized model.
 //!
-//! Not here: the cluster (`world`), and who writes what (`clients`).
+//! Not here: the cluster (`world`) and the workload (`clients`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Dot, KeyState};
 
-/// One write that was named.
+/// A write that was assigned a dot.
 #[derive(Clone, Debug)]
 struct Written {
     key: Bytes,
     value: Option<Bytes>,
-    /// All that it replaces, and what those had replaced.
+    /// The dots that it replaces, transitively.
     past: BTreeSet<Dot>,
 }
 
-/// What a client was promised of a write.
+/// The guarantee with which a write was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// Who had it.
+    /// The number of nodes that had the write.
     pub holders: usize,
-    /// On disk.
+    /// Whether they had it on disk.
     pub durable: bool,
 }
 
@@ -32,12 +32,12 @@ pub struct Oracle {
     written: BTreeMap<Dot, Written>,
     of_key: BTreeMap<Bytes, BTreeSet<Dot>>,
     promised: BTreeMap<Dot, Promise>,
-    /// What is wrong with the writes themselves.
+    /// Violations found in the writes themselves.
     pub problems: Vec<String>,
 }
 
 impl Oracle {
-    /// A coordinator has named a write.
+    /// Records a write to which a coordinator has assigned dots.
     pub fn named(&mut self, key: &Bytes, deltas: &[Bytes]) {
         for delta in deltas {
             let delta = Delta::decode(delta).unwrap();
@@ -58,19 +58,19 @@ impl Oracle {
             };
             if self.written.insert(delta.dot, written).is_some() {
                 self.problems
-                    .push(format!("the name {} was given twice", delta.dot));
+                    .push(format!("dot {} was issued twice", delta.dot));
             }
         }
     }
 
-    /// A client was told that a write is stored.
+    /// Records that a write was acknowledged to a client.
     pub fn promise(&mut self, dot: Dot, promise: Promise) {
         let best = self.promised.entry(dot).or_insert(promise);
         best.holders = best.holders.max(promise.holders);
         best.durable |= promise.durable;
     }
 
-    /// Names of all writes.
+    /// The dots of all writes.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.written.keys().copied()
     }
@@ -79,29 +79,29 @@ impl Oracle {
         self.written.get(&dot).map(|written| &written.past)
     }
 
-    /// What is wrong with a read, if anything.
+    /// Checks a read, and returns the violation, if any.
     pub fn judge_read(&self, key: &Bytes, state: &KeyState) -> Option<String> {
         for (dot, value) in state.live() {
             let Some(written) = self.written.get(dot) else {
-                return Some(format!("{key:?} shows {dot}, which nobody wrote"));
+                return Some(format!("{key:?} shows {dot}, which was never written"));
             };
             if written.key != *key || written.value.as_ref() != Some(&value.payload) {
-                return Some(format!("{key:?} shows another value under {dot}"));
+                return Some(format!("{key:?} shows the wrong value for {dot}"));
             }
             let beside = |(other, _): &&(Dot, _)| {
                 self.past_of(*other).is_some_and(|past| past.contains(dot))
             };
             if let Some((other, _)) = state.live().find(beside) {
                 return Some(format!(
-                    "{key:?} shows {dot} beside {other}, which had replaced it"
+                    "{key:?} shows {dot} along with {other}, which had replaced it"
                 ));
             }
         }
         None
     }
 
-    /// What is wrong with a key at the end, when all is delivered. `must_be_kept` says whether a
-    /// promise has to hold after what the disks went through.
+    /// Checks a key's final state, after all messages are delivered. `must_be_kept` returns whether
+    /// an acknowledged write must have survived the disk faults.
     pub fn judge_end(
         &self,
         key: &Bytes,
@@ -113,12 +113,12 @@ impl Oracle {
         }
         let live: BTreeSet<Dot> = state.live().map(|(dot, _)| *dot).collect();
         let of_key = self.written.iter().filter(|(_, w)| w.key == *key);
-        // What was named and is known to nobody was lost before it could replace anything.
+        // A write whose dot no replica knows was lost before it could replace anything.
         let survivors = of_key
             .clone()
             .filter(|(dot, _)| state.context().contains(**dot));
-        // A context names all writes of a closed start, those too that were lost before: whether
-        // such a one replaced anything is certain only where it is there, or had to be kept.
+        // A context covers all writes of a closed incarnation, including lost ones. Such a write
+        // has certainly replaced its past only if it is live, or had to survive.
         let is_kept = |dot: &Dot| self.promised.get(dot).copied().is_some_and(&must_be_kept);
         let is_certain =
             |dot: &Dot| !state.context().is_closed(dot.actor) || live.contains(dot) || is_kept(dot);

@@ -1,4 +1,4 @@
-//! Mistakes that were made once, each with the shortest course that shows it.
+//! Regression tests, each with the shortest scenario that reproduces its bug.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
 const OTHER: NodeId = NodeId(2);
 
-/// A cluster that does nothing by itself.
+/// A cluster without repair or hinted handoff.
 fn quiet() -> Settings {
     let mut settings = Settings {
         quality: Quality::GOOD,
@@ -70,7 +70,7 @@ async fn ask(node: &EventualNode, request: Request) -> Response {
     answer.response.unwrap()
 }
 
-/// A report of a range that has no eventual store made one.
+/// Reporting on a range without an eventual store used to create one.
 #[test]
 fn to_look_at_a_range_that_is_not_here_does_not_open_it() {
     run(1, quiet(), |world| async move {
@@ -81,13 +81,13 @@ fn to_look_at_a_range_that_is_not_here_does_not_open_it() {
     });
 }
 
-/// A late copy that changed nothing itself, but settled records of other keys, kept the change to
-/// itself: tree and table parted for ever.
+/// A late duplicate that changed nothing itself, but settled records of other keys, did not persist
+/// that change. The tree and the table then diverged permanently.
 #[test]
 fn what_a_late_copy_settles_is_stored() {
     let shown = run(1, quiet(), |world: Shared| async move {
         let node = warm(&world, 0).await;
-        // More than are settled at once, all waiting for the first.
+        // More records than one step settles, all waiting for the first dot.
         for counter in 2..=600 {
             ask(&node, store(counter, vec![delta(counter, None)], true)).await;
         }
@@ -105,8 +105,8 @@ fn what_a_late_copy_settles_is_stored() {
     assert_eq!(shown.violations, Vec::<String>::new());
 }
 
-/// Peers were told of records that only memory held. A power cut took them, and then the clock of
-/// a peer that had found them equal killed them everywhere.
+/// Repair responses included records that were only in memory. A power cut lost them, and the clock
+/// of a peer that had found them equal then deleted them everywhere.
 #[test]
 fn what_repair_was_told_of_survives_a_power_cut() {
     let settings = Settings {
@@ -124,14 +124,14 @@ fn what_repair_was_told_of_survives_a_power_cut() {
         let node = world.node(0).unwrap();
         let found = read(&node, SIBLINGS, key(1), Copies::One).await.unwrap();
         if found.state.live().len() == 0 {
-            world.report_violation("what was told is gone".to_owned());
+            world.report_violation("a record reported to repair is lost".to_owned());
         }
     });
     assert_eq!(shown.violations, Vec::<String>::new());
 }
 
-/// Of a pair the node with the lower id asked, and looked at its own changes alone: what only the
-/// other one had came after half a minute.
+/// Only the lower node ID of a pair initiated repair, and only for its own changes. A write that
+/// only the other node had took half a minute to arrive.
 #[test]
 fn what_the_higher_of_two_took_in_is_repaired_soon() {
     let mut settings = quiet();
@@ -145,13 +145,13 @@ fn what_the_higher_of_two_took_in_is_repaired_soon() {
         ask(&node, store(1, vec![delta(1, Some("value"))], false)).await;
         let took = world.converge(SIBLINGS).await;
         if took > Duration::from_secs(8) {
-            world.report_violation(format!("a change of one side alone took {took:?}"));
+            world.report_violation(format!("repairing a one-sided change took {took:?}"));
         }
     });
     assert_eq!(shown.violations, Vec::<String>::new());
 }
 
-/// A primary that another one came in place of kept to itself what no other one had.
+/// A replaced primary did not hand off the writes that only it had.
 #[test]
 fn a_primary_that_leaves_hands_over() {
     let mut settings = quiet();
@@ -182,7 +182,7 @@ fn a_primary_that_leaves_hands_over() {
         let began = tokio::time::Instant::now();
         while !is_everywhere().await {
             if began.elapsed() > Duration::from_secs(10) {
-                world.report_violation("what the one that left had is missing".to_owned());
+                world.report_violation("the former primary's write is missing".to_owned());
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -191,8 +191,8 @@ fn a_primary_that_leaves_hands_over() {
     assert_eq!(shown.violations, Vec::<String>::new());
 }
 
-/// A step that failed in its midst left its dots in the clock: their values were taken for dead
-/// when they came again.
+/// A step that failed halfway left its dots in the clock, so their values were treated as dead when
+/// they were sent again.
 #[test]
 fn a_step_that_fails_leaves_the_clock_alone() {
     run(1, quiet(), |world: Shared| async move {
@@ -208,7 +208,7 @@ fn a_step_that_fails_leaves_the_clock_alone() {
     });
 }
 
-/// A hint that was kept as a courtesy stayed one when an acknowledgement came to count on it.
+/// A best-effort hint stayed best-effort even after an acknowledgement came to rely on it.
 #[test]
 fn a_courtesy_that_is_counted_on_is_data() {
     run(1, quiet(), |world: Shared| async move {
@@ -230,8 +230,8 @@ fn a_courtesy_that_is_counted_on_is_data() {
     });
 }
 
-/// An old copy of a disk takes the start number that the disk took after the copy was made: only
-/// the count of writes tells them apart.
+/// An old copy of a disk reuses the incarnation number that the original took after the copy was
+/// made. Only the dot counter distinguishes them.
 #[test]
 fn a_write_that_this_start_never_made_shows_an_old_copy() {
     run(1, quiet(), |world: Shared| async move {

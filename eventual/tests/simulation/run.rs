@@ -1,4 +1,4 @@
-//! Running tests by seed: one seed decides the whole course.
+//! Runs tests by seed. The seed determines the whole run.
 
 use std::future::Future;
 use std::sync::atomic::Ordering;
@@ -10,12 +10,12 @@ pub fn number_from(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// How many seeds a test tries.
+/// How many seeds a test runs.
 pub fn seeds(default: u64) -> u64 {
     number_from("QUORATE_SEEDS").unwrap_or(default)
 }
 
-/// What one seed showed.
+/// The result of running one seed.
 pub struct Shown {
     pub answered: u64,
     pub violations: Vec<String>,
@@ -28,7 +28,7 @@ where
 {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true);
-    // Without it tokio wakes those who wait for one value in an order that no seed decides.
+    // Otherwise tokio wakes the tasks that wait for one value in an order that ignores the seed.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     let runtime = builder.build().unwrap();
@@ -43,7 +43,7 @@ where
     })
 }
 
-/// Runs many seeds, none of which may show a violation, and all of which must do something.
+/// Runs many seeds. None may show a violation, and together they must complete enough requests.
 pub fn run_all<Test>(
     name: &str,
     seeds_default: u64,
@@ -68,15 +68,15 @@ pub fn run_all<Test>(
         );
         answered += shown.answered;
     }
-    println!("{seeds} seeds, {answered} answers");
+    println!("{seeds} seeds, {answered} responses");
     assert!(
         answered >= seeds * 10,
-        "too little was done for {name} to mean anything: {answered}"
+        "{name} completed too few requests to be meaningful: {answered}"
     );
 }
 
-/// Runs seeds with something broken on purpose, until one shows what `is_found` looks for. With
-/// `QUORATE_SHARE` set it plays so many seeds to their ends, and says how many show it.
+/// Runs seeds with a planted bug until one shows a violation that matches `is_found`. If
+/// `QUORATE_SHARE` is set, runs that many seeds instead and prints how many show it.
 pub fn must_be_found<Test>(
     seeds: u64,
     settings: &Settings,
@@ -96,5 +96,5 @@ pub fn must_be_found<Test>(
         return println!("{found} of {share_of} seeds show it; {seeds} are tried");
     }
     let is_noticed = (0..seeds).any(|seed| show(seed).is_some());
-    assert!(is_noticed, "{seeds} seeds do not notice {settings:?}");
+    assert!(is_noticed, "none of {seeds} seeds detected {settings:?}");
 }

@@ -1,6 +1,6 @@
-//! Everything at once: cuts, kills, lost power, lost disks, a node that is away, while clients
-//! read and write. Afterwards all primaries are equal, nothing acknowledged is lost, nothing that
-//! was replaced is back, and deletes have left nothing behind.
+//! All faults combined while clients read and write: partitions, kills, power cuts, lost disks, and
+//! a node that stays down. Afterwards all primaries are equal, no acknowledged write is lost, no
+//! replaced value has reappeared, and deletes have left no records.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::oracle::Promise;
 use crate::run::run_all;
 use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
-/// What happens in a storm.
+/// The workload and faults of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Storm {
     keys: u64,
@@ -21,7 +21,7 @@ pub struct Storm {
     faults: u64,
     /// Longest pause of a client between two requests.
     pause_max_millis: u64,
-    /// Of a hundred faults, how many are lost disks; at most one in a run.
+    /// Percentage of faults that are lost disks; at most one per run.
     lost_disks_percent: u64,
 }
 
@@ -33,7 +33,7 @@ impl Storm {
         pause_max_millis: 120,
         lost_disks_percent: 8,
     };
-    /// Many writes while repair is under way.
+    /// Many writes concurrent with repair.
     pub const BUSY: Storm = Storm {
         keys: 8,
         clients: 8,
@@ -46,9 +46,9 @@ impl Storm {
     };
 }
 
-/// Changing operations of a disk within which a planned cut strikes.
+/// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
-/// Late messages have arrived after this.
+/// Time after which all delayed messages have arrived.
 const QUIET: Duration = Duration::from_secs(4);
 
 fn partition(world: &Shared) {
@@ -99,7 +99,7 @@ async fn one_fault(world: &Shared, storm: Storm, away: Option<usize>) {
     }
 }
 
-/// Judges all keys as every primary holds them.
+/// Checks all keys on every primary.
 async fn judge(world: &Shared, storm: Storm) {
     let lost = world.lost_disks.load(Ordering::Relaxed) > 0;
     let must_be_kept = |promise: Promise| promise.durable && (!lost || promise.holders >= 2);
@@ -124,15 +124,15 @@ async fn judge(world: &Shared, storm: Storm) {
     }
 }
 
-/// Deletes all keys. What is then left of them must go, unless some write was lost with a disk
-/// or in memory: then its name is missing, until its start is closed.
+/// Deletes all keys. Their records must then disappear, unless a write was lost with a disk or from
+/// memory: its dot is then missing until its incarnation is closed.
 async fn delete_all(world: &Shared, storm: Storm) {
     for number in 0..storm.keys {
         let Some(node) = world.node(0) else { return };
         let rung = rung(Copies::All, Duration::from_secs(2));
         let request = write_of(SIBLINGS, key(number), Update::Delete, rung);
         if let Err(error) = node.write(&request).await {
-            world.report_violation(format!("a delete on a whole cluster fails: {error}"));
+            world.report_violation(format!("a delete failed on a healthy cluster: {error}"));
         }
     }
     world.converge(SIBLINGS).await;

@@ -1,7 +1,7 @@
-//! The simulated cluster: five nodes with real logs, engines and eventual paths on simulated
-//! disks, which can be cut off, killed, lose their power or their disk, and come back.
+//! The simulated cluster: five nodes with real logs, engines and eventual stores on simulated
+//! disks. Nodes can be partitioned, killed, lose power or their disk, and restart.
 //!
-//! Not here: what clients do (`clients`), and what is right (`oracle`).
+//! Not here: the workload (`clients`) and the correctness checks (`oracle`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,25 +28,25 @@ use crate::oracle::Oracle;
 
 pub const NODES: usize = 5;
 pub const PRIMARIES: usize = 3;
-/// The range of keys with siblings, of counters, and of sets.
+/// The ranges for keys with siblings, for counters, and for sets.
 pub const SIBLINGS: RangeId = RangeId(1);
 pub const COUNTERS: RangeId = RangeId(2);
 pub const SETS: RangeId = RangeId(3);
-/// Simulated time that anything may take to become whole again.
+/// Maximum simulated time for the cluster to recover.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-/// A node hears of a change of the catalog within this.
+/// Maximum time for a catalog change to reach a node.
 const CATALOG_LAG_MAX_MILLIS: u64 = 1_500;
 
-/// Clocks are ahead of the right one by less.
+/// Upper bound on how far a node's clock is ahead of the true time.
 const CLOCK_AHEAD_MAX_MICROSECONDS: u64 = 100_000;
 
-/// What kind of cluster.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub planted: Bugs,
     pub options: EventualOptions,
     pub quality: Quality,
-    /// A lost primary comes back under its old name, with nothing: a mistake.
+    /// A planted bug: a primary that lost its disk rejoins empty under its old ID.
     pub rejoin_empty: bool,
     /// A member whose clock is ahead of the others', and how far.
     pub clock_ahead: Option<(usize, Duration)>,
@@ -79,7 +79,7 @@ impl Settings {
     }
 }
 
-/// Where ranges live, as one node knows it.
+/// One node's view of range placement.
 struct Catalog(Mutex<Vec<NodeId>>);
 
 impl Placements for Catalog {
@@ -121,15 +121,15 @@ struct Member {
     node: Option<EventualNode>,
 }
 
-/// A cluster, and what is known against it. Members are counted from 0, primaries first.
+/// A cluster and the violations found in it. Members are indexed from 0, primaries first.
 pub struct World {
     pub network: Network,
     pub oracle: Arc<Mutex<Oracle>>,
-    /// Disks that were lost.
+    /// Number of lost disks.
     pub lost_disks: AtomicU64,
-    /// Times that something that was not synced may have been lost.
+    /// Number of crashes, each of which may have lost unsynced data.
     pub crashes: AtomicU64,
-    /// Requests of clients that were answered.
+    /// Number of completed client requests.
     pub answered: AtomicU64,
     settings: Settings,
     members: Vec<Mutex<Member>>,
@@ -165,7 +165,7 @@ impl World {
         for at in world.all() {
             world.restart(at).await;
         }
-        // Until all have heard of each other.
+        // Wait until all nodes see each other.
         tokio::time::sleep(Duration::from_millis(400)).await;
         world
     }
@@ -194,7 +194,7 @@ impl World {
         self.members[at].lock().disk.clone()
     }
 
-    /// A node, if it runs.
+    /// Returns a node if it is running.
     pub fn node(&self, at: usize) -> Option<EventualNode> {
         self.members[at].lock().node.clone()
     }
@@ -213,12 +213,12 @@ impl World {
         self.node(at)?.report(range).ok()
     }
 
-    /// Kills a node's process: what it wrote stays, whether synced or not.
+    /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, at: usize) {
         self.end(at, SimDisk::process_kill);
     }
 
-    /// Cuts a node's power: what was not synced is lost, torn or reordered.
+    /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, at: usize) {
         let seed = self.roll(u64::MAX);
         self.end(at, |disk| disk.power_cut(seed));
@@ -234,8 +234,8 @@ impl World {
         }
     }
 
-    /// A node's disk is lost: in its place comes a new one with an empty disk, under a new name,
-    /// which all hear of sooner or later.
+    /// Loses a node's disk. A node with a new ID and an empty disk replaces it, and the others
+    /// learn of that after a random delay.
     pub fn lose_disk(self: &Arc<Self>, at: usize) {
         self.kill(at);
         let lost = self.lost_disks.fetch_add(1, Ordering::Relaxed) + 1;
@@ -251,7 +251,7 @@ impl World {
             tokio::spawn(async move {
                 tokio::time::sleep(lag).await;
                 let catalog = world.members[other].lock().catalog.clone();
-                // A later change may have come first.
+                // A later change may have arrived first.
                 let mut known = catalog.0.lock();
                 if known.iter().max() < ids.iter().max() {
                     *known = ids;
@@ -260,7 +260,7 @@ impl World {
         }
     }
 
-    /// A primary leaves alive: it and the last stand-in change places.
+    /// Demotes a running primary by swapping it with the last stand-in.
     pub fn retire(&self, at: usize) {
         let mut leaving = self.members[at].lock();
         let mut coming = self.members[NODES - 1].lock();
@@ -272,7 +272,7 @@ impl World {
         }
     }
 
-    /// Starts a node that does not run, on what its disk holds.
+    /// Starts a stopped node from its disk.
     pub async fn restart(self: &Arc<Self>, at: usize) {
         if self.members[at].lock().node.is_some() {
             return;
@@ -283,7 +283,7 @@ impl World {
                 self.network.attach(member.id, &node);
                 member.node = Some(node);
             }
-            Err(problem) => self.report_violation(format!("node {at} does not start: {problem}")),
+            Err(problem) => self.report_violation(format!("node {at} failed to start: {problem}")),
         }
     }
 
@@ -337,7 +337,7 @@ impl World {
             .map_err(|e| format!("{e:?}"))
     }
 
-    /// Everything runs and reaches everything again, on a good network.
+    /// Restarts all stopped nodes and removes all network faults.
     pub async fn make_whole(self: &Arc<Self>) {
         self.network.heal();
         self.network.set_quality(Quality::GOOD);
@@ -346,7 +346,7 @@ impl World {
         }
     }
 
-    /// Whether all primaries hold the same, and no hint is left.
+    /// Whether all primaries have the same data, and no hints remain.
     pub fn is_converged(&self, range: RangeId) -> bool {
         let reports: Vec<_> = self.all().map(|at| self.report(at, range)).collect();
         let Some(first) = reports[0].and_then(|report| report.hash) else {
@@ -359,7 +359,7 @@ impl World {
             && reports.iter().flatten().all(|report| report.hints == 0)
     }
 
-    /// Waits until a range has converged; returns after how long.
+    /// Waits until a range has converged, and returns how long that took.
     pub async fn converge(&self, range: RangeId) -> Duration {
         let began = Instant::now();
         while !self.is_converged(range) {
@@ -373,7 +373,7 @@ impl World {
         began.elapsed()
     }
 
-    /// Ends all processes, so that the runtime has nothing left to do.
+    /// Kills all nodes, so that the runtime has no tasks left.
     pub fn end_all(&self) {
         self.all().for_each(|at| self.kill(at));
     }

@@ -36,7 +36,7 @@ pub async fn split(world: &World, keyspace: &str, at: &str) -> Vec<u64> {
             Ok(answer) => answer.step,
             Err(refused) => refused.to_string(),
         };
-        let is_moving = step.contains("is moving") || step.contains("hands over");
+        let is_moving = step.contains("is moving") || step.contains("handing off");
         let goes_on = is_moving || step.contains("closing range") || step.contains("a leader");
         assert!(goes_on && Instant::now() < until, "{step}");
         tokio::time::sleep(Duration::from_millis(50)).await;
