@@ -232,7 +232,7 @@ async fn each_mistake_of_a_client_is_named_with_the_way_out() {
         "copy ca.crt from the cluster",
     ];
     check(ask(&endpoint, Some(other.0.path())).await, 5, &words);
-    let words = ["is for 127.0.0.1, localhost, and not for ::ffff:127.0.0.1"];
+    let words = ["is valid for 127.0.0.1, localhost, not for ::ffff:127.0.0.1"];
     let mapped = format!("[::ffff:127.0.0.1]:{port}");
     check(ask(&mapped, Some(ours)).await, 5, &words);
     let missing = office.path("none");
