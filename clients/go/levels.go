@@ -78,7 +78,7 @@ func parseLevel(text string) (*pb.Rung, error) {
 	if !isKnown {
 		return nil, invalid("level", "`%s` is no level; allowed: linearizable, bounded:DURATION, session, stale, "+
 			"eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "+
-			"may go on with ,strict and ,memory", text)
+			"may be followed by ,strict and ,memory", text)
 	}
 	return rung, nil
 }

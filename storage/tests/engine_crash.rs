@@ -102,7 +102,7 @@ fn recover(disk: &SimDisk, expected: &Expected) -> Result<(Opened, Model), Strin
     };
     if durable > 0 {
         if opened.table.durable() != Some(model.position) {
-            return Err("another term".to_owned());
+            return Err("term mismatch".to_owned());
         }
         let note = opened.table.meta(b"m").map_err(|error| error.to_string())?;
         if note != Some(bytes(&durable.to_string())) {
@@ -110,7 +110,7 @@ fn recover(disk: &SimDisk, expected: &Expected) -> Result<(Opened, Model), Strin
         }
     }
     if opened.table.floor() != model.floor() || opened.table.last_revision() != model.revision {
-        return Err("another floor or revision".to_owned());
+        return Err("floor or revision mismatch".to_owned());
     }
     compare(&opened.table, &model, false)?;
     Ok((opened, model))

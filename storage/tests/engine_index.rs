@@ -47,7 +47,7 @@ fn open_engine(disk: &SimDisk) -> Engine {
 async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !is_so() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -197,7 +197,7 @@ impl Ranges {
                 })?;
                 assert!(page.entries.is_sorted() && page.entries.len() <= 11 * 8);
                 for entry in page.entries {
-                    assert!(found.insert(entry), "an entry came twice");
+                    assert!(found.insert(entry), "duplicate entry");
                 }
                 next = page.resume;
             }
@@ -268,7 +268,7 @@ async fn live_with_an_index(seed: u64) {
     ranges.flush().await;
     let (engine, live) = (&ranges.engine, ranges.expected(None));
     let has_no_past = || engine.stored_history().unwrap().blocks == 0;
-    wait_until("the past is gone", has_no_past).await;
+    wait_until("the history is collected", has_no_past).await;
     let is_bare = || engine.index_entries().unwrap() == live.len() as u64;
     wait_until("the rows of dropped ranges are gone", is_bare).await;
     assert_eq!(ranges.found(&TermSpan::default(), None).unwrap(), live);

@@ -89,7 +89,7 @@ async fn scarce_memory_asks_the_ranges_that_hold_most() {
     assert!(!opened.table.wants_flush());
     let busy = &opened.neighbours[0];
     while !opened.table.wants_flush() {
-        assert!(opened.table.backlog_bytes() < 1 << 20, "nobody was asked");
+        assert!(opened.table.backlog_bytes() < 1 << 20, "no flush was requested");
         index += 1;
         let change = put(
             bytes(&format!("b{}", index % 50)),
@@ -104,7 +104,7 @@ async fn scarce_memory_asks_the_ranges_that_hold_most() {
     busy.flush_all(vec![]).await.unwrap();
     opened.neighbours[1].flush_all(vec![]).await.unwrap();
     assert!(backlog > 400 << 10);
-    assert_eq!(opened.table.backlog_bytes(), 0, "memory is given back");
+    assert_eq!(opened.table.backlog_bytes(), 0, "memory is released");
     assert_eq!(opened.engine.stats().memory_bytes, 0);
     assert!(opened.engine.stats().flushes >= 3);
 }
@@ -325,7 +325,7 @@ fn cpu_time() -> Duration {
 
 /// `cargo test --release -p quorate-storage --test engine_running -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints timings; wants a release build and a quiet machine"]
+#[ignore = "prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]
 async fn timings() {
     const COUNT: u64 = 60_000;
@@ -411,7 +411,7 @@ async fn timings() {
 ///
 /// `cargo test --release -p quorate-storage --test engine_running random -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints timings; wants a release build and a quiet machine"]
+#[ignore = "prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]
 async fn random_keys() {
     const STEPS: u64 = 10;

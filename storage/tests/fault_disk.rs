@@ -87,7 +87,7 @@ fn a_cut_waits_for_the_sync_as_well() {
     file.set_len(100).unwrap();
     file.set_len(1500).unwrap();
     let wanted = [vec![7; 100], vec![0; 1400]].concat();
-    assert_eq!(seen(&*file), wanted, "what was cut does not come back");
+    assert_eq!(seen(&*file), wanted, "truncated data must not reappear");
     assert_eq!(place.on_disk("file"), [7; 3000]);
     file.sync_data().unwrap();
     assert_eq!(place.on_disk("file"), wanted);
@@ -186,7 +186,7 @@ fn some_sectors_reach_the_disk_early() {
     let file = place.open("file");
     file.write_at(&[9; 64 * 512], 0).unwrap();
     let held = place.tally("held") / 512;
-    assert!((10..54).contains(&held), "{held} of 64 sectors are held");
+    assert!((10..54).contains(&held), "{held} of 64 sectors are buffered");
     let early = place.on_disk("file");
     let early = early.chunks(512).filter(|sector| **sector == [9; 512]);
     assert_eq!(early.count() as u64, 64 - held);

@@ -105,7 +105,7 @@ async fn flip(seed: u64) -> bool {
             );
             assert!(
                 report.damage.is_none(),
-                "seed {seed}: the report sees what is not there"
+                "seed {seed}: the report shows corruption in a valid log"
             );
             false
         }
@@ -113,7 +113,7 @@ async fn flip(seed: u64) -> bool {
             assert!(is_damage(&error), "seed {seed}: {error}");
             assert!(
                 report.damage.is_some(),
-                "seed {seed}: the report misses the damage"
+                "seed {seed}: the report misses the corruption"
             );
             true
         }
@@ -236,7 +236,7 @@ fn damage_in_a_single_sector_needs_no_proof() {
             assert!(is_damage(&error), "{error}");
         });
     }
-    assert!(unsealed > 10, "only {unsealed} cuts took the seal");
+    assert!(unsealed > 10, "only {unsealed} power failures lost the seal");
 }
 
 /// A record with a valid checksum is written over another record.

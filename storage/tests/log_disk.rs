@@ -82,12 +82,12 @@ fn cut(seed: u64, synced: bool) -> String {
         file.sync_data().unwrap();
     }
     let disk = disk.power_cut(seed);
-    assert!(file.len().is_err(), "old handles are dead");
+    assert!(file.len().is_err(), "old handles are invalid");
     let bytes = disk.read_whole(&path).unwrap();
     let sectors = bytes.chunks(512).map(|sector| {
         assert!(
             sector.iter().all(|byte| *byte == sector[0]),
-            "sectors are whole"
+            "sectors are written atomically"
         );
         sector[0].to_string()
     });
@@ -108,7 +108,7 @@ fn a_power_cut_keeps_what_is_synced_and_any_part_of_the_rest() {
     assert!((0..50).all(|seed| cut(seed, true) == "22222222"));
     assert!(
         (0..50).all(|seed| cut(seed, false) == cut(seed, false)),
-        "the seed decides"
+        "the seed determines the result"
     );
 }
 

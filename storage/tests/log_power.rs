@@ -204,7 +204,7 @@ impl World {
         let mut changes = std::mem::take(&mut self.in_flight).into_iter();
         while candidate != found {
             let Some((group, change)) = changes.next() else {
-                return Err("the log is not what was acknowledged".to_owned());
+                return Err("the log does not match the acknowledged writes".to_owned());
             };
             candidate.apply(group, &change);
         }
@@ -297,7 +297,7 @@ fn a_batch_that_was_only_in_memory_is_made_durable_before_it_is_built_on() {
                 let log = open(&disk.power_cut(seed), options).unwrap();
                 assert!(
                     !was_opened || log.group(1).last().is_some(),
-                    "what was read is gone"
+                    "a recovered entry was lost"
                 );
             });
         }

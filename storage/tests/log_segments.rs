@@ -298,7 +298,7 @@ fn a_lazy_request_waits_for_company_but_not_for_ever() {
         // One for the batch, one for its seal.
         assert_eq!(log.stats().syncs, before + 2);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert_eq!(log.stats().syncs, before + 2, "an idle log is at rest");
+        assert_eq!(log.stats().syncs, before + 2, "an idle log does not sync");
         let log = open(&disk.power_cut(1), options).unwrap();
         assert_eq!(log.group(1).committed(), Some(LogId { term: 1, index: 2 }));
     });

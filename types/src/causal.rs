@@ -119,7 +119,7 @@ impl FromStr for Dot {
             let start = start.parse().ok()?;
             Some(Dot::new(Actor { disk, start }, counter.parse().ok()?))
         };
-        parts().ok_or_else(|| ParseError::new("name of a write", text, "NODE.START:COUNT"))
+        parts().ok_or_else(|| ParseError::new("write ID", text, "NODE.INCARNATION:COUNTER"))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::error::ParseError;
 
 const LEVELS_ALLOWED: &str = "linearizable, bounded:DURATION (above 0), session, stale, \
      eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an \
-     eventual level may go on with ,strict and ,memory";
+     eventual level may be followed by ,strict and ,memory";
 
 /// How many nodes an eventual read asks, or an eventual write is stored on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -147,13 +147,13 @@ pub enum Level {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LevelError {
     /// A write at a level that only reads have.
-    #[error("`{level}` is a level of reads; writes have linearizable and eventual:W")]
+    #[error("`{level}` is valid only for reads; writes use linearizable or eventual:W")]
     ReadOnly {
         /// The requested level.
         level: Level,
     },
     /// A read with a suffix that only writes have.
-    #[error("`{level}`: strict and memory are for writes; reads have eventual:R alone")]
+    #[error("`{level}`: strict and memory are valid only for writes; reads use eventual:R")]
     WriteSuffix {
         /// The requested level.
         level: Level,

@@ -288,13 +288,13 @@ impl KeyspaceOptions {
         let longest = self.schemas.values().map(String::len).max().unwrap_or(0);
         let problem = if self.conflict.is_typed() {
             format!(
-                "a keyspace of {}s has no values that a schema could fit",
+                "schemas are not supported with conflict policy {}",
                 self.conflict
             )
         } else if count > SCHEMAS_MAX {
-            format!("{count} are more than {SCHEMAS_MAX}")
+            format!("{count} schemas exceed the limit of {SCHEMAS_MAX}")
         } else if longest > SCHEMA_MAX_BYTES {
-            format!("one of {longest} bytes; at most {SCHEMA_MAX_BYTES}")
+            format!("a schema of {longest} bytes exceeds the limit of {SCHEMA_MAX_BYTES}")
         } else {
             return Ok(());
         };
@@ -306,16 +306,16 @@ impl KeyspaceOptions {
         let problem = if self.quotas.is_empty() {
             return Ok(());
         } else if self.mode == Mode::Eventual {
-            "a keyspace of mode eventual has no log that could count".to_owned()
+            "prefix quotas are not supported in mode eventual, which has no log to count writes".to_owned()
         } else if self.partitioning != Partitioning::Ordered {
             format!(
-                "keys of a prefix lie in many ranges of {}, which decide each for themselves: quotas of prefixes are of ordered keyspaces",
+                "prefix quotas require ordered partitioning: {} spreads a prefix's keys over many independent ranges",
                 self.partitioning
             )
         } else if self.quotas.keys().any(String::is_empty) {
-            "the quota of all keys is the keyspace's own, `quota_bytes`".to_owned()
+            "the prefix is empty; use `quota_bytes` to limit the whole keyspace".to_owned()
         } else if self.quotas.len() > PREFIX_QUOTAS_MAX {
-            format!("{} are more than {PREFIX_QUOTAS_MAX}", self.quotas.len())
+            format!("{} quotas exceed the limit of {PREFIX_QUOTAS_MAX}", self.quotas.len())
         } else {
             return Ok(());
         };
@@ -328,16 +328,16 @@ impl KeyspaceOptions {
             Api::Quorate => return Ok(()),
             Api::Etcd if self.mode != Mode::Strong => "etcd's API needs mode strong",
             Api::Etcd if self.partitioning != Partitioning::Ordered => {
-                "etcd's API needs ordered partitioning: its revisions count over all keys"
+                "etcd's API needs ordered partitioning: all keys share one revision counter"
             }
             Api::Etcd if self.history.is_zero() => {
-                "etcd's API needs history: old revisions are read until they are compacted"
+                "etcd's API needs history: old revisions stay readable until they are compacted"
             }
             Api::Etcd if self.ttl_default.is_some() => {
-                "keys of etcd's API expire with leases; leave out the ttl"
+                "etcd's API expires keys with leases; omit the ttl"
             }
             Api::Etcd if self.quota_bytes.is_some() => {
-                "a keyspace of etcd's API has no quota as a whole; leave it out, and give its prefixes some"
+                "etcd's API does not support a keyspace quota; use prefix quotas instead"
             }
             Api::Etcd => return Ok(()),
         };
@@ -356,7 +356,7 @@ impl KeyspaceOptions {
         match self.ttl_default {
             Some(ttl) if ttl.is_zero() || ttl > TTL_MAX => {
                 let problem = format!(
-                    "{} is not above 0 and at most {}",
+                    "{} is out of range; must be above 0 and at most {}",
                     format_duration(ttl),
                     format_duration(TTL_MAX)
                 );
@@ -374,7 +374,7 @@ fn in_limits(field: &'static str, value: u64, max: u64) -> Result<(), FieldError
     }
     Err(FieldError::new(
         field,
-        format!("{value} is not from 1 to {max}"),
+        format!("{value} is out of range; must be from 1 to {max}"),
     ))
 }
 
@@ -390,11 +390,11 @@ pub fn validate_keyspace_name(name: &str) -> Result<(), FieldError> {
     let problem = if name.is_empty() {
         "the name is empty".to_owned()
     } else if name.len() > KEYSPACE_NAME_MAX_BYTES {
-        format!("the name has {} bytes", name.len())
+        format!("the name is {} bytes long", name.len())
     } else if let Some(strange) = strange {
-        format!("{strange:?} cannot be in a name")
+        format!("{strange:?} is not allowed in a name")
     } else if name.starts_with('.') {
-        "a name does not start with a dot".to_owned()
+        "a name must not start with a dot".to_owned()
     } else {
         return Ok(());
     };

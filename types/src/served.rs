@@ -65,7 +65,7 @@ impl fmt::Display for Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The operation needs consensus, which the mode does not have.
-    #[error("a keyspace of mode {mode} has no {operation} at any level; modes strong and mixed do")]
+    #[error("a keyspace of mode {mode} does not support a {operation}; use mode strong or mixed")]
     Operation {
         /// The keyspace's mode.
         mode: Mode,

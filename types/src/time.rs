@@ -163,7 +163,7 @@ decimal_text!(Revision, "revision");
 /// retried once the clocks agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "the time {remote} is {ahead:?} ahead of this node's {now}; at most {max_offset:?} is taken"
+    "timestamp {remote} is {ahead:?} ahead of this node's clock ({now}); the maximum offset is {max_offset:?}"
 )]
 pub struct ClockOffsetError {
     /// The time that was refused.
@@ -210,7 +210,7 @@ impl HybridClock {
     /// Issues the next timestamp: the physical time `now`, or one above the last timestamp if that is later.
     pub fn tick(&mut self, now: Timestamp) -> Timestamp {
         let next = self.last.0.checked_add(1).expect(
-            "invariant: adopted times are near a physical time, far below the end of 64 bits",
+            "invariant: adopted timestamps are close to physical time, so they cannot overflow",
         );
         self.last = now.max(Timestamp(next));
         self.last

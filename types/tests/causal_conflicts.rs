@@ -16,7 +16,7 @@ struct Script {
     replicas: BTreeMap<&'static str, RangeStore>,
     reads: BTreeMap<String, Dots>,
     line: u64,
-    /// Added to the number of the line, this gives the time of a read or write.
+    /// Simulated time spent waiting, in microseconds. An operation's time is this plus its line number.
     waited: u64,
     ttl: Option<u64>,
 }
@@ -24,7 +24,7 @@ struct Script {
 #[test]
 fn the_examples_of_the_page_on_conflicts_hold() {
     let scripts: Vec<&str> = PAGE.split("```").skip(1).step_by(2).collect();
-    assert!(scripts.len() >= 12, "the page lost its examples");
+    assert!(scripts.len() >= 12, "CONFLICTS.md has too few examples");
     for text in scripts {
         let mut script = Script::new();
         for line in text.lines().filter(|line| !line.is_empty()) {
@@ -54,10 +54,10 @@ impl Script {
             self.policy = policy.parse().map_err(|error| format!("{error}"))?;
             return Ok(());
         }
-        // A second is far longer than all lines of a script take.
+        // Each line takes one microsecond, so a second outlasts any script.
         let micros = |text: &str| {
             let seconds = text.trim_end_matches('s').parse::<u64>();
-            seconds.map(|it| it * 1_000_000).map_err(|_| "how long?")
+            seconds.map(|it| it * 1_000_000).map_err(|_| "invalid duration")
         };
         if let Some(ttl) = line.strip_prefix("ttl ") {
             self.ttl = Some(micros(ttl)?);
@@ -73,7 +73,7 @@ impl Script {
             }
             return Ok(());
         }
-        let (name, rest) = line.split_once(' ').ok_or("what?")?;
+        let (name, rest) = line.split_once(' ').ok_or("invalid line")?;
         if let Some(expected) = rest.strip_prefix("=>") {
             return self.read(name, expected.trim());
         }
@@ -89,13 +89,13 @@ impl Script {
         if result.as_ref().err() == refusal.as_ref() {
             return Ok(());
         }
-        Err(format!("{result:?} where {refusal:?} was written"))
+        Err(format!("got {result:?}, expected error {refusal:?}"))
     }
 
-    /// A replica hears of all that the others have.
+    /// Joins the state of all other replicas into one replica.
     fn repair(&mut self, name: &str) {
         let images: Vec<_> = self.replicas.values().map(RangeStore::image).collect();
-        let store = self.replicas.get_mut(name).expect("a replica of the page");
+        let store = self.replicas.get_mut(name).expect("the replica exists");
         for image in images {
             store.join_range(&image);
         }
@@ -116,7 +116,7 @@ impl Script {
         if shown == expected {
             Ok(())
         } else {
-            Err(format!("it is {shown}"))
+            Err(format!("got {shown}"))
         }
     }
 
@@ -127,12 +127,12 @@ impl Script {
             None => (text, None),
         };
         let (text, timestamp) = match text.split_once(" at ") {
-            Some((text, at)) => (text, at.parse().map_err(|_| "at what time?")?),
+            Some((text, at)) => (text, at.parse().map_err(|_| "invalid timestamp")?),
             None => (text, self.waited + self.line),
         };
         let words: Vec<&str> = text.split(' ').collect();
         let update = update_of(&words)?;
-        let store = self.replicas.get_mut(name).ok_or("which replica?")?;
+        let store = self.replicas.get_mut(name).ok_or("unknown replica")?;
         let seen = seen.as_ref().map_or(Seen::Coordinator, Seen::Client);
         let (actor, now) = (store.actor(), Timestamp(timestamp));
         let (view, asker) = (store.state(&KEY), WriteSource { seen, actor, now });
@@ -156,11 +156,11 @@ fn update_of(words: &[&str]) -> Result<Update, String> {
         ["incr", amount] => amount
             .parse()
             .map(Update::Increment)
-            .map_err(|_| format!("by {amount}?")),
+            .map_err(|_| format!("invalid amount {amount}")),
         ["add", elements @ ..] => Ok(Update::Add(elements.iter().map(bytes).collect())),
         ["remove", elements @ ..] => Ok(Update::Remove(elements.iter().map(bytes).collect())),
         ["field", name, rest @ ..] => Ok(Update::Fields(vec![(bytes(name), update_of(rest)?)])),
-        _ => Err(format!("what is {words:?}?")),
+        _ => Err(format!("unknown command {words:?}")),
     }
 }
 

@@ -1,12 +1,12 @@
-//! What the causal store promises of sizes, deletes, expiry and closed starts, and the
-//! mistakes that named tests keep out.
+//! The causal store's guarantees on sizes, deletes, expiry and closed incarnations, and regression tests for
+//! specific bugs.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use bytes::Bytes;
 use quorate_types::causal::{Binding, Context, ContextError, Delta, Dots, Intervals, RangeStore};
 use quorate_types::{Actor, Author, Dot, Timestamp};
 
-/// Identities as long as they get.
+/// A disk ID with the longest possible encoding.
 const DISK: u64 = u64::MAX - 100;
 
 fn store(disk: u64) -> RangeStore {
@@ -46,7 +46,7 @@ fn repair(stores: &mut [RangeStore]) {
     }
 }
 
-/// Bytes of the stored record beside its one value.
+/// The size of the stored record without its values, in bytes.
 fn overhead_bytes(store: &RangeStore, of: &Bytes) -> usize {
     let record = store.record(of);
     let values: usize = record.live().map(|(_, value)| value.payload.len()).sum();
@@ -59,7 +59,7 @@ const BINDING: Binding<'_> = Binding {
     key: b"hot",
 };
 
-/// Three writers, two primaries that are up, and a delta on its slow way to the second.
+/// Three writers, two live primaries, and a delayed delta for the second primary.
 struct Hot {
     primaries: [RangeStore; 2],
     actors: [Actor; 3],
@@ -130,9 +130,9 @@ fn a_hot_key_stays_small_while_a_primary_is_away() {
                 .0
                 .len(),
         );
-        println!("{record} bytes beside the value, {context} bytes of context");
+        println!("{record} bytes of metadata, {context} bytes of context");
         assert_eq!(primary.record(&hot).live().len(), 1);
-        assert!(record <= 64, "{record} bytes beside the value");
+        assert!(record <= 64, "{record} bytes of metadata");
         assert!(context <= 256, "{context} bytes of context");
     }
 }
@@ -148,7 +148,7 @@ fn deletes_leave_nothing_behind_while_a_primary_is_away() {
         let _ = stores[2].accept(name, &put);
         hints.push((name, put));
     }
-    // From here on the third is away, and the second gets all puts and deletes late.
+    // From here on, the third primary is offline, and the second gets all puts and deletes late.
     let deletes: Vec<_> = names
         .iter()
         .map(|name| write(&mut stores[0], name, None))
@@ -194,8 +194,8 @@ fn what_a_gap_kept_goes_at_once_when_the_gap_closes() {
     assert_eq!(b.image(), a.image());
 }
 
-/// A hash tree that took live values alone would not send this record, and the clock that is
-/// merged after it would let the put come back.
+/// A Merkle tree over only the live values would not send this record, and the clock that is merged
+/// afterwards would let the put be resurrected.
 #[test]
 fn records_that_differ_in_what_they_know_to_be_dead_are_not_equal() {
     let (mut a, mut b) = (store(1), store(2));
@@ -212,8 +212,8 @@ fn records_that_differ_in_what_they_know_to_be_dead_are_not_equal() {
     assert_eq!(b.record(&name).live().len(), 0);
 }
 
-/// The peer's clock was copied while it had a gap; the gap closed before the record was
-/// compared. Merged whole, that clock would hold the put, and the record would not.
+/// The peer's clock was copied while it had a gap, and the gap closed before the record was compared. Merging
+/// that whole clock would add the put to the clock, but not to the record.
 #[test]
 fn a_comparison_after_a_gap_closed_brings_nothing_back() {
     let (mut a, mut b, mut writer) = (store(1), store(2), store(3));
@@ -278,8 +278,8 @@ fn a_closed_start_has_no_gaps_and_kills_its_late_copies() {
     assert!(a.record(&name).beyond().is_empty());
     assert_eq!(a.record(&name).live().len(), 1);
     let _ = a.accept(&name, &unsent);
-    assert_eq!(a.record(&name).live().len(), 1, "a copy of a closed start");
-    // A context from where the start is closed replaces its value where it is not yet.
+    assert_eq!(a.record(&name).live().len(), 1, "a late copy from a closed incarnation is ignored");
+    // A context from a replica that has closed the incarnation also replaces its value on one that has not.
     let replacing = write(&mut a, &name, Some("new"));
     let _ = b.accept(&name, &replacing);
     assert!(b.record(&name).live().eq(a.record(&name).live()));
@@ -288,8 +288,8 @@ fn a_closed_start_has_no_gaps_and_kills_its_late_copies() {
     assert_eq!(b.clock().base_of(Actor { disk: 3, start: 1 }), u64::MAX);
 }
 
-/// A replica that was being filled took the closed part of a context for nothing: what a write
-/// had replaced came to it from a peer that did not have that write, and was shown beside it.
+/// Regression test: a replica that was being filled ignored the closed incarnations in a context. It then
+/// received a replaced value from a peer that lacked the replacing write, and returned both.
 #[test]
 fn what_a_closed_start_wrote_stays_replaced_on_a_replica_that_is_new() {
     let (mut a, mut new, name) = (store(1), store(9), key("key"));
@@ -304,7 +304,7 @@ fn what_a_closed_start_wrote_stays_replaced_on_a_replica_that_is_new() {
     let _ = new.accept(&name, &replacing);
     let _ = new.accept(&name, &old);
     assert_eq!(new.record(&name).live().len(), 1);
-    // Once its clock has closed the start as well, the record says nothing of it any more.
+    // Once its clock has closed the incarnation too, the record no longer lists it.
     assert!(new.record(&name).beyond().closed().next().is_some());
     new.join_range(&a.image());
     assert_eq!(new.image(), a.image());
@@ -385,7 +385,7 @@ fn a_context_of_writes_that_were_never_made_is_refused() {
     assert_eq!(
         check(&seen(1, 900)),
         Ok(()),
-        "an earlier start is not this one's to tell"
+        "earlier incarnations cannot be checked"
     );
     assert_eq!(
         check(&seen(2, 6)),

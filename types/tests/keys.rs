@@ -1,5 +1,5 @@
-//! Encoded keys sort as their parts do, intervals say what they hold, and the hash behind
-//! buckets never changes.
+//! Encoded keys sort like their components, intervals contain the right keys, and the bucket hash never
+//! changes.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -159,7 +159,7 @@ fn keys_are_laid_out_as_documented() {
     assert!(keyspace_interval(KeyspaceId(u32::MAX)).end.is_empty());
 }
 
-/// Stored keys carry buckets made by this hash. (Values from a second implementation.)
+/// Stored keys contain buckets computed by this hash. The values come from an independent implementation.
 #[test]
 fn the_hash_never_changes_between_versions() {
     let golden: [(&[u8], u64); 4] = [
@@ -186,7 +186,7 @@ fn buckets_fill_evenly() {
         let key = format!("user/{number:08}");
         counts[usize::from(partitioning.bucket_of(key.as_bytes()).unwrap())] += 1;
     }
-    // 1000 a bucket are due, with a standard deviation of 31.
+    // The expected count is 1000 per bucket, with a standard deviation of 31.
     assert!(
         counts.iter().all(|count| (840..1160).contains(count)),
         "{counts:?}"

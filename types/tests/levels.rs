@@ -21,7 +21,7 @@ fn copies() -> impl Strategy<Value = Copies> {
     ]
 }
 
-/// Durations as they are written, and odd ones down to the nanosecond.
+/// Typical durations, and arbitrary ones with nanosecond precision.
 fn duration() -> impl Strategy<Value = Duration> {
     prop_oneof![
         (1..100_000_u64).prop_map(Duration::from_millis),
@@ -222,7 +222,7 @@ fn a_level_of_the_other_kind_is_refused_by_name() {
     );
 }
 
-/// The design's table: a letter for each level that is served.
+/// The table of supported levels, with one letter per level.
 #[test]
 fn each_mode_serves_what_the_table_says() {
     let levels = [
@@ -258,7 +258,7 @@ fn each_mode_serves_what_the_table_says() {
             assert_eq!(
                 allowed.contains(level.name()),
                 is_served,
-                "{mode} {operation} {level}: the words say {allowed:?}"
+                "{mode} {operation} {level}: the error text lists {allowed:?}"
             );
             found.extend(is_served.then_some(*letter));
         }
@@ -295,7 +295,7 @@ fn refusals_say_what_would_do() {
     let error = served(Mode::Eventual, Operation::Transaction, &level).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "a keyspace of mode eventual has no transaction at any level; modes strong and mixed do"
+        "a keyspace of mode eventual does not support a transaction; use mode strong or mixed"
     );
 }
 

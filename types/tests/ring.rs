@@ -1,5 +1,5 @@
-//! The ring's promises: even shares, little movement, zones first, and the same answer for
-//! ever.
+//! The ring's guarantees: even shares, minimal movement, spreading over zones, and placement that is stable
+//! across versions.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ fn replicas(ring: &Ring) -> BTreeMap<NodeId, u64> {
     counts
 }
 
-/// Each node's share of replicas, over its weight's share: 1 is even.
+/// Each node's share of the replicas divided by its share of the weight. 1 is perfectly even.
 fn evenness(ring: &Ring) -> Vec<(NodeId, f64)> {
     let counts = replicas(ring);
     let placed: u64 = counts.values().sum();
@@ -60,7 +60,7 @@ fn check_even(nodes: Vec<RingNode>) {
     }
 }
 
-/// Adds a node and checks that replicas moved to it alone, and not too many of them.
+/// Adds a node, and checks that replicas move only to it and that few of them move.
 fn check_movement(ids: &BTreeSet<u64>, newcomer: u64) {
     let before = Ring::new(one_zone(ids));
     let mut nodes = one_zone(ids);
@@ -207,7 +207,7 @@ fn the_order_of_the_nodes_does_not_matter() {
     }
 }
 
-/// Ranges stay where they were placed only as long as this holds.
+/// If this test fails, existing ranges would move after an upgrade.
 #[test]
 fn placement_never_changes_between_versions() {
     assert_eq!(VIRTUAL_NODES_PER_WEIGHT, 128);

@@ -1,4 +1,4 @@
-//! Ids, times, durations, options and the words of errors.
+//! IDs, timestamps, durations, options and error messages.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::{Debug, Display};
@@ -198,7 +198,7 @@ fn durations_are_read_and_shown() {
     }
 }
 
-/// Options with one change, and the field that is to be refused.
+/// Validates the default options after one change. `refused` is the field that must be rejected, if any.
 fn check_options(change: impl FnOnce(&mut KeyspaceOptions), refused: Option<&str>) {
     let mut options = KeyspaceOptions::default();
     change(&mut options);

@@ -437,7 +437,7 @@ mod tests {
                     None => format!("-{}", String::from_utf8_lossy(written.key)),
                 };
                 let place = (written.revision, written.key.clone());
-                assert!(told.insert(place, what).is_none(), "twice");
+                assert!(told.insert(place, what).is_none(), "duplicate write");
             };
             let bounds = (&start, &Bytes::new());
             next = changes.walk(bounds, keys_max, &mut see).unwrap();

@@ -12,10 +12,10 @@ use super::pages::PageDamage;
 
 /// An engine error. Cheap to clone, because one failure is delivered to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum EngineError {
     /// A disk operation failed. Fatal, whether it was a read or a write.
-    #[error("the engine's disk failed while it {action}")]
+    #[error("the storage engine failed to {action}")]
     Io {
         /// The operation that failed.
         action: &'static str,
@@ -24,11 +24,11 @@ pub enum EngineError {
         source: Arc<io::Error>,
     },
     /// redb returned an error. Fatal.
-    #[error("the engine's table file failed")]
+    #[error("storage engine database error")]
     Database(#[source] Arc<redb::Error>),
     /// A block of a file does not match its checksum. Fatal: the file can no longer be trusted, and
     /// the replicas in it must be replaced.
-    #[error("file {file} is damaged at block {block}")]
+    #[error("file {file} is corrupt at block {block}")]
     Damaged {
         /// Name of the file.
         file: Arc<str>,
@@ -45,7 +45,7 @@ pub enum EngineError {
         what: &'static str,
     },
     /// A read requested a revision older than the retained history.
-    #[error("revision {asked} is below the floor {floor}: its history is gone")]
+    #[error("revision {asked} has been garbage-collected; the oldest readable revision is {floor}")]
     BelowFloor {
         /// The requested revision.
         asked: u64,
@@ -53,7 +53,7 @@ pub enum EngineError {
         floor: u64,
     },
     /// A file, record or chunk has a format that this build does not support.
-    #[error("{what} has format version {found}, this build reads {known}")]
+    #[error("{what} has unsupported format version {found}; this build supports {known}")]
     Version {
         /// The kind of object that was read.
         what: &'static str,
@@ -63,16 +63,16 @@ pub enum EngineError {
         known: u32,
     },
     /// The files in the directory do not belong together, or one is missing.
-    #[error("the engine's folder is not whole: {what}")]
+    #[error("the engine directory is inconsistent: {what}")]
     Folder {
         /// A description of the mismatch.
         what: String,
     },
     /// Another process has the directory open. Retry after it has exited.
-    #[error("the engine's folder is in use by another process")]
+    #[error("the engine directory is in use by another process")]
     InUse,
     /// A range was opened with an interval that differs from the stored one.
-    #[error("range {range} is stored with another interval")]
+    #[error("range {range} is stored with a different key interval")]
     IntervalDiffers { range: u64 },
     /// The interval of the range being opened overlaps another range.
     #[error("range {range} overlaps range {other}")]
@@ -84,7 +84,7 @@ pub enum EngineError {
     },
     /// The chunks to import are corrupt, incomplete or for a different interval. The range is
     /// unchanged; fetch them again.
-    #[error("the imported chunks are unusable: {what}")]
+    #[error("failed to import range: {what}")]
     Import {
         /// A description of the problem.
         what: &'static str,
@@ -93,19 +93,19 @@ pub enum EngineError {
     #[error("range {range} was dropped")]
     Dropped { range: u64 },
     /// The range has been split or merged. Read its keys from the successor ranges.
-    #[error("range {range} has ended, and others have its keys")]
+    #[error("range {range} has been split or merged")]
     Ended { range: u64 },
     /// A range cannot end yet, because some applied data has not been frozen or flushed.
-    #[error("range {range} has writes in memory, and cannot end before their flush")]
+    #[error("range {range} cannot be split or merged until its writes are flushed")]
     Unflushed { range: u64 },
     /// The index does not cover the range's rows: it is still being built, or is being dropped.
-    #[error("index {index} is not built here")]
+    #[error("index {index} is not built on this node")]
     Unindexed { index: u64 },
     /// The engine was closed.
     #[error("the engine is closed")]
     Closed,
     /// A background worker panicked. Fatal.
-    #[error("the engine's flusher panicked")]
+    #[error("a storage engine worker panicked")]
     Panicked,
 }
 

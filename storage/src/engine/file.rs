@@ -196,7 +196,7 @@ impl Writer<'_> {
     fn database(&self) -> &Database {
         let open = self.open.as_ref();
         &open
-            .expect("a writer is only made of an open file")
+            .expect("a writer exists only for an open file")
             .database
     }
 
@@ -292,7 +292,7 @@ pub(super) fn open_all(
     let first = dir.join(file_name(0));
     let is_new = !disk
         .exists(&first)
-        .map_err(EngineError::io("looked for its files"))?;
+        .map_err(EngineError::io("look for its files"))?;
     let mut opener = Opener {
         disk,
         dir,
@@ -328,7 +328,7 @@ impl Opener<'_> {
         let exists = self
             .disk
             .exists(&path)
-            .map_err(EngineError::io("looked for its files"))?;
+            .map_err(EngineError::io("look for its files"))?;
         if !exists {
             if !may_create {
                 let what = format!("{} is missing", file_name(number));
@@ -343,7 +343,7 @@ impl Opener<'_> {
                 number,
             })
         {
-            let what = format!("{} belongs to another folder", file_name(number));
+            let what = format!("{} belongs to another engine directory", file_name(number));
             return Err(EngineError::Folder { what });
         }
         if exists && may_create && !file.view().ranges(MetaKind::Range)?.is_empty() {
@@ -361,7 +361,7 @@ impl Opener<'_> {
         let file = disk
             .open(&unfinished, OpenMode::OpenOrCreate)
             .and_then(|file| file.set_len(0).map(|()| file))
-            .map_err(EngineError::io("created a file"))?;
+            .map_err(EngineError::io("create a file"))?;
         let pages = Pages::new(file, file_name(number).into(), Arc::default());
         let database = redb::Builder::new()
             .set_cache_size(self.cache_bytes)
@@ -380,7 +380,7 @@ impl Opener<'_> {
         database.close()?;
         disk.rename(&unfinished, path)
             .and_then(|()| disk.sync_dir(self.dir))
-            .map_err(EngineError::io("named a new file"))
+            .map_err(EngineError::io("rename a new file"))
     }
 
     /// Reads the directory's file count from the file at `path`.
@@ -414,9 +414,9 @@ impl Opener<'_> {
         let file = self
             .disk
             .open(path, OpenMode::Existing)
-            .map_err(EngineError::io("opened a file"))?;
+            .map_err(EngineError::io("open a file"))?;
         let version =
-            pages::layout_version(file.as_ref()).map_err(EngineError::io("opened a file"))?;
+            pages::layout_version(file.as_ref()).map_err(EngineError::io("open a file"))?;
         match version {
             Some(pages::LAYOUT_VERSION) => {}
             Some(found) => {

@@ -1,4 +1,4 @@
-//! Range splits: ends a range and creates the successor ranges ("heirs") that take over its keys.
+//! Range splits: ends a range and creates the successor ranges that take over its keys.
 //!
 //! Row keys do not include a range ID, so rows stay in place and the successors share their
 //! parent's file. The parent's history also stays, under the parent's ID, and the successors refer

@@ -241,12 +241,12 @@ pub(super) struct Block {
 impl Block {
     /// Parses a block's frames. Records are verified when they are decoded.
     pub(super) fn open(stored: &[u8]) -> Result<Self, EngineError> {
-        let broken = || EngineError::corrupt(&[], "a block of history that is not whole");
+        let broken = || EngineError::corrupt(&[], "malformed history block");
         match stored.first() {
             Some(&RECORD_VERSION) => {}
             Some(&found) => {
                 return Err(EngineError::Version {
-                    what: "a block of history",
+                    what: "a history block",
                     found: found.into(),
                     known: RECORD_VERSION.into(),
                 });
@@ -278,7 +278,7 @@ impl Block {
     fn places(&self, at: usize) -> (std::ops::Range<usize>, std::ops::Range<usize>) {
         let frame = self.frames[at] as usize;
         let (key, record) =
-            frame_lens(&self.bytes, frame).expect("a block is opened with whole frames alone");
+            frame_lens(&self.bytes, frame).expect("frames are validated when the block is opened");
         let key = frame + FRAME_BYTES..frame + FRAME_BYTES + key;
         let record = key.end..key.end + record;
         (key, record)
@@ -434,7 +434,7 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
         };
         let block = Block::open(stored.value())?;
         if block.first_from((key, complement)) == block.frames.len() {
-            return Err(EngineError::corrupt(key, "a block under another name"));
+            return Err(EngineError::corrupt(key, "block stored under the wrong key"));
         }
         Ok(Some(block))
     }
@@ -448,7 +448,7 @@ pub(super) fn decode<'a>(
 ) -> Result<(Record<'a>, Ending), EngineError> {
     let (record, ending) = record::decode_ended(key, stored)?;
     if ending.revision > run {
-        return Err(EngineError::corrupt(key, "stored in a run before its time"));
+        return Err(EngineError::corrupt(key, "version is newer than its history run"));
     }
     Ok((record, ending))
 }

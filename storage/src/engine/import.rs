@@ -18,8 +18,8 @@ use super::record::{self, RangeMeta};
 use super::store::Common;
 use super::view::{MetaKind, meta_name};
 
-/// Most bytes of one item: above a key with 64 siblings of 16 MiB, which earlier releases accepted.
-/// Memory is taken as the bytes arrive.
+/// Maximum size of one item. Fits a key with 64 siblings of 16 MiB, which earlier releases accepted. Memory
+/// is allocated as the bytes arrive.
 const ITEM_BYTES_MAX: usize = 2 << 30;
 
 /// Replaces the range with the contents of `chunks`.
@@ -33,7 +33,7 @@ pub(super) fn run(
     // Reject chunks for a different range before taking any lock.
     let meta = header(&mut items)?;
     if meta.interval != range.interval {
-        return Err(refused("they are of another interval"));
+        return Err(refused("the export covers a different key interval"));
     }
     let writer = file.writer()?;
     writer.sync_in_pieces();
@@ -64,7 +64,7 @@ fn header(
 ) -> Result<RangeMeta, EngineError> {
     let item = items.next()?;
     if item.kind != ItemKind::Header as u8 {
-        return Err(refused("they do not begin with a header"));
+        return Err(refused("missing header"));
     }
     RangeMeta::decode(HEADER_NAME, &item.value)
 }
@@ -106,11 +106,11 @@ impl Intake<'_> {
             }
             kind if kind == ItemKind::Trailer as u8 => {
                 if value != self.counts.encode(sum) || !items.is_at_end() {
-                    return Err(refused("they do not add up to their trailer"));
+                    return Err(refused("the data does not match the trailer"));
                 }
                 return Ok(true);
             }
-            _ => return Err(refused("they have an item of unknown kind")),
+            _ => return Err(refused("unknown item kind")),
         }
         Ok(false)
     }
@@ -123,14 +123,14 @@ impl Intake<'_> {
         value: &[u8],
     ) -> Result<(), EngineError> {
         let run = key.try_into().map(u64::from_le_bytes);
-        let run = run.map_err(|_| refused("they have a block of no run"))?;
+        let run = run.map_err(|_| refused("history block has an invalid run number"))?;
         let mut last: Option<(Bytes, u64)> = None;
         for (key, stored) in Block::open(value)?.entries() {
             self.check_key(&key)?;
             let (record, _) = history::decode(run, &key, &stored)?;
             let name = (key, !record.revision);
             if last.as_ref().is_some_and(|last| *last >= name) {
-                return Err(refused("they have a block that is not sorted"));
+                return Err(refused("history block is not sorted"));
             }
             last = Some(name);
         }
@@ -145,7 +145,7 @@ impl Intake<'_> {
     fn check_key(&self, key: &[u8]) -> Result<(), EngineError> {
         let (start, end) = &self.meta.interval;
         if key < start.as_ref() || (!end.is_empty() && key >= end.as_ref()) {
-            return Err(refused("they have a key outside of their interval"));
+            return Err(refused("key outside the range's interval"));
         }
         Ok(())
     }
@@ -187,12 +187,12 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
     fn next(&mut self) -> Result<Item, EngineError> {
         let head = self.take(ITEM_HEAD_BYTES)?;
         let length = |at: usize| {
-            let bytes = head[at..at + 4].try_into().expect("four bytes of the head");
+            let bytes = head[at..at + 4].try_into().expect("the slice is four bytes long");
             u32::from_le_bytes(bytes) as usize
         };
         let (key_len, value_len) = (length(1), length(5));
         if key_len.saturating_add(value_len) > ITEM_BYTES_MAX {
-            return Err(refused("they have an item that is too large"));
+            return Err(refused("item is too large"));
         }
         let key = self.take(key_len)?;
         let value = self.take(value_len)?;
@@ -218,12 +218,12 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
     /// Appends the next chunk's body to the buffer.
     fn pull(&mut self) -> Result<(), EngineError> {
         if self.saw_last {
-            return Err(refused("they end within an item"));
+            return Err(refused("truncated item"));
         }
         let chunk = self
             .chunks
             .next()
-            .ok_or_else(|| refused("the last ones are missing"))??;
+            .ok_or_else(|| refused("the last chunks are missing"))??;
         let body = chunk_body(&chunk, self.next_chunk)?;
         self.saw_last = chunk[3] == CHUNK_IS_LAST;
         self.next_chunk += 1;
@@ -235,25 +235,25 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
 /// Validates a chunk and its sequence number, and returns its body.
 fn chunk_body(chunk: &[u8], number: u64) -> Result<&[u8], EngineError> {
     if chunk.len() > CHUNK_BYTES_MAX || chunk.len() < CHUNK_HEAD_BYTES + 4 {
-        return Err(refused("one has an impossible size"));
+        return Err(refused("invalid chunk size"));
     }
     let (body, sum) = chunk.split_at(chunk.len() - 4);
     if sum != crc32fast::hash(body).to_le_bytes() || chunk[..2] != CHUNK_MAGIC {
-        return Err(refused("one is damaged"));
+        return Err(refused("corrupt chunk"));
     }
     if chunk[2] != EXPORT_VERSION {
         return Err(EngineError::Version {
-            what: "a chunk of an export",
+            what: "an export chunk",
             found: chunk[2].into(),
             known: EXPORT_VERSION.into(),
         });
     }
     let (head, body) = body.split_at(CHUNK_HEAD_BYTES);
     if head[4..12] != number.to_le_bytes() {
-        return Err(refused("they are not in order"));
+        return Err(refused("chunks are out of order"));
     }
     if head[12..16] != (body.len() as u32).to_le_bytes() {
-        return Err(refused("one has another length than it says"));
+        return Err(refused("chunk length does not match its header"));
     }
     Ok(body)
 }

@@ -82,7 +82,7 @@ impl Record<'_> {
             }
         }
         if let Some(causal) = self.causal {
-            let len = u32::try_from(causal.len()).expect("names are bounded far below 4 GiB");
+            let len = u32::try_from(causal.len()).expect("causal metadata is far below 4 GiB");
             out.extend(len.to_le_bytes());
             out.extend_from_slice(causal);
         }
@@ -173,7 +173,7 @@ pub(super) fn decode_ended<'a>(
     let record = decode(key, stored)?;
     let ending = record
         .ending
-        .ok_or_else(|| EngineError::corrupt(key, "history without an ending"))?;
+        .ok_or_else(|| EngineError::corrupt(key, "history record has no end revision"))?;
     Ok((record, ending))
 }
 
@@ -256,7 +256,7 @@ impl RangeMeta {
             rest: checked(key, stored)?,
         };
         let [version, flags] = fields.array()?;
-        expect_version("a range's record", version)?;
+        expect_version("a range record", version)?;
         let (term, index) = (fields.number()?, fields.number()?);
         let (last_revision, floor) = (fields.number()?, fields.number()?);
         let interval = (
@@ -299,7 +299,7 @@ pub(super) fn open_bytes<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], E
         rest: checked(key, stored)?,
     };
     let [version] = fields.array()?;
-    expect_version("a record of metadata", version)?;
+    expect_version("a metadata record", version)?;
     Ok(fields.rest)
 }
 
@@ -345,14 +345,14 @@ impl<'a> Fields<'_, 'a> {
         let (taken, rest) = self
             .rest
             .split_at_checked(len)
-            .ok_or_else(|| EngineError::corrupt(self.key, "ends within a field"))?;
+            .ok_or_else(|| EngineError::corrupt(self.key, "truncated field"))?;
         self.rest = rest;
         Ok(taken)
     }
 
     fn array<const LEN: usize>(&mut self) -> Result<[u8; LEN], EngineError> {
         let taken = self.take(LEN)?;
-        Ok(taken.try_into().expect("take gives exactly as many bytes"))
+        Ok(taken.try_into().expect("take returns exactly LEN bytes"))
     }
 
     fn number(&mut self) -> Result<u64, EngineError> {

@@ -234,7 +234,7 @@ impl Snapshot {
     ) -> Result<(), EngineError> {
         debug_assert!(
             self.copied_through.is_none(),
-            "the active table was set aside"
+            "the active memtable must be immutable first"
         );
         let mut merge = Merge::new(course, &self.view, &self.layers, self.copied)?;
         while let Some(key) = merge.peek().cloned() {

@@ -173,7 +173,7 @@ impl Inner {
         work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
         let done = apart(&*self.disk, name, work).await;
-        let done = done.map_err(EngineError::io("started a worker"))?;
+        let done = done.map_err(EngineError::io("start a worker"))?;
         done.unwrap_or(Err(EngineError::Panicked))
     }
 
@@ -308,10 +308,10 @@ impl Engine {
         options: EngineOptions,
     ) -> Result<Self, EngineError> {
         disk.create_dir_all(dir)
-            .map_err(EngineError::io("created its folder"))?;
+            .map_err(EngineError::io("create its directory"))?;
         let lock = disk.lock_folder(dir).map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => EngineError::InUse,
-            _ => EngineError::io("locked its folder")(error),
+            _ => EngineError::io("lock its directory")(error),
         })?;
         let files = file::open_all(disk.as_ref(), dir, &options, &Arc::from(lock))?;
         let inner = Inner {
@@ -332,7 +332,7 @@ impl Engine {
         };
         engine
             .start(disk.as_ref())
-            .map_err(EngineError::io("started its workers"))?;
+            .map_err(EngineError::io("start its workers"))?;
         Ok(engine)
     }
 

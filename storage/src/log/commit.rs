@@ -218,7 +218,7 @@ impl Committer {
             if !self.written.is_empty() && self.buffer.len() as u64 + item.bytes() > bytes_max {
                 break;
             }
-            let item = self.taken.pop_front().expect("it was there a line before");
+            let item = self.taken.pop_front().expect("the queue is not empty");
             let place = self.buffer.len() as u32;
             records += encode(&item, &mut self.buffer);
             self.written.push((place, Written::Item(item)));

@@ -114,7 +114,7 @@ impl Moves {
             let moving = self
                 .entries
                 .pop_front()
-                .expect("it was there a line before");
+                .expect("the queue is not empty");
             if alive {
                 written.push((place, Written::MovedEntry(moving)));
             }
@@ -151,7 +151,7 @@ fn encode_entry(moving: &Moving, shared: &Shared, buffer: &mut Vec<u8>) -> Resul
     let found = decode(&bytes).map_err(damaged)?;
     if found.group != group || ![Record::Entry(id), Record::MovedEntry(id)].contains(&found.record)
     {
-        return Err(damaged("another record is where an entry was"));
+        return Err(damaged("unexpected record at an entry's offset"));
     }
     Record::MovedEntry(id).encode(group, found.payload, buffer);
     Ok(true)

@@ -7,7 +7,7 @@ use std::io;
 pub enum LogError {
     /// A disk operation failed. After a failed write or sync the log rejects all further writes,
     /// because the state on disk is unknown.
-    #[error("the disk failed to {action}")]
+    #[error("failed to {action}")]
     Disk {
         /// The operation that failed.
         action: &'static str,
@@ -16,7 +16,7 @@ pub enum LogError {
         source: io::Error,
     },
     /// Durable data is corrupt. Nothing was modified.
-    #[error("the log is damaged in segment {segment} at byte {offset}: {detail}")]
+    #[error("the log is corrupt in segment {segment} at byte {offset}: {detail}")]
     Damaged {
         /// The segment's number.
         segment: u64,
@@ -41,7 +41,7 @@ pub enum LogError {
         cluster: String,
     },
     /// The log has a format version that this binary does not support. Nothing was modified.
-    #[error("the log has format version {found}, this program reads up to {supported}")]
+    #[error("the log has unsupported format version {found}; this build supports up to {supported}")]
     Version {
         /// The version on disk.
         found: u32,
@@ -49,7 +49,7 @@ pub enum LogError {
         supported: u32,
     },
     /// The directory is locked by another open log, in this or another process.
-    #[error("the log's folder is in use")]
+    #[error("the log directory is in use")]
     InUse,
     /// The log was closed before the request was durable.
     #[error("the log is closed")]

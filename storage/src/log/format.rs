@@ -58,10 +58,10 @@ pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<Segmen
         return Err(damaged("the file is shorter than its header"));
     }
     if bytes[0..8] != SEGMENT_MAGIC {
-        return Err(damaged("the file is no segment of a log"));
+        return Err(damaged("the file is not a log segment"));
     }
     if crc32fast::hash(&bytes[..60]) != u32_at(bytes, 60) {
-        return Err(damaged("the header's checksum is wrong"));
+        return Err(damaged("segment header checksum mismatch"));
     }
     let found = u32_at(bytes, 8);
     if found != FORMAT_VERSION {
@@ -81,7 +81,7 @@ pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<Segmen
         segment_bytes: u64_at(bytes, 48),
     };
     if header.segment != segment {
-        return Err(damaged("the file has another segment's name"));
+        return Err(damaged("the segment number does not match the file name"));
     }
     Ok(header)
 }

@@ -472,7 +472,7 @@ impl GroupLog {
             let is_entry =
                 found.record == Record::Entry(id) || found.record == Record::MovedEntry(id);
             if found.group != self.group.id || !is_entry {
-                return Err(damaged("another record is where an entry was"));
+                return Err(damaged("unexpected record at an entry's offset"));
             }
             entries.push(LogEntry {
                 term: slot.term,

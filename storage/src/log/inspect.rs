@@ -90,7 +90,7 @@ pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> 
     };
     let listing = folder
         .list()
-        .map_err(LogError::disk("list the log's folder"))?;
+        .map_err(LogError::disk("list the log directory"))?;
     let (segments, identity, mut damage) = open_all(&folder, &listing.segments);
     let (mut inspection, mut end) = (Inspection::default(), End::default());
     if let Err(error) = walk(&segments, &mut inspection, &mut end) {

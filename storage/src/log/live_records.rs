@@ -164,7 +164,7 @@ impl LiveRecords {
         let usage = self.segments.entry(segment).or_default();
         assert!(
             usage.records >= gone.records,
-            "released more than was alive"
+            "released more records than were live"
         );
         usage.records -= gone.records;
         usage.bytes -= gone.bytes;

@@ -112,7 +112,7 @@ impl NodeLog {
     ) -> Result<Self, LogError> {
         let options = options.bounded();
         disk.create_dir_all(dir)
-            .map_err(LogError::disk("create the log's folder"))?;
+            .map_err(LogError::disk("create the log directory"))?;
         let lock = lock(disk.as_ref(), dir)?;
         let folder = Folder {
             disk: Arc::clone(&disk),
@@ -262,7 +262,7 @@ pub(super) fn read_segment(
     len: u64,
 ) -> Result<Vec<u8>, LogError> {
     let segment = segments.read().get(&number).cloned();
-    let detail = "the segment is gone";
+    let detail = "the segment no longer exists";
     let segment = segment.ok_or(LogError::Damaged {
         segment: number,
         offset,
@@ -280,7 +280,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn FolderLock>, LogError> {
     disk.lock_folder(dir).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => LogError::InUse,
         _ => LogError::Disk {
-            action: "lock the log's folder",
+            action: "lock the log directory",
             source: error,
         },
     })
@@ -304,7 +304,7 @@ impl Recovered {
     ) -> Result<Self, LogError> {
         let listing = folder
             .list()
-            .map_err(LogError::disk("list the log's folder"))?;
+            .map_err(LogError::disk("list the log directory"))?;
         let mut segments = open_segments(folder, &listing.segments, identity)?;
         if segments.is_empty() {
             segments.push(Room::begin(folder, identity, options)?);

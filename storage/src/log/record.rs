@@ -127,17 +127,17 @@ impl Decoded<'_> {
 /// Reads the record at the beginning of `bytes`.
 pub(super) fn decode(bytes: &[u8]) -> Result<Decoded<'_>, &'static str> {
     if bytes.len() < RECORD_HEADER_BYTES {
-        return Err("a record's header is cut off");
+        return Err("truncated record header");
     }
     let end = RECORD_HEADER_BYTES + u32_at(bytes, 4) as usize;
     let Some(whole) = bytes.get(..end) else {
-        return Err("a record's payload is cut off");
+        return Err("truncated record payload");
     };
     if crc32fast::hash(&whole[4..]) != u32_at(whole, 0) {
-        return Err("a record's checksum is wrong");
+        return Err("record checksum mismatch");
     }
     let record = Record::from_parts(whole[8], u64_at(whole, 20), u64_at(whole, 28))
-        .ok_or("a record is of a kind that this program does not know")?;
+        .ok_or("unknown record kind")?;
     Ok(Decoded {
         group: u64_at(whole, 12),
         record,

@@ -83,7 +83,7 @@ impl ReplayedGroup {
             .saturating_sub(end)
             .max(self.first.saturating_sub(id.index));
         if gap > GAP_ENTRIES_MAX {
-            let detail = "an entry is far from its group's others";
+            let detail = "an entry's index is too far from the rest of its group";
             return Err(LogError::Damaged {
                 segment: at.segment,
                 offset: u64::from(at.offset),
@@ -161,7 +161,7 @@ impl Replay {
             let state = group.finish().ok_or(LogError::Damaged {
                 segment: end.segment,
                 offset: u64::from(end.offset),
-                detail: "a group's entries are not all there",
+                detail: "a group has missing entries",
             })?;
             if !state.is_empty() {
                 groups.insert(id, state);

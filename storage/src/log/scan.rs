@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
         let bytes = self.bytes(offset, BATCH_HEADER_BYTES as u64)?;
         let Some(header) = BatchHeader::decode(bytes) else {
             return Ok(if is_broken_header(bytes, number, expected) {
-                Found::Broken("a batch's header is not what was written")
+                Found::Broken("invalid batch header")
             } else {
                 Found::Nothing
             });
@@ -90,7 +90,7 @@ impl<'a> Reader<'a> {
         // A single-sector batch is written atomically, so it cannot be torn.
         Ok(
             if header.whole_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
-                Found::Broken("a batch's checksum is wrong")
+                Found::Broken("batch checksum mismatch")
             } else {
                 Found::Nothing
             },
@@ -187,7 +187,7 @@ fn walk_segment(
                 detail,
             })
         };
-        let skipped = "a batch that was synced here is gone";
+        let skipped = "a synced batch is missing";
         match reader.examine(offset, expected)? {
             Found::Batch(header) if expected.is_none() || header.follows(&end.link) => {
                 visit(&mut reader, offset, &header, visitor)?;

@@ -86,7 +86,7 @@ impl Folder {
             .disk
             .open(&self.segment_path(number), mode)
             .map_err(LogError::disk("open a segment"))?;
-        let len = file.len().map_err(LogError::disk("measure a segment"))?;
+        let len = file.len().map_err(LogError::disk("get a segment's size"))?;
         let mut start = vec![0; len.min(SECTOR_BYTES) as usize];
         file.read_at(&mut start, 0)
             .map_err(LogError::disk("read a segment's header"))?;
@@ -95,7 +95,7 @@ impl Folder {
             check_identity(&header, identity)?;
         }
         if header.segment_bytes > len {
-            let detail = "the file is shorter than its header says";
+            let detail = "the file is shorter than the size in its header";
             return Err(LogError::Damaged {
                 segment: number,
                 offset: len,
@@ -129,7 +129,7 @@ impl Folder {
     pub(super) fn remove_spare(&self, number: u64) -> Result<(), LogError> {
         self.disk
             .remove(&self.spare_path(number))
-            .map_err(LogError::disk("remove a spare"))
+            .map_err(LogError::disk("remove a spare segment"))
     }
 }
 
@@ -205,7 +205,7 @@ impl Filling {
                 folder.disk.rename(&spare, &folder.segment_path(number))
             })
             .and_then(|()| folder.disk.sync_dir(&folder.path))
-            .map_err(LogError::disk("begin a segment"))?;
+            .map_err(LogError::disk("initialize a segment"))?;
         Ok(Segment {
             number,
             file: self.file,

@@ -134,7 +134,7 @@ impl Room {
     /// data, and is fatal only if it recurs when the segment is needed.
     pub(super) fn prepare_step(&mut self) {
         if let Err(error) = self.try_prepare_step() {
-            tracing::warn!(%error, "cannot prepare the log's next segment ahead");
+            tracing::warn!(%error, "failed to preallocate the next log segment");
             self.filling = None;
             self.ahead_failed = true;
         }

@@ -43,7 +43,7 @@ pub fn entry(term: u64, index: u64, payload: impl Into<Bytes>) -> LogEntry {
 pub async fn finish(start: impl FnOnce(Done)) -> Result<(), Arc<LogError>> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     start(Box::new(move |result| drop(sender.send(result))));
-    receiver.await.expect("an answer is owed")
+    receiver.await.expect("the callback is always called")
 }
 
 pub async fn append(group: &GroupLog, entries: Vec<LogEntry>) -> Result<(), Arc<LogError>> {

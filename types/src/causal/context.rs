@@ -55,7 +55,7 @@ pub struct ContextSource {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ContextError {
     /// The context is shorter than its length field states.
-    #[error("the context is cut short: {found} bytes where {expected} were written")]
+    #[error("the context is truncated: found {found} bytes, expected {expected}")]
     Truncated {
         /// The actual length in bytes.
         found: usize,
@@ -63,34 +63,34 @@ pub enum ContextError {
         expected: usize,
     },
     /// The context exceeds the size limit.
-    #[error("the context has {found} bytes; at most {CONTEXT_MAX_BYTES} are taken")]
+    #[error("the context is {found} bytes long; the limit is {CONTEXT_MAX_BYTES}")]
     TooLong {
         /// The actual length in bytes.
         found: usize,
     },
     /// Another version of Quorate wrote it.
-    #[error("the context has version {found}, which this version of Quorate does not know")]
+    #[error("the context has version {found}, which this version of Quorate does not support")]
     Version {
         /// The context's version byte.
         found: u8,
     },
     /// The checksum does not match: the context was modified in transit.
-    #[error("the context is damaged: its checksum fails")]
+    #[error("the context is corrupt: checksum mismatch")]
     Damaged,
     /// The context belongs to another cluster.
-    #[error("the context is of another cluster")]
+    #[error("the context belongs to another cluster")]
     OtherCluster,
     /// The context belongs to another keyspace, or predates a restore.
-    #[error("the context is of another keyspace, or older than its restore")]
+    #[error("the context belongs to another keyspace, or predates a restore")]
     OtherKeyspace,
     /// The context belongs to another key.
-    #[error("the context is of another key")]
+    #[error("the context belongs to another key")]
     OtherKey,
     /// The checksum matches, but the body is not a valid set of dots.
-    #[error("the context does not decode")]
+    #[error("failed to decode the context")]
     Malformed(#[source] DecodeError),
     /// It claims to have seen a write that was never made.
-    #[error("the context is forged: it names the write {0}, which was never made")]
+    #[error("the context is forged: it refers to write {0}, which was never made")]
     Unwritten(Dot),
 }
 

@@ -339,7 +339,7 @@ impl Dots {
     }
 
     fn decode_disk(&mut self, disk: u64, from: &mut Reader) -> Result<(), DecodeError> {
-        let closed_below = from.number_u32("start")?;
+        let closed_below = from.number_u32("incarnation")?;
         if closed_below > 0 {
             self.closed.push((disk, closed_below));
         }
@@ -349,10 +349,10 @@ impl Dots {
         }
         let mut start_min = Some(closed_below);
         for _ in 0..count {
-            let distance = from.number_u32("start")?;
+            let distance = from.number_u32("incarnation")?;
             let start = start_min
                 .and_then(|lowest| lowest.checked_add(distance))
-                .ok_or(DecodeError::Number("start"))?;
+                .ok_or(DecodeError::Number("incarnation"))?;
             let counters = Intervals::decode(from)?;
             if counters.is_empty() {
                 return Err(DecodeError::Number("counter"));

@@ -17,7 +17,7 @@ const VARINT_MAX_BYTES: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// Written by a later version, or not by Quorate.
-    #[error("version {found} of a {what}, which this program does not know")]
+    #[error("unsupported version {found} of {what}")]
     Version {
         /// The kind of value being decoded.
         what: &'static str,
@@ -25,10 +25,10 @@ pub enum DecodeError {
         found: u8,
     },
     /// The input ends too early.
-    #[error("it ends within a {0}")]
+    #[error("truncated {0}")]
     Truncated(&'static str),
     /// Bytes are left over.
-    #[error("{0} bytes too many")]
+    #[error("{0} trailing bytes")]
     Trailing(usize),
     /// A number out of its bounds, or not in its shortest form.
     #[error("invalid {0}")]

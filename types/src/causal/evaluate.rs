@@ -120,13 +120,13 @@ impl KeyReading {
 
 /// Why live values cannot be evaluated. No effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum EvaluateError {
     /// A counter's sum does not fit in 64 bits: decrement or delete the counter.
-    #[error("the counter's sum, {0}, does not fit 64 bits")]
+    #[error("the counter's sum, {0}, overflows 64 bits")]
     Overflow(i128),
     /// A payload does not decode.
-    #[error("the value of write {dot} cannot be read")]
+    #[error("failed to decode the value of write {dot}")]
     Payload {
         dot: Dot,
         /// The decoding error.
@@ -134,7 +134,7 @@ pub enum EvaluateError {
         source: PartError,
     },
     /// A payload's type does not match the keyspace's conflict policy.
-    #[error("the value of write {dot} does not fit a keyspace of policy {policy}")]
+    #[error("the value of write {dot} does not match conflict policy {policy}")]
     Misfit {
         dot: Dot,
         /// The keyspace's policy.

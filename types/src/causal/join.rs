@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 
 /// The changes that a join made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "the record is to be stored in one step with the clock"]
+#[must_use = "the record must be stored atomically with the clock"]
 pub struct Outcome {
     /// The new record, if it changed. The caller stores it, or removes it if `is_gone` is true.
     pub record: Option<Record>,
@@ -27,8 +27,7 @@ impl Outcome {
 
 /// Applies a write: a delta, a hint, or a duplicate of either, in any order.
 ///
-/// The value is taken unless its dot is known; what the delta's context holds is no longer
-/// live, and is known from now on.
+/// Adds the value unless its dot is already known. The dots in the delta's context become known and dead.
 pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
     let known = record.knows(clock, delta.dot);
     let mut live: Live = record

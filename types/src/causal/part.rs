@@ -76,7 +76,7 @@ pub enum Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PartError {
     /// The bytes do not decode.
-    #[error("the payload of a typed key does not decode")]
+    #[error("failed to decode the payload of a typed key")]
     Malformed(#[source] DecodeError),
     /// Maps are nested too deeply.
     #[error("maps are nested deeper than {MAP_DEPTH_MAX}")]

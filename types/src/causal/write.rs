@@ -24,8 +24,8 @@ use crate::time::Timestamp;
 /// Maximum number of live dots that are excluded from a context so that it can list everything else that was
 /// seen. Above this, a write of a part lists only the dots that it replaces.
 const CONTEXT_HOLES_MAX: usize = 64;
-/// Most deltas of one write whose context repeats what else was seen. The others name only the
-/// dots that they replace.
+/// Maximum number of deltas per write that carry the full context. The others list only the dots that they
+/// replace.
 const FULL_CONTEXTS_MAX: usize = 64;
 /// Most deltas of one write, deletes of fields included.
 const DELTAS_MAX: usize = 65_536;
@@ -171,10 +171,10 @@ impl Planned {
 
 /// Why a write is refused. Nothing was stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum WriteError {
     /// The update does not match the keyspace's conflict policy.
-    #[error("{update} is not for {holder} of a keyspace of policy {policy}")]
+    #[error("{update} is not supported on {holder} with conflict policy {policy}")]
     Misfit {
         /// The requested operation.
         update: &'static str,
@@ -184,14 +184,14 @@ pub enum WriteError {
         policy: ConflictPolicy,
     },
     /// The update has no elements or fields.
-    #[error("{0} names nothing")]
+    #[error("{0} is empty")]
     Empty(&'static str),
     /// A field appears twice; its updates would not see each other.
-    #[error("a field is named twice in one map update")]
+    #[error("duplicate field in map update")]
     Twice,
     /// Too many siblings: read them, and write with the context of that read.
     #[error(
-        "{found} concurrent values would stand beside each other, at most {max}: \
+        "the key would have {found} concurrent values, and the limit is {max}: \
          read the key, merge them, and write with the context of that read"
     )]
     Siblings {
@@ -200,7 +200,7 @@ pub enum WriteError {
         max: usize,
     },
     /// A set or map would have too many parts.
-    #[error("the key would have {found} parts, at most {max}")]
+    #[error("the key would have {found} parts, and the limit is {max}")]
     Parts {
         /// The number of parts after the write.
         found: usize,
@@ -216,7 +216,7 @@ pub enum WriteError {
     #[error("one update can change at most {DELTAS_MAX} elements and fields")]
     Changes,
     /// An element, or the name of a field, is too long.
-    #[error("an element or field name of {found} bytes, at most {max}")]
+    #[error("an element or field name is {found} bytes long, and the limit is {max}")]
     ElementBytes {
         /// The length in bytes.
         found: usize,
@@ -226,11 +226,11 @@ pub enum WriteError {
     #[error("maps are nested deeper than {MAP_DEPTH_MAX}")]
     Depth,
     /// A counter would overflow 64 bits.
-    #[error("the counter would be {0}, which does not fit 64 bits")]
+    #[error("the counter would be {0}, which overflows 64 bits")]
     Overflow(i128),
     /// The context is too large, because the range's clock has too many gaps.
     #[error(
-        "the context would have {found} bytes, at most {max}: write without a context, \
+        "the context would be {found} bytes long, and the limit is {max}: write without a context, \
          or wait until repair has closed the gaps"
     )]
     ContextBytes { found: usize, max: usize },

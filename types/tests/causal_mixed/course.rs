@@ -1,89 +1,87 @@
-//! How one run goes: what its keys hold, whether starts are closed, and which mistake is planted
-//! in the rules that a primary follows. Not here: the rules.
+//! The configuration of one run: the kind of values, whether incarnations are closed, and which bug is
+//! planted in the primaries.
 
 use bytes::Bytes;
 use quorate_types::Timestamp;
 use quorate_types::causal::Part;
 
-/// What a primary of a `mixed` range could get wrong.
+/// A bug that can be planted in a primary of a `mixed` range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mistake {
     /// A strong write also replaces the tentative writes that a replica happens to hold.
     Unseen,
-    /// A context holds the live dots of a read alone.
+    /// A context contains only the live dots of a read.
     LiveOnly,
-    /// A context holds base and the live dots: replaced dots beyond base are left out.
+    /// A context contains the base and the live dots, but not the replaced dots beyond the base.
     Compact,
-    /// A dot of a replaced value leaves the committed clock.
+    /// The dot of a replaced value is removed from the committed clock.
     Forget,
     /// The overlay is dropped when absorption is proposed, not when it is applied.
     Trim,
     /// Installing a snapshot replaces the overlay too.
     Wipe,
-    /// A strong entry of a request that was applied (a retry) is applied again.
+    /// A retry of an applied strong write is applied again.
     Repeat,
     /// The strong attempt of a ladder is a put.
     BlindLadder,
-    /// An absorption has the records of one moment with the base of a later one.
+    /// An absorption carries a base that is newer than its records.
     ClockNewer,
-    /// What a writer has seen is kept as one maximum per actor.
+    /// A writer's context is reduced to one maximum per actor.
     Maxima,
-    /// The rungs of one ladder name their writes differently.
+    /// The rungs of one ladder use different dots.
     TwoDots,
-    /// A retry names the write anew.
+    /// A retry gets a new dot.
     NewDot,
-    /// A snapshot comes without the clock of absorbed writes.
+    /// A snapshot omits the clock of absorbed writes.
     SnapshotWithoutClock,
-    /// A finished start is closed before the repair that must end first.
+    /// A finished incarnation is closed before the required repair.
     CloseEarly,
-    /// A finished start is closed after that repair, before the log has what it found.
+    /// A finished incarnation is closed after that repair, but before the log absorbs the repaired writes.
     CloseUnabsorbed,
-    /// A finished start is closed beside the log.
+    /// A finished incarnation is closed in the overlay without a log entry.
     CloseUndecided,
-    /// A primary closes beside its rows what the log has closed, and they have not taken in the
-    /// log's state.
+    /// The overlay closes the incarnations that the log has closed, before its rows join the committed state.
     CloseBesideOldRows,
-    /// A primary closes beside its rows what the log's state in memory has closed.
+    /// The overlay closes incarnations based on committed state that is not on disk yet.
     CloseAtOnce,
-    /// A new row begins empty, also beside live values of the log's state.
+    /// A new row starts empty, even if the committed state has live values.
     NoSeed,
-    /// A peer's clock is merged before the log's state is on disk as far as that peer's.
+    /// A peer's clock is merged before the committed state on disk has caught up with that peer's.
     MergeAtOnce,
-    /// A row goes once the log's state in memory knows all that it knows.
+    /// A row is dropped once the in-memory committed state covers it.
     TrimAtOnce,
-    /// Where there is no row, the view claims what the overlay's clock covers.
+    /// The view applies the overlay's clock to keys that have no row.
     AbsentClaims,
-    /// Rows do not go into an entry again after the overlay's clock took in a peer's.
+    /// Rows are not proposed again after the overlay merges a peer's clock.
     MergedUnsaid,
     /// A row that was settled counts as unchanged.
     SettledUnsaid,
-    /// Rows go while they are compared with a peer's.
+    /// Rows are dropped while a repair is comparing them.
     TrimInRepair,
-    /// A row that began while its range was compared is not brought up to the log's state
-    /// before the peer's clock is merged.
+    /// A row created during a repair does not join the committed state before the peer's clock is merged.
     BegunInRepair,
-    /// After a start a row is taken for absorbed that no entry known to be applied had.
+    /// After a restart, rows count as absorbed even if no applied entry is known to contain them.
     FreshForgotten,
-    /// A base goes into an entry that does not have all fresh keys.
+    /// The base is proposed in an entry that does not contain all dirty keys.
     BaseTooEarly,
     /// An increment folds the amounts of other actors too.
     FoldOthers,
-    /// An increment folds amounts, and does not say that it replaces them.
+    /// An increment folds amounts, but omits them from its context.
     FoldUnsaid,
-    /// An increment says what it folds, and not what was folded before.
+    /// An increment's context lists the amounts that it folds, but not those folded earlier.
     FoldForgets,
-    /// An expiry takes all values of its key.
+    /// An expiry removes all values of its key.
     ExpireAll,
-    /// What expired leaves the committed clock.
+    /// Expired dots are removed from the committed clock.
     ExpireForgets,
-    /// An expiry is not judged by the revision of its entry.
+    /// An expiry is not checked against the revision of its entry.
     ExpireEarly,
-    /// Of concurrent values the log keeps the latest alone.
+    /// The log keeps only the latest of several concurrent values.
     LatestAlone,
 }
 
 impl Mistake {
-    /// The course in which it shows.
+    /// The run configuration that exposes this bug.
     pub const fn course(self) -> Course {
         let closes = matches!(
             self,
@@ -108,33 +106,33 @@ impl Mistake {
     }
 }
 
-/// What the keys of a run hold.
+/// The kind of values that a run writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
-    /// Values, all by one clock.
+    /// Plain values, with no clock skew.
     #[default]
     Values,
-    /// Values of which some expire, by clocks that are wrong, now and then by much.
+    /// Values that may expire, with clock skew that is occasionally large.
     Timed,
     /// Counters.
     Counters,
 }
 
-/// By how much most clocks are wrong at most, in steps.
+/// Maximum skew of most clocks, in steps.
 const SKEW_STEPS: u64 = 20;
-/// And how far ahead some are.
+/// How far ahead the outlier clocks are, in steps.
 const FAR_STEPS: u64 = 400;
-/// One of so many values expires.
+/// One in this many values expires.
 const EXPIRES: u64 = 3;
 const EXPIRY_MAX_STEPS: u64 = 80;
 
-/// A number that looks drawn, from the number of a step: so times follow from values.
+/// A pseudorandom number derived from a step number, so that timestamps can be computed from values.
 const fn drawn(step: u64) -> u64 {
     (step.wrapping_mul(0x9e37_79b9_7f4a_7c15)) >> 40
 }
 
 impl Kind {
-    /// What the wall clock of whoever acts in a step says.
+    /// The wall clock of the node that acts in a step.
     pub const fn clock(self, step: u64) -> u64 {
         match self {
             Self::Values | Self::Counters => step,
@@ -142,7 +140,7 @@ impl Kind {
         }
     }
 
-    /// When the value of a step was written, as its coordinator says.
+    /// The timestamp that the coordinator assigns to a step's value.
     pub const fn timestamp_of(self, step: u64) -> Timestamp {
         match self {
             Self::Timed if drawn(step).is_multiple_of(16) => Timestamp(step + FAR_STEPS),
@@ -150,7 +148,7 @@ impl Kind {
         }
     }
 
-    /// From when on the value of a step is hidden.
+    /// When a step's value expires.
     pub const fn expiry_of(self, step: u64) -> Option<Timestamp> {
         let draw = drawn(step ^ 0xffff);
         match self {
@@ -170,11 +168,11 @@ impl Kind {
         }
     }
 
-    /// What [`Kind::payload`] was made of.
+    /// The inverse of [`Kind::payload`].
     pub fn value_of(self, payload: &Bytes) -> u64 {
         match self {
             Self::Values | Self::Timed => {
-                u64::from_be_bytes(payload[..].try_into().expect("a payload of the model"))
+                u64::from_be_bytes(payload[..].try_into().expect("model payloads are eight bytes"))
             }
             Self::Counters => match Part::decode(payload) {
                 Ok(Part::Amount(amount)) => u64::try_from(amount).expect("no amount is negative"),
@@ -184,11 +182,11 @@ impl Kind {
     }
 }
 
-/// How one run goes.
+/// The configuration of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Course {
     pub mistake: Option<Mistake>,
-    /// Names are given out and never used, and finished starts are closed.
+    /// Whether some dots are issued but never used, and finished incarnations are closed.
     pub closes: bool,
     pub kind: Kind,
 }

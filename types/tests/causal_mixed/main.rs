@@ -1,15 +1,13 @@
-//! Random schedules of a `mixed` range: the real rules of the log's state and of the overlay
-//! beside it, run beside plain rules over explicit sets. The rules as written keep every
-//! promise; each known mistake, planted, breaks one of them within 500 seeds. A third of the
-//! schedules each has plain values, values that expire under clocks that are wrong (of concurrent
-//! ones the latest is shown), and counters whose amounts are folded; in half of all, starts are
-//! closed.
+//! Random schedules of a `mixed` range, which compare the real committed state and overlay with a reference
+//! model over explicit sets. The real rules must keep every invariant, and each planted bug must break one
+//! within 500 seeds. A third of the schedules use plain values, a third use expiring last-write-wins values
+//! under clock skew, and a third use counters. Half of all schedules close incarnations.
 //!
-//! `QUORATE_SEEDS=100000` makes the runs without mistakes longer (all three together are that
-//! many schedules), `QUORATE_SEED=17` replays one of them.
+//! `QUORATE_SEEDS=100000` sets the total number of schedules without planted bugs. `QUORATE_SEED=17` replays
+//! one of them.
 
 mod course;
-#[expect(dead_code, reason = "a range goes at once only in the eventual model")]
+#[expect(dead_code, reason = "only the eventual model joins whole ranges")]
 #[path = "../causal_model/exact.rs"]
 mod exact;
 mod primary;
@@ -24,9 +22,9 @@ mod world;
 use course::{Course, Kind, Mistake};
 use world::World;
 
-/// Seeds of a run that is expected to pass, unless `QUORATE_SEEDS` says more.
+/// Default number of seeds for a run without planted bugs. `QUORATE_SEEDS` overrides it.
 const SEEDS_DEFAULT: u64 = 2_000;
-/// Seeds within which a planted mistake is to be found.
+/// Number of seeds within which a planted bug must be detected.
 const MISTAKE_SEEDS: u64 = 500;
 
 fn number(variable: &str) -> Option<u64> {
@@ -41,8 +39,7 @@ fn seeds() -> std::ops::Range<u64> {
     }
 }
 
-/// Runs the schedules whose keys are of a kind: a third each. In every other one of them starts
-/// are closed.
+/// Runs the third of the schedules that use this kind of value. Every other one closes incarnations.
 fn passes(kind: Kind) {
     let kinds = [Kind::Values, Kind::Timed, Kind::Counters];
     let of_kind = |seed: &u64| kinds[(*seed % 3) as usize] == kind;
@@ -198,7 +195,7 @@ fn a_base_before_the_last_fresh_key_is_found() {
     is_found(Mistake::BaseTooEarly);
 }
 
-/// A mistake of values, in counters.
+/// Checks that a bug in plain values is also detected with counters.
 fn is_found_in_counters(mistake: Mistake) {
     is_found_in(Course {
         kind: Kind::Counters,

@@ -1,8 +1,7 @@
-//! A primary of a `mixed` range: the log's state, and the overlay beside it, by the rules of
-//! `overlay` and by plain ones over explicit sets. Absorption, trimming and what a repair
-//! brings are done here as a node does them.
+//! A primary of a `mixed` range: its committed state and overlay, in both the real implementation and the
+//! reference model. Absorption, trimming and repair work as they do on a node.
 //!
-//! Not here: when any of it happens, and what is on its way (see `world`).
+//! Scheduling and in-flight messages are in `world`.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,14 +16,14 @@ use crate::course::{Course, Kind, Mistake};
 use crate::exact::{DotSet, Exact, ExactState};
 use crate::table::{Absorb, Disk, Entry, Item, KEYS, Message, Seen, Table, name};
 
-/// Most keys of one absorption in a random schedule: so few that it takes several.
+/// Maximum keys per absorption in a random schedule. Small, so that several absorptions are needed.
 const ABSORB_KEYS: usize = 1;
 const SETTLE_BATCH_KEYS: usize = 64;
 
-/// The last counter that each actor gave out.
+/// The last counter that each actor issued.
 pub type Names = BTreeMap<Actor, u64>;
 
-/// What an overlay remembers to know later which rows stayed as they were.
+/// A checkpoint of the overlay, used to find the rows that have not changed since.
 struct Memory {
     base: Dots,
     changed: BTreeSet<usize>,
@@ -35,7 +34,7 @@ struct Proposed {
     keys: BTreeSet<usize>,
 }
 
-/// A row of the plain rules is its live values and `beyond` in `Exact`, if there is one.
+/// The reference model's overlay. A present row consists of its live values and `beyond` in `Exact`.
 pub struct ExactOverlay {
     pub rows: Exact,
     pub present: [bool; KEYS],
@@ -43,7 +42,7 @@ pub struct ExactOverlay {
 
 pub struct Primary {
     course: Course,
-    /// Its identity: lost disks come back under another one.
+    /// The disk ID. A node that loses its disk gets a new one.
     pub identity: u64,
     pub start: u32,
     pub counter: u64,
@@ -53,24 +52,24 @@ pub struct Primary {
     pub rows: BTreeMap<usize, Record>,
     unsettled: Unsettled<usize>,
     pub exact: Option<ExactOverlay>,
-    /// Keys whose rows changed since they were last in an entry that was seen applied.
+    /// Keys whose rows changed since they were last in an entry known to be applied.
     fresh: BTreeSet<usize>,
     proposed: Option<Proposed>,
     proposals: u64,
     memory: Option<Memory>,
-    /// Rows that the log's state has as of an index, unchanged.
+    /// Unchanged rows that are absorbed, each with the log index as of which that is true.
     candidates: BTreeMap<usize, usize>,
-    /// The how-manieth row to begin each row is.
+    /// The creation sequence number of each row.
     begun: BTreeMap<usize, u64>,
     pub beginnings: u64,
-    /// Most keys of one absorption.
+    /// Maximum keys per absorption.
     pub absorb_keys: usize,
-    /// Whether anything changed that it shows or claims; whoever looks sets it back.
+    /// Whether its state changed since the last check, which resets the flag.
     pub touched: Cell<bool>,
 }
 
 impl Primary {
-    /// A primary with this on its disk, and no overlay.
+    /// Creates a primary with this disk and an empty overlay.
     pub fn new(identity: u64, disk: Disk, course: Course) -> Self {
         let exact = disk.table().exact.as_ref().map(|_| ExactOverlay {
             rows: Exact::new(KEYS),
@@ -121,7 +120,7 @@ impl Primary {
         overlay::view(&self.clock, row, committed)
     }
 
-    /// The view by the plain rules.
+    /// The view in the reference model.
     pub fn exact_view(&self, key: usize) -> ExactState {
         let (Some(overlay), Some(table)) = (&self.exact, &self.table.exact) else {
             return ExactState::default();
@@ -142,7 +141,7 @@ impl Primary {
         (live, row.1.union(&committed.1).copied().collect())
     }
 
-    /// What a reader of the view has seen.
+    /// The context that a reader of the view gets.
     pub fn seen(&self, key: usize) -> Seen {
         Seen {
             exact: self.exact_view(key).1,
@@ -150,7 +149,7 @@ impl Primary {
         }
     }
 
-    /// The base, in both forms.
+    /// The base, in both representations.
     pub fn base(&self) -> Seen {
         let exact = self.exact.as_ref();
         Seen {
@@ -168,7 +167,7 @@ impl Primary {
         );
     }
 
-    /// Takes in what a peer's view shows of a key, or what the log's state does.
+    /// Joins a key's state from a peer's view or from the committed state.
     pub fn join(&mut self, key: usize, (real, exact): &(KeyState, ExactState)) {
         self.take_in(
             key,
@@ -198,7 +197,7 @@ impl Primary {
         let outcome = real(&mut self.clock, &before);
         if let Some(exact) = &mut self.exact {
             if is_new && seeds {
-                let table = self.table.exact.as_ref().expect("as beside it");
+                let table = self.table.exact.as_ref().expect("the table has a reference model too");
                 exact.rows.live[key] = table.live[key].clone();
                 exact.rows.beyond[key] = table.context(key);
             }
@@ -253,8 +252,8 @@ impl Primary {
         }
     }
 
-    /// What the row knew itself, the base says by now, and the base that was remembered did
-    /// not.
+    /// Marks a settled row as changed: the current base covers the dots that it dropped, but the checkpoint's
+    /// base does not.
     fn settled(&mut self, key: usize) {
         if let Some(memory) = &mut self.memory
             && !self.course.has(Mistake::SettledUnsaid)
@@ -263,9 +262,9 @@ impl Primary {
         }
     }
 
-    /// Takes in a peer's base at the end of a repair. `beginnings` is as of its start: a row
-    /// that began later knows less than the log's state may know by now, and the peer's
-    /// clock covers what that state has.
+    /// Merges a peer's base at the end of a repair. `beginnings` is the number of rows created before the
+    /// repair started. A later row may know less than the committed state does by now, and the peer's clock
+    /// covers that state.
     pub fn merge(&mut self, peer: &Seen, beginnings: u64) {
         if !self.course.has(Mistake::BegunInRepair) {
             let late = self.begun.iter().filter(|(_, begun)| **begun > beginnings);
@@ -295,9 +294,9 @@ impl Primary {
         (self.table.state(key), exact)
     }
 
-    /// Closes beside the rows what the log's state on this disk has closed: after a crash, rows
-    /// begin with that state. In the same moment all rows take in the log's state: it has all writes
-    /// of those starts, and a row that began before that may not.
+    /// Closes in the overlay the incarnations that the committed state on disk has closed, because rows are
+    /// seeded from that state after a crash. All rows join the committed state in the same step: it has every
+    /// write of those incarnations, which an older row may lack.
     pub fn close_rows(&mut self) {
         let table = if self.course.has(Mistake::CloseAtOnce) {
             &self.table
@@ -337,8 +336,7 @@ impl Primary {
         }
     }
 
-    /// What the log lacks, at most a few keys of it at a time; with the base once no key is
-    /// left out.
+    /// Proposes a few of the keys that the log lacks. Includes the base once no key is left out.
     pub fn propose(&mut self) -> Option<Absorb> {
         if self.proposed.is_some() {
             return None;
@@ -377,7 +375,7 @@ impl Primary {
         }
     }
 
-    /// It no longer waits for what it proposed: its term is over.
+    /// Abandons the pending proposal, because the leader's term has ended.
     pub fn give_up(&mut self) {
         if let Some(proposed) = self.proposed.take() {
             let left = proposed.keys.into_iter();
@@ -405,7 +403,7 @@ impl Primary {
         }
     }
 
-    /// What its rows show of each key, which is no part of the log's state.
+    /// The live dots of each key in the overlay, which are not part of the committed state.
     fn held(&self) -> Vec<Dots> {
         let rows = (0..KEYS).map(|key| self.rows.get(&key));
         let live = rows.map(|row| row.map(|row| row.live().map(|(dot, _)| *dot)));
@@ -421,7 +419,7 @@ impl Primary {
         self.disk.table()
     }
 
-    /// Looks which rows the log's state has by now, and remembers the others anew.
+    /// Finds the rows that are absorbed by now, and takes a new checkpoint.
     pub fn remember(&mut self) {
         let memory = self.memory.replace(Memory {
             base: self.clock.base(),
@@ -439,8 +437,8 @@ impl Primary {
         }
     }
 
-    /// Drops the rows that the log's state on disk has. Says which key would show something
-    /// else after that, now or after a crash.
+    /// Drops the rows that the committed state on disk covers. Fails if that would change a key's values, now
+    /// or after a crash.
     pub fn trim(&mut self) -> Result<(), String> {
         let durable = if self.course.has(Mistake::TrimAtOnce) {
             self.table.index
@@ -459,7 +457,7 @@ impl Primary {
                 let dots =
                     |state: &KeyState| -> Vec<Dot> { state.live().map(|(dot, _)| *dot).collect() };
                 if dots(&before) != dots(&durable) {
-                    return Err(format!("key {key} shows more without its row"));
+                    return Err(format!("dropping the row of key {key} would change its values"));
                 }
             }
             self.drop_row(key);
@@ -482,7 +480,7 @@ impl Primary {
         }
     }
 
-    /// A crash and a start: memory is lost, the overlay is on disk.
+    /// Simulates a crash and restart. In-memory state is lost; the overlay is on disk.
     pub fn restart(&mut self) {
         self.touched.set(true);
         self.start += 1;
@@ -498,7 +496,7 @@ impl Primary {
         }
     }
 
-    /// A peer's snapshot replaces the log's state. The overlay stays.
+    /// Replaces the committed state with a peer's snapshot. The overlay is kept.
     pub fn install(&mut self, peer: &Disk) {
         self.touched.set(true);
         self.disk = peer.clone();
@@ -517,29 +515,29 @@ impl Primary {
         self.rows.is_empty() && self.unsettled.is_empty()
     }
 
-    /// Whether both rules hold the same.
+    /// Checks that the real implementation matches the reference model.
     pub fn compare(&self, names: &Names) -> Result<(), String> {
         let (Some(exact), Some(table)) = (&self.exact, &self.table.exact) else {
             return Ok(());
         };
         if explicit_among(self.clock.dots(), names) != exact.rows.clock {
-            return Err("another clock".to_owned());
+            return Err("clock mismatch".to_owned());
         }
         for key in 0..KEYS {
             let row = self.rows.get(&key);
             if row.is_some() != exact.present[key] {
-                return Err(format!("a row of key {key}"));
+                return Err(format!("only one overlay has a row for key {key}"));
             }
             if let Some(row) = row {
                 row.validate(&self.clock)
                     .map_err(|dot| format!("{dot} is not known"))?;
                 self.same(&row.state(&self.clock), &exact.rows.state(key), names)
-                    .map_err(|what| format!("the row of key {key} has other {what}"))?;
+                    .map_err(|what| format!("the row of key {key} has different {what}"))?;
             }
             self.same(&self.table.state(key), &table.state(key), names)
-                .map_err(|what| format!("the log's key {key} has other {what}"))?;
+                .map_err(|what| format!("committed key {key} has different {what}"))?;
             self.same(&self.view(key), &self.exact_view(key), names)
-                .map_err(|what| format!("the view of key {key} has other {what}"))?;
+                .map_err(|what| format!("the view of key {key} has different {what}"))?;
             if self
                 .table
                 .causal
@@ -553,7 +551,7 @@ impl Primary {
         Ok(())
     }
 
-    /// Whether both choose the same of concurrent values.
+    /// Checks that both implementations choose the same winner among concurrent values.
     fn compare_latest(&self, key: usize) -> Result<(), String> {
         if self.course.kind != Kind::Timed {
             return Ok(());
@@ -577,11 +575,11 @@ impl Primary {
         if shown == latest {
             Ok(())
         } else {
-            Err(format!("of key {key} another value is the latest"))
+            Err(format!("the latest value of key {key} differs"))
         }
     }
 
-    /// Whether both forms show the same values and know the same dots.
+    /// Checks that both representations have the same values and context.
     fn same(&self, real: &KeyState, exact: &ExactState, names: &Names) -> Result<(), &'static str> {
         let kind = self.course.kind;
         let shown = real
@@ -597,8 +595,8 @@ impl Primary {
     }
 }
 
-/// The dots of a set that were ever named, one by one: those of closed starts too. `names`: the
-/// last counter that each actor gave out. The log's own are taken as they stand.
+/// Expands a set to the dots that were actually issued, including those of closed incarnations. `names` holds
+/// the last counter that each actor issued. The log's dots are all included.
 pub fn explicit_among(dots: &Dots, names: &Names) -> DotSet {
     let named = names
         .iter()
@@ -611,7 +609,7 @@ pub fn explicit_among(dots: &Dots, names: &Names) -> DotSet {
     all
 }
 
-/// The dots up to which nothing is missing.
+/// The gapless prefix of each actor's dots.
 fn gapless(clock: &DotSet) -> DotSet {
     let mut base = DotSet::new();
     for dot in clock {

@@ -1,7 +1,7 @@
-//! The smallest schedules of mistakes that random ones meet too seldom, each told as it
-//! should go, and shown to go wrong with the mistake.
+//! Minimal schedules for bugs that random schedules rarely trigger. Each runs once with the correct rules,
+//! and once with the bug to show that it fails.
 //!
-//! Not here: the rules (see `primary`).
+//! The rules are in `primary`.
 
 use quorate_types::causal::{Clock, Delta, Dots};
 use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
@@ -56,7 +56,7 @@ impl Script {
         }
     }
 
-    /// All that it has goes into the log.
+    /// Absorbs all of a primary's rows into the log.
     fn absorb(&mut self, at: usize) {
         while let Some(absorb) = self.nodes[at].propose() {
             self.log.push(Entry::Absorb(absorb));
@@ -64,7 +64,7 @@ impl Script {
         }
     }
 
-    /// Applies the log to its end, on disk.
+    /// Applies the whole log and flushes it to disk.
     fn catch_up(&mut self, at: usize) {
         self.apply(at);
         self.nodes[at].flush();
@@ -96,13 +96,13 @@ impl Script {
     }
 }
 
-/// A row begins at the receiver after its key was compared, and before the log's state there
-/// has what the sender has no row of any more.
+/// The receiver creates a row after its key was compared, and before its committed state has the write for
+/// which the sender has already dropped its row.
 fn begun_in_repair(mistake: Option<Mistake>) -> Vec<Dot> {
     let mut script = Script::new(mistake);
     script.nodes[0].accept(&write(dot(1, 1), Some(1), &[]));
     script.absorb(0);
-    script.trim(0).expect("it shows the same");
+    script.trim(0).expect("trimming changes no value");
     assert!(script.nodes[0].rows.is_empty());
     let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
     script.exchange(0, 1);
@@ -119,9 +119,9 @@ fn a_row_that_began_in_a_repair_shows_what_the_log_has() {
     assert_eq!(lost, [dot(2, 1)], "the first value is lost");
 }
 
-/// Two rows are equal, and the sender's clock says more about it: that a value which the log
-/// has is dead. The receiver's base must not say in the log that all is known while the log
-/// shows that value: no row could ever go. Returns how many rows are left.
+/// Two rows are equal, but the sender's clock also shows that a committed value is dead. The receiver's base
+/// must not be absorbed while the log still has that value live, or no row could ever be dropped. Returns the
+/// number of rows left.
 fn merged_unsaid(mistake: Option<Mistake>) -> usize {
     let mut script = Script::new(mistake);
     for at in [0, 1] {
@@ -143,7 +143,7 @@ fn merged_unsaid(mistake: Option<Mistake>) -> usize {
     script.absorb(1);
     for at in [0, 1, 2] {
         script.catch_up(at);
-        script.trim(at).expect("it shows the same");
+        script.trim(at).expect("trimming changes no value");
         assert_eq!(
             script.shown(at),
             if at == 2 && mistake.is_some() {
@@ -162,8 +162,7 @@ fn a_merged_clock_goes_into_the_log_with_its_rows() {
     assert_eq!(merged_unsaid(Some(Mistake::MergedUnsaid)), 2);
 }
 
-/// A row knows a delete beyond a gap when the base is remembered, and not of its own any more
-/// when the gap has closed.
+/// At the checkpoint, a row records a delete beyond a gap. Once the gap closes, the row no longer records it.
 fn settled_unsaid(mistake: Option<Mistake>) -> usize {
     let mut script = Script::new(mistake);
     let node = &mut script.nodes[0];
@@ -184,8 +183,7 @@ fn a_row_whose_gap_closed_stays_until_the_log_knows_what_it_knew() {
     assert_eq!(settled_unsaid(Some(Mistake::SettledUnsaid)), 1);
 }
 
-/// Equal rows are left out of a repair, and the receiver drops its own before it takes over
-/// what the sender's clock says of them.
+/// A repair skips equal rows, and the receiver drops its row before it merges the sender's clock.
 fn dropped_in_repair(mistake: Option<Mistake>) -> Result<Vec<Dot>, String> {
     let mut script = Script::new(mistake);
     for at in [0, 1] {
@@ -204,7 +202,7 @@ fn dropped_in_repair(mistake: Option<Mistake>) -> Result<Vec<Dot>, String> {
         script.trim(1)?;
     }
     script.nodes[1].merge(&base, beginnings);
-    // The sender's disk is lost: only the receiver can tell of the delete now.
+    // The sender's disk is lost, so only the receiver can propagate the delete.
     script.absorb(1);
     Ok(script.shown(1))
 }
@@ -216,8 +214,8 @@ fn a_row_stays_while_it_is_compared() {
     assert_eq!(back, Ok(vec![dot(3, 1)]), "the deleted value came back");
 }
 
-/// What a primary shows of a key with a value of a start that is closed, and a later one, whose row
-/// began before the log's state had the first.
+/// The values of a key that has one value from a closed incarnation, and a later value whose row was created
+/// before the first was committed.
 fn shown_once_closed(mistake: Option<Mistake>) -> Vec<Dot> {
     let mut script = absorbed_and_closed(mistake);
     script.nodes[1].accept(&write(dot(1, 1), Some(2), &[]));
@@ -226,7 +224,7 @@ fn shown_once_closed(mistake: Option<Mistake>) -> Vec<Dot> {
     script.shown(1)
 }
 
-/// A log that has a value, and after it that the value's start is closed.
+/// Builds a log that absorbs a value and then closes its incarnation.
 fn absorbed_and_closed(mistake: Option<Mistake>) -> Script {
     let mut script = Script::new(mistake);
     script.nodes[0].accept(&write(dot(3, 1), Some(1), &[]));
@@ -240,7 +238,7 @@ fn absorbed_and_closed(mistake: Option<Mistake>) -> Script {
     script
 }
 
-/// A row that has not heard of a value would say with the overlay's clock that it is dead.
+/// Together with the overlay's clock, a row that has not received a value would mark it as dead.
 #[test]
 fn rows_take_in_the_logs_state_before_a_start_is_closed_beside_them() {
     assert_eq!(shown_once_closed(None), [dot(1, 1), dot(3, 1)]);
@@ -248,8 +246,8 @@ fn rows_take_in_the_logs_state_before_a_start_is_closed_beside_them() {
     assert_eq!(lost, [dot(1, 1)], "the first value is lost");
 }
 
-/// The same, where the log's state was not on disk when it was looked at what it has closed, and a
-/// crash undid it.
+/// Like `shown_once_closed`, but the committed state that closed the incarnation is not on disk yet, and is
+/// lost in a crash.
 fn shown_once_closed_and_started_again(mistake: Option<Mistake>) -> Vec<Dot> {
     let mut script = absorbed_and_closed(mistake);
     script.apply(1);
@@ -269,8 +267,8 @@ fn a_start_is_closed_beside_rows_once_the_log_has_closed_it_on_disk() {
     assert_eq!(lost, [dot(1, 1)], "the first value is lost");
 }
 
-/// A receiver that crashes within a repair forgets what its log's state knew of a key that it
-/// made no row of for that reason.
+/// The receiver creates no row for a key that its committed state already covers, and then loses that state
+/// in a crash during the repair.
 fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
     let mut script = Script::new(None);
     script.nodes[0].accept(&write(dot(1, 1), Some(1), &[]));
@@ -283,9 +281,9 @@ fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
     }
     let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
     script.exchange(0, 1);
-    assert!(script.nodes[1].rows.is_empty(), "the log's state says it");
+    assert!(script.nodes[1].rows.is_empty(), "the committed state covers it");
     script.nodes[1].restart();
-    // Nothing of the log is on either disk: the merge would not even wait.
+    // Neither disk has any log entry, so the merge would not wait.
     if goes_on {
         script.nodes[1].merge(&base, beginnings);
     }

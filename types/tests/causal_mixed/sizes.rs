@@ -1,7 +1,7 @@
-//! How many bytes a range's causality takes beside its values, after many writes, restarts
-//! and cuts. No horizon: nothing here depends on how long a primary was away.
+//! The size of a range's causal metadata after many writes, restarts and partitions. The bounds do not depend
+//! on how long a primary was offline.
 //!
-//! Not here: whether what is kept is right (see `world`).
+//! The correctness of that metadata is checked in `world`.
 
 use quorate_types::causal::{Binding, Clock, Context, Delta, KeyState};
 use quorate_types::{Author, Revision, Timestamp};
@@ -17,9 +17,9 @@ const HOT: usize = 0;
 /// Writes between two rounds of absorption and trimming.
 const ROUND_WRITES: u64 = 1_000;
 const RESTARTS: u32 = 1_000;
-/// Restarts between two full repairs, each of which lets starts be closed.
+/// Restarts between two full repairs, each of which allows incarnations to be closed.
 const REPAIR_RESTARTS: u32 = 100;
-/// As the issue states them.
+/// Upper bounds on the size of causal metadata, in bytes.
 const MIXED_MAX_BYTES: usize = 128;
 const CUT_MAX_BYTES: usize = 256;
 const CLOCK_MAX_BYTES: usize = 4 << 10;
@@ -34,7 +34,7 @@ struct Range {
 impl Range {
     fn new(nodes: u64) -> Self {
         let nodes = (1..=nodes).map(|identity| {
-            // As identities are: numbers of 64 random bits.
+            // Real disk IDs are 64 random bits.
             let identity = identity * 0x1234_5678_9abc_def1;
             let mut node = Primary::new(identity, Disk::new(false), Course::default());
             node.absorb_keys = usize::MAX;
@@ -47,7 +47,7 @@ impl Range {
         }
     }
 
-    /// An eventual write of a client who read the same primary, which all primaries get.
+    /// An eventual write by a client that read from the same primary. All primaries receive it.
     fn write(&mut self, at: usize, key: usize) {
         let seen = self.nodes[at].view(key).context().clone();
         let dot = self.nodes[at].next_dot();
@@ -84,7 +84,7 @@ impl Range {
         self.decide(&entry);
     }
 
-    /// One primary hears of it late: by a repair of the key, then by the log.
+    /// Commits an entry. Every tenth put reaches the other primaries by repair first, then through the log.
     fn decide(&mut self, entry: &Entry) {
         self.at += 1_000;
         let [first, others @ ..] = &mut self.nodes[..] else {
@@ -110,11 +110,11 @@ impl Range {
             node.close_rows();
             node.remember();
             node.remember();
-            node.trim().expect("it shows the same");
+            node.trim().expect("trimming changes no value");
         }
     }
 
-    /// The bytes of what is stored of a key beside its values, and of its context.
+    /// The sizes of a key's stored metadata and of its context, in bytes.
     fn sizes(&self, at: usize, key: usize) -> (usize, usize) {
         let node = &self.nodes[at];
         let view = node.view(key);
@@ -194,7 +194,7 @@ fn a_clock_stays_small_over_many_restarts() {
         let at = restart as usize % 3;
         for key in 0..3 {
             range.write(at, key);
-            // A name that is never used: its start keeps a gap until it is closed.
+            // An unused dot leaves a gap in its incarnation until that is closed.
             range.nodes[at].next_dot();
         }
         for node in &mut range.nodes {

@@ -1,7 +1,7 @@
-//! What the log has decided, as one primary has it: in memory, and on its disk as of an
-//! earlier entry. The real state machine's rules beside the plain ones.
+//! One primary's committed state: in memory, and on disk as of an earlier entry. Runs the real state machine
+//! rules and the reference model side by side.
 //!
-//! Not here: what the log has not decided (see `primary`).
+//! Uncommitted state is in `primary`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::course::{Course, Mistake};
 use crate::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
 
 pub const KEYS: usize = 2;
-/// Requests that are remembered, so that a retry is not applied again.
+/// Number of request IDs kept to deduplicate retries.
 const REQUESTS_MAX: usize = 1_000;
 
 pub type Live = Vec<(Dot, Value)>;
@@ -22,7 +22,7 @@ pub fn name(key: usize) -> Bytes {
     Bytes::from(format!("key-{key}"))
 }
 
-/// A write of a key, in both forms.
+/// A write of a key, in both representations.
 #[derive(Clone)]
 pub struct Message {
     pub key: usize,
@@ -30,7 +30,7 @@ pub struct Message {
     pub real: Delta,
 }
 
-/// What a client has seen of a key, in both forms.
+/// A client's context for a key, in both representations.
 #[derive(Clone, Default)]
 pub struct Seen {
     pub exact: DotSet,
@@ -54,7 +54,7 @@ pub struct Item {
 
 #[derive(Clone)]
 pub struct Absorb {
-    /// Which proposal of whom.
+    /// The proposer's disk ID and the proposal number.
     pub from: (u64, u64),
     pub items: Vec<Item>,
     pub base: Option<Seen>,
@@ -65,21 +65,20 @@ pub enum Entry {
     Put(Put),
     Delta(Message),
     Absorb(Absorb),
-    /// The starts that this clock has closed will write no more, and all that they wrote the
-    /// log has.
+    /// The incarnations that this clock has closed issue no more writes, and the log has all their writes.
     Close(Closed),
-    /// Values of keys whose time is over at that moment, as their proposer sees it.
+    /// Keys with the expiry times that the proposer considers to have passed.
     Expire(Vec<(usize, Timestamp)>),
 }
 
-/// Starts that are closed, and all names that they gave out.
+/// Closed incarnations, and all dots that they issued.
 #[derive(Clone)]
 pub struct Closed {
     pub real: Clock,
     pub exact: DotSet,
 }
 
-/// The log's state as of an entry.
+/// The committed state as of an entry.
 #[derive(Clone)]
 pub struct Table {
     /// How many entries were applied.
@@ -89,9 +88,9 @@ pub struct Table {
     versions: BTreeMap<usize, (Revision, Stored)>,
     pub causal: Committed,
     requests: BTreeSet<u64>,
-    /// The plain rules; none where a mistake is planted.
+    /// The reference model; `None` if a bug is planted.
     pub exact: Option<Exact>,
-    /// By the plain rules, the times by which live values are chosen among.
+    /// The timestamps that the reference model uses to choose among live values.
     pub times: BTreeMap<Dot, Timestamp>,
 }
 
@@ -119,12 +118,12 @@ impl Table {
         self.causal.state(self.at, &name(key), self.live(key))
     }
 
-    /// What two tables at one index have alike.
+    /// Compares the state that must be equal on all replicas at the same index.
     pub fn is_like(&self, other: &Self) -> bool {
         self.at == other.at && self.versions == other.versions && self.causal == other.causal
     }
 
-    /// What [`Table::is_like`] looks at.
+    /// Copies the table without the reference model, which is enough for [`Table::is_like`].
     pub fn without_exact(&mut self) -> Self {
         let exact = self.exact.take();
         let copy = self.clone();
@@ -136,7 +135,7 @@ impl Table {
         self.requests.contains(&request)
     }
 
-    /// `held`: what the overlay beside it shows of each key, for a mistake.
+    /// Applies an entry. `held` has the overlay's live dots of each key, for a planted bug.
     pub fn apply(&mut self, at: Revision, entry: &Entry, course: &Course, held: &[Dots]) {
         let before = self.at;
         self.index += 1;
@@ -168,7 +167,7 @@ impl Table {
         }
     }
 
-    /// Each value's own moment is named, and the entry's revision judges.
+    /// Removes the values with the given expiry times, if the entry's revision has reached them.
     fn expire(&mut self, due: &[(usize, Timestamp)], course: &Course) {
         for (key, at) in due {
             if at.0 > self.at.0 && !course.has(Mistake::ExpireEarly) {
@@ -194,7 +193,7 @@ impl Table {
         }
     }
 
-    /// A value's time is cut to the revision of the entry that made it live; a strong write's is
+    /// Caps a value's timestamp at the revision of the entry that made it live. A strong write's timestamp is
     /// its revision.
     fn note_times(&mut self, course: &Course) {
         let Some(exact) = &self.exact else { return };
@@ -211,7 +210,7 @@ impl Table {
         }
     }
 
-    /// The mistake: the others die of their times.
+    /// Planted bug: discards all values except the one with the latest timestamp.
     fn keep_latest(&mut self) {
         for key in 0..KEYS {
             let live = self.live(key);
@@ -251,7 +250,7 @@ impl Table {
         }
         let (dot, key) = (log_dot(self.at), put.key);
         if let Some(exact) = &mut self.exact {
-            // The clock has the dot already: the log counts for its writes.
+            // The clock already has the dot, because the log's counters are its revisions.
             exact.live[key].clear();
             exact.live[key].extend(put.value.map(|value| (dot, value)));
             exact.beyond[key].extend(&put.seen.exact);
@@ -290,7 +289,7 @@ impl Table {
         }
     }
 
-    /// The bytes that a key takes here beside its values and its plain version.
+    /// The size of a key's committed causal metadata, in bytes.
     pub fn stored_beside(&self, key: usize) -> usize {
         let causal =
             |(_, stored): &(Revision, Stored)| stored.causal.as_ref().map_or(0, Bytes::len);
@@ -313,7 +312,7 @@ impl Table {
         }
     }
 
-    /// The mistake: dead dots leave the clock.
+    /// Planted bug: removes dead dots from the clock.
     fn forget(&mut self) {
         let live: DotSet = (0..KEYS)
             .flat_map(|key| self.live(key))
@@ -336,7 +335,7 @@ impl Table {
     }
 }
 
-/// A table on disk, as the changes of each entry left it.
+/// A table on disk, built from the changes of each entry.
 #[derive(Clone)]
 pub struct Disk {
     table: Table,
@@ -353,12 +352,12 @@ impl Disk {
         }
     }
 
-    /// The table as a start finds it.
+    /// The table that a restart recovers.
     pub const fn table(&self) -> &Table {
         &self.table
     }
 
-    /// Takes all that changed since the last time.
+    /// Persists all changes since the last flush.
     pub fn flush(&mut self, memory: &mut Table, course: &Course) {
         let (clock, keys) = memory.causal.take_changes();
         if let Some(clock) = clock {
@@ -377,13 +376,13 @@ impl Disk {
         });
         self.table.causal = Committed::restore(self.clock.clone(), beyond.collect::<Vec<_>>());
         if course.has(Mistake::Forget) || course.has(Mistake::ExpireForgets) {
-            // It does not say what it changes.
+            // These planted bugs do not report their changes.
             self.table.causal = memory.causal.clone();
         }
-        assert!(self.table.is_like(memory), "what is stored is what was");
+        assert!(self.table.is_like(memory), "the stored state matches memory");
     }
 
-    /// The mistake: what a snapshot may not do without.
+    /// Planted bug: drops the causal metadata that a snapshot must contain.
     pub fn lose_the_clock(&mut self) {
         self.clock = Clock::default();
         self.beyond.clear();

@@ -1,5 +1,5 @@
-//! What was really written, and what of it was replaced: against this every primary is held.
-//! Not here: how anything came to a primary.
+//! The oracle against which every primary is checked: all writes, and which of them were replaced. It does
+//! not model how writes reach a primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,19 @@ use crate::table::KEYS;
 
 pub struct Write {
     pub key: usize,
-    /// All that it replaces, directly or not.
+    /// The dots that it replaces, directly or transitively.
     pub past: DotSet,
     pub value: Option<u64>,
-    /// Of a counter: the increments that its amount is the sum of, by their steps.
+    /// For a counter: the steps of the increments that its amount sums.
     pub counted: BTreeSet<u64>,
-    /// From when on it is hidden.
+    /// When the value expires.
     pub expiry: Option<Timestamp>,
 }
 
 #[derive(Default)]
 pub struct Truth {
     pub writes: BTreeMap<Dot, Write>,
-    /// What any write replaces, and what expired by an entry.
+    /// The dots that were replaced by a write or expired by an entry.
     gone: DotSet,
     /// The amounts of increments, by their steps.
     pub increments: BTreeMap<u64, u64>,
@@ -45,19 +45,19 @@ impl Truth {
         self.writes.insert(dot, write);
     }
 
-    /// All that these dots of the key replace, themselves included.
+    /// These dots of the key, and all dots that they replace.
     pub fn past(&self, key: usize, dots: &Dots) -> DotSet {
         let seen = self.of(key).filter(|(dot, _)| dots.contains(**dot));
         seen.flat_map(|(dot, write)| write.past.iter().copied().chain([*dot]))
             .collect()
     }
 
-    /// An entry of that revision took these out of the log's state because their time was over.
+    /// Records that the entry at this revision expired these dots.
     pub fn expired(&mut self, at: Revision, dots: &DotSet) -> Result<(), String> {
         for dot in dots {
             let expiry = self.writes.get(dot).and_then(|write| write.expiry);
             if expiry.is_none_or(|expiry| expiry.0 > at.0) {
-                return Err(format!("{dot} expired before its time"));
+                return Err(format!("{dot} expired too early"));
             }
             self.gone.insert(*dot);
         }
@@ -74,19 +74,19 @@ impl Truth {
         writes.filter(move |(_, write)| write.key == key)
     }
 
-    /// What a read of a key may show: no value beside one that had replaced it, and none gone
-    /// that nothing replaced.
+    /// Checks a read: no value appears together with one that replaced it, and no value is dead unless it was
+    /// replaced.
     pub fn check(&self, key: usize, state: &KeyState) -> Result<(), String> {
         let live: DotSet = state.live().map(|(dot, _)| *dot).collect();
         for (dot, value) in state.live() {
             let write = self.writes.get(dot);
             let write = write.ok_or_else(|| format!("{dot} was never written"))?;
             if write.key != key || write.value != Some(self.kind.value_of(&value.payload)) {
-                return Err(format!("{dot} is of another key, or value"));
+                return Err(format!("{dot} has the wrong key or value"));
             }
             if let Some(replaced) = write.past.intersection(&live).next() {
                 return Err(format!(
-                    "{replaced} is shown beside {dot}, which replaced it"
+                    "{replaced} is returned together with {dot}, which replaced it"
                 ));
             }
         }
@@ -108,13 +108,13 @@ impl Truth {
             all.extend(counted);
             let sum: u64 = counted.iter().map(|step| self.increments[step]).sum();
             if sum != self.kind.value_of(&value.payload) {
-                return Err(format!("{dot} has another sum"));
+                return Err(format!("{dot} has the wrong sum"));
             }
         }
         Ok(())
     }
 
-    /// What is known and not live was replaced.
+    /// Checks that every known value that is not live was replaced.
     fn check_dead(&self, key: usize, state: &KeyState) -> Result<(), String> {
         let live: DotSet = state.live().map(|(dot, _)| *dot).collect();
         let lost = self.of(key).find(|(dot, write)| {
@@ -128,8 +128,8 @@ impl Truth {
         })
     }
 
-    /// Whether the overlay's clock claims only what its rows, or the log's state on this disk,
-    /// know: else a late copy would be taken for a new write, or a value for a dead one.
+    /// Checks that the overlay's clock contains only dots that its rows or the committed state on disk know.
+    /// Otherwise a late copy would be treated as a new write, or a live value as dead.
     pub fn check_claims(&self, node: &Primary) -> Result<(), String> {
         for (key, row) in &node.rows {
             self.check_dead(*key, &row.state(&node.clock))?;
@@ -140,13 +140,13 @@ impl Truth {
             let known = row.is_some_and(|row| row.knows(&node.clock, *dot))
                 || states[write.key].context().contains(*dot);
             if node.clock.contains(*dot) && !known && dot.actor != Actor::LOG {
-                return Err(format!("{dot} could come back"));
+                return Err(format!("{dot} could be resurrected"));
             }
         }
         Ok(())
     }
 
-    /// What all primaries show once all was delivered.
+    /// Checks the final state, after all messages are delivered.
     pub fn check_end(&self, key: usize, state: &KeyState) -> Result<(), String> {
         self.check(key, state)?;
         if self.kind == Kind::Counters {
@@ -160,10 +160,10 @@ impl Truth {
         for (dot, write) in self.of(key) {
             let Some(value) = write.value else { continue };
             match (live.contains(dot), self.gone.contains(dot)) {
-                (true, true) => return Err(format!("came back: {dot}")),
+                (true, true) => return Err(format!("resurrected: {dot}")),
                 (false, false) => return Err(format!("lost: {dot}")),
                 (false, true) if values.contains(&value) => {
-                    return Err(format!("the value of {dot} came back under another name"));
+                    return Err(format!("the value of {dot} was resurrected under another dot"));
                 }
                 (false, true) | (true, false) => {}
             }
@@ -174,11 +174,11 @@ impl Truth {
         if values.len() == shown {
             Ok(())
         } else {
-            Err("a value stands beside itself".to_owned())
+            Err("duplicate value among siblings".to_owned())
         }
     }
 
-    /// Each increment is in the sum, but for those that a delete had seen.
+    /// Checks that the sum includes every increment that no delete had seen.
     fn check_all_counted(&self, key: usize, state: &KeyState) -> Result<(), String> {
         let counted = |dot: &Dot| self.writes[dot].counted.iter().copied();
         let live: DotSet = state.live().map(|(dot, _)| *dot).collect();
@@ -189,7 +189,7 @@ impl Truth {
         let in_sum: BTreeSet<u64> = live.iter().flat_map(counted).collect();
         for (dot, write) in self.of(key) {
             if live.contains(dot) && self.gone.contains(dot) {
-                return Err(format!("came back: {dot}"));
+                return Err(format!("resurrected: {dot}"));
             }
             let lost = |step: &&u64| !in_sum.contains(*step) && !deleted.contains(*step);
             if let Some(step) = write.counted.iter().find(lost) {

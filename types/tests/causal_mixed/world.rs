@@ -1,9 +1,8 @@
-//! A `mixed` range with primaries, stand-ins with hints, a network and a log that delay,
-//! repeat and lose, repairs that take their time, crashes, snapshots and lost disks, driven
-//! by one seed.
+//! A seeded simulation of a `mixed` range: primaries, stand-ins with hints, a network and a log that delay,
+//! duplicate and drop messages, slow repairs, crashes, snapshots and lost disks.
 //!
-//! Not here: what clients write (see `writes`), repairs (see `repairs`), what a primary does with
-//! what arrives (see `primary`), and the checks of what it shows (see `truth`).
+//! Client writes are in `writes`, repairs in `repairs`, a primary's rules in `primary`, and the checks in
+//! `truth`.
 
 mod repairs;
 mod writes;
@@ -23,20 +22,20 @@ use repairs::{Closing, Repair};
 pub const PRIMARIES: usize = 3;
 const STAND_INS: usize = 2;
 const CLIENTS: usize = 4;
-/// Holders that a write is acknowledged by, and primaries that a hint is handed to.
+/// Number of nodes that acknowledge a write, and of primaries that must receive a hint.
 const W: usize = 2;
 const STEPS: u64 = 300;
-/// Steps until a busy time becomes a calm one, in which rows go, and back.
+/// Steps per phase. Busy phases alternate with calm ones, in which rows are trimmed.
 const STEPS_A_TEMPO: u64 = 40;
 const STEP_KINDS: usize = 19;
 /// How often each kind of step is taken.
 const BUSY: [u64; STEP_KINDS] = [18, 12, 8, 9, 12, 12, 5, 2, 7, 5, 5, 3, 2, 2, 2, 1, 1, 6, 1];
 const CALM: [u64; STEP_KINDS] = [3, 5, 3, 4, 8, 12, 4, 3, 14, 6, 4, 6, 2, 2, 2, 0, 1, 6, 20];
-/// The kind of step that has values expire.
+/// Index of the kind of step that expires values.
 const EXPIRES: usize = 17;
-/// Both rules are compared once in so many steps. What differs once stays different for long.
+/// Steps between comparisons with the reference model. A divergence persists for many steps.
 const STEPS_A_COMPARISON: u64 = 10;
-/// Rounds of absorption, repair and trimming after which nothing is left.
+/// Rounds of absorption, repair and trimming after which the overlay must be empty.
 const ROUNDS_MAX: usize = 8;
 
 pub struct StandIn {
@@ -47,7 +46,7 @@ pub struct StandIn {
 
 struct Hint {
     message: Message,
-    /// The identities of the primaries that have it on disk.
+    /// The disk IDs of the primaries that have stored it.
     held_by: BTreeSet<u64>,
 }
 
@@ -59,36 +58,35 @@ pub struct World {
     hints: Vec<Hint>,
     network: Vec<(u64, Message)>,
     pub repairs: Vec<Repair>,
-    /// Starts that are to be closed.
+    /// Incarnations waiting to be closed.
     closing: Option<Closing>,
     log: Vec<(Revision, Entry)>,
-    /// What the log has decided up to its end, and at each of its entries.
+    /// The committed state at the end of the log. `history` has it after each entry.
     head: Table,
     history: Vec<Table>,
-    /// Entries on their way to the log, and the length from which on it takes them.
+    /// Proposed entries, each with the log length at which it is committed.
     proposals: Vec<(usize, Entry)>,
     sessions: Vec<Vec<Seen>>,
     pub truth: Truth,
     names: Names,
     identities: u64,
-    /// Of disks that were lost.
+    /// The IDs of lost disks.
     left: Vec<u64>,
     /// Whether a full repair has ended since a disk was lost.
     pub repaired: bool,
     requests: u64,
     step: u64,
-    /// By how much each kind of step is more frequent than usual, in quarters: each run
-    /// has habits of its own, so that rare coincidences are frequent in some (Groce et
-    /// al., "Swarm testing", 2012).
+    /// The weight of each kind of step, in quarters of its usual frequency. Each run has its own weights, so
+    /// that rare combinations are frequent in some runs (Groce et al., "Swarm testing", 2012).
     habits: [u64; STEP_KINDS],
-    /// How likely a write reaches a primary at once.
+    /// The probability that a write is also sent to a primary that did not acknowledge it.
     reach: f64,
 }
 
 impl World {
     pub fn new(seed: u64, course: Course) -> Self {
         let with_exact = course.mistake.is_none();
-        // Identities from 1: that of the log is 0.
+        // Disk IDs start at 1, because the log has ID 0.
         let identity = |index: usize| index as u64 + 1;
         let stand_in = |at| StandIn {
             identity: identity(at),
@@ -97,7 +95,7 @@ impl World {
         };
         let mut random = Random::new(seed);
         let mut head = Table::new(with_exact);
-        // A revision is a time: none is 1.
+        // Revisions are timestamps, so none is as low as 1.
         head.at = Revision(1);
         Self {
             course,
@@ -127,7 +125,7 @@ impl World {
         }
     }
 
-    /// Runs to the end, and says what went wrong.
+    /// Runs the whole schedule, and returns the first violation.
     pub fn run(mut self) -> Result<(), String> {
         for step in 1..=STEPS {
             self.step = step;
@@ -235,7 +233,7 @@ impl World {
         }
     }
 
-    /// A mistake: one maximum per actor.
+    /// Planted bug: reduces a context to one maximum per actor.
     fn as_written(&self, seen: &Dots) -> Dots {
         let mut written = seen.clone();
         if self.course.has(Mistake::Maxima) {
@@ -248,7 +246,7 @@ impl World {
         written
     }
 
-    /// Absorption, by whoever leads or believes to; it may be late, or never decided.
+    /// A current or stale leader proposes an absorption, which may commit late or never.
     fn absorb(&mut self) {
         let Some(absorb) = self.any().propose() else {
             return;
@@ -259,7 +257,7 @@ impl World {
         }
     }
 
-    /// Values whose time is over by the clock of whoever leads or believes to.
+    /// A current or stale leader proposes to remove the values that have expired by its clock.
     fn expire(&mut self) {
         let now = Timestamp(self.course.kind.clock(self.step));
         let table = &self.any().table;
@@ -275,7 +273,7 @@ impl World {
         }
     }
 
-    /// A leader whose peers all answer gets everything into the log.
+    /// Absorbs all rows of a leader that can reach all its peers.
     fn absorb_all(&mut self, at: usize) -> Result<(), String> {
         self.nodes[at].give_up();
         while let Some(absorb) = self.nodes[at].propose() {
@@ -296,7 +294,7 @@ impl World {
             .try_for_each(|(_, entry)| self.decide(entry))
     }
 
-    /// A revision is a time, by the clock of whoever leads, and rises.
+    /// The next revision: a timestamp from the leader's clock, strictly increasing.
     fn next_revision(&mut self) -> Revision {
         let least = self.head.at.0 + 1;
         match self.course.kind {
@@ -308,7 +306,7 @@ impl World {
         }
     }
 
-    /// The log's next entry, and what it does.
+    /// Commits and applies the next log entry.
     fn decide(&mut self, mut entry: Entry) -> Result<(), String> {
         let at = self.next_revision();
         if self.course.has(Mistake::ClockNewer)
@@ -353,7 +351,7 @@ impl World {
         Ok(())
     }
 
-    /// What an entry has no right to.
+    /// Checks that an entry removed only the values that it was allowed to.
     fn check_decided(
         &mut self,
         at: Revision,
@@ -367,16 +365,16 @@ impl World {
         };
         match entry {
             Entry::Put(put) if repeated && !undone(put.key).is_empty() => {
-                Err("a repeated write undid others".to_owned())
+                Err("a retried write removed other writes".to_owned())
             }
             Entry::Delta(message) => {
                 let write = &self.truth.writes[&message.real.dot];
-                // What an increment knows beside what it folds is dead by other writes.
+                // An increment's context also lists dots that other writes have replaced.
                 let is_known = self.course.kind == Kind::Counters;
                 let unseen =
                     |dot: &Dot| !(write.past.contains(dot) || is_known && self.truth.is_gone(*dot));
                 if undone(message.key).iter().any(unseen) {
-                    Err("a ladder undid what it had not seen".to_owned())
+                    Err("a ladder removed a value that it had not seen".to_owned())
                 } else {
                     Ok(())
                 }
@@ -410,7 +408,7 @@ impl World {
         Ok(())
     }
 
-    /// Late, repeated, out of order.
+    /// Delivers a random message, so that messages are delayed, duplicated and reordered.
     fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
@@ -429,7 +427,7 @@ impl World {
         self.nodes.iter().position(|node| node.identity == identity)
     }
 
-    /// A hint goes to a primary, and is deleted once W primaries, by identity, have it.
+    /// Delivers a hint to a primary, and deletes it once W distinct disks have it.
     fn hand_over(&mut self) {
         if self.hints.is_empty() {
             return;
@@ -457,7 +455,7 @@ impl World {
         Ok(())
     }
 
-    /// Its repairs end with it.
+    /// Restarts a node, which aborts the repairs that it is receiving.
     fn crash(&mut self) {
         let at = self.random.below(PRIMARIES + STAND_INS);
         if at >= PRIMARIES {
@@ -481,8 +479,8 @@ impl World {
         }
     }
 
-    /// The one that comes in its place takes part once its log's state, on its disk, is as new
-    /// as the log was when it came: the starts that are closed by then it will never hear of.
+    /// Replaces a primary's disk. The replacement participates once its committed state on disk has reached
+    /// the current end of the log, because it never receives the writes of incarnations closed by then.
     fn lose_a_disk(&mut self) -> Result<(), String> {
         self.repaired = false;
         self.closing = None;
@@ -499,7 +497,7 @@ impl World {
         Ok(())
     }
 
-    /// All hints to all, and all that is in the network.
+    /// Delivers all hints to all primaries, and all in-flight messages.
     fn deliver_all(&mut self) {
         for hint in std::mem::take(&mut self.hints) {
             for node in &mut self.nodes {
@@ -580,7 +578,7 @@ impl World {
                 }
             }
             if !node.is_settled() {
-                return Err(format!("node {at}: an overlay is left"));
+                return Err(format!("node {at}: the overlay is not empty"));
             }
             if node.table.causal.beyond_keys() > 0 {
                 return Err(format!("node {at}: dots beyond base are left"));
@@ -590,7 +588,7 @@ impl World {
     }
 }
 
-/// Which of several things, by their weights.
+/// Picks an index at random, in proportion to the weights.
 fn pick(random: &mut Random, weights: &[u64]) -> usize {
     let mut left = random.0.any() % weights.iter().sum::<u64>();
     let at = weights
@@ -602,5 +600,5 @@ fn pick(random: &mut Random, weights: &[u64]) -> usize {
             }
             None => true,
         });
-    at.expect("it is below the sum")
+    at.expect("the draw is below the sum of the weights")
 }

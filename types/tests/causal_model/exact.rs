@@ -1,5 +1,5 @@
-//! The rules in their plainest form: explicit sets of dots, no intervals, nothing lazy.
-//! What the real store is compared with. Not here: schedules and checks.
+//! The reference model that the real store is compared with: explicit sets of dots, with no intervals and no
+//! lazy updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use quorate_types::causal::Dots;
 pub type DotSet = BTreeSet<Dot>;
 pub type Live = BTreeMap<Dot, u64>;
 
-/// All dots of an interval set, one by one.
+/// Expands an interval set into individual dots.
 pub fn explicit(dots: &Dots) -> DotSet {
     let mut all = DotSet::new();
     for (actor, counters) in dots.actors() {
@@ -20,7 +20,7 @@ pub fn explicit(dots: &Dots) -> DotSet {
     all
 }
 
-/// A write as the plain rules take it.
+/// A write in the reference model.
 #[derive(Clone)]
 pub struct ExactDelta {
     pub dot: Dot,
@@ -28,10 +28,10 @@ pub struct ExactDelta {
     pub value: Option<u64>,
 }
 
-/// What the plain rules send for a key.
+/// The state of a key in the reference model.
 pub type ExactState = (Live, DotSet);
 
-/// A causal replica of a range of a few keys, known by number.
+/// A causal replica of a range with a few numbered keys.
 #[derive(Clone)]
 pub struct Exact {
     pub clock: DotSet,
@@ -67,7 +67,7 @@ impl Exact {
     }
 
     fn settle(&mut self) {
-        // In the order of the set an actor's dots come lowest first.
+        // The set yields each actor's dots in ascending order.
         for dot in &self.clock {
             let top = self.base.entry(dot.actor).or_insert(0);
             if dot.counter == *top + 1 {

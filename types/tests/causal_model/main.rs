@@ -1,8 +1,7 @@
-//! Random schedules of an eventual range, run by the real store beside the plain rules. The
-//! rules as written keep every promise; each known mistake, planted, breaks one of them
-//! within a thousand seeds.
+//! Random schedules of an eventual range, which compare the real store with a reference model. The real rules
+//! must keep every invariant, and each planted bug must break one within 1,000 seeds.
 //!
-//! `QUORATE_SEEDS=100000` makes the runs without mistakes longer.
+//! `QUORATE_SEEDS=100000` sets the number of seeds for runs without planted bugs.
 
 mod exact;
 mod random;
@@ -10,9 +9,9 @@ mod world;
 
 use world::{Course, Mistake, World};
 
-/// Seeds of a run that is expected to pass, unless `QUORATE_SEEDS` says more.
+/// Default number of seeds for a run without planted bugs. `QUORATE_SEEDS` overrides it.
 const SEEDS_DEFAULT: u64 = 300;
-/// Seeds within which a planted mistake is to be found.
+/// Number of seeds within which a planted bug must be detected.
 const MISTAKE_SEEDS: u64 = 1_000;
 
 fn seeds() -> u64 {

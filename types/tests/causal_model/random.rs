@@ -1,4 +1,4 @@
-//! Choices of these tests, which follow from a seed.
+//! A seeded RNG for these tests.
 
 use quorate_types::dice::Dice;
 
@@ -9,7 +9,7 @@ impl Random {
         Self(Dice::new(seed.wrapping_mul(0xd1b5_4a32_d192_ed03)))
     }
 
-    /// From 0, below 1.
+    /// A number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
         self.0.unit()
     }

@@ -1,6 +1,6 @@
-//! A range with primaries, stand-ins with hints, a network that delays, repeats and loses
-//! order, repairs on their way, lost disks and restarts, driven by one seed. Each step is
-//! taken by the real store and by the plain rules; a mistake is planted in the real one.
+//! A seeded simulation of a range: primaries, stand-ins with hints, a network that delays, duplicates and
+//! reorders messages, in-flight repairs, lost disks and restarts. Each step runs on both the real store and
+//! the reference model. Bugs are planted only in the real store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,38 +15,38 @@ const PRIMARIES: usize = 3;
 const STAND_INS: usize = 2;
 const CLIENTS: usize = 4;
 const KEYS: usize = 2;
-/// Holders that a write is acknowledged by, and primaries that a hint is handed to.
+/// Number of nodes that acknowledge a write, and of primaries that must receive a hint.
 const W: usize = 2;
 const STEPS: u64 = 400;
-/// The stores are compared once in so many steps. What differs once stays different for long.
+/// Steps between comparisons with the reference model. A divergence persists for many steps.
 const STEPS_A_COMPARISON: u64 = 10;
 
-/// What this field is known to get wrong.
+/// Well-known bugs of causal stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mistake {
-    /// A context holds the live dots of a read alone.
+    /// A context contains only the live dots of a read.
     LiveOnly,
-    /// A context holds base and live dots: replaced dots beyond base are left out.
+    /// A context contains the base and the live dots, but not the replaced dots beyond the base.
     Compact,
-    /// A dot of a replaced value leaves the clock.
+    /// The dot of a replaced value is removed from the clock.
     Forget,
     /// A hint is deleted once any primary has it, though that one was counted already.
     AnyPrimary,
     /// A lost primary gets the clock first, and its records later.
     ClockFirst,
-    /// Repair of a range sends the records of one moment with the clock of a later one.
+    /// A range repair sends a clock that is newer than its records.
     ClockNewer,
-    /// A lost primary comes back under its old name, with nothing.
+    /// A primary that lost its disk rejoins empty under its old ID.
     Empty,
-    /// What a writer has seen is kept as one maximum per actor.
+    /// A writer's context is reduced to one maximum per actor.
     Maxima,
 }
 
-/// How one run goes.
+/// The configuration of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Course {
     pub mistake: Option<Mistake>,
-    /// One primary is away during the whole run.
+    /// Whether one primary is offline for the whole run.
     pub away: bool,
 }
 
@@ -57,7 +57,7 @@ struct Message {
     real: Delta,
 }
 
-/// What a client has seen of a key, in both forms.
+/// A client's context for a key, in both representations.
 #[derive(Clone, Default)]
 struct Seen {
     exact: DotSet,
@@ -66,13 +66,13 @@ struct Seen {
 
 struct Write {
     key: usize,
-    /// All that it replaces, directly or not.
+    /// The dots that it replaces, directly or transitively.
     past: DotSet,
     value: Option<u64>,
 }
 
 struct Node {
-    /// Its identity: lost disks come back under another one.
+    /// The disk ID. A node that loses its disk gets a new one.
     disk: u64,
     start: u32,
     counter: u64,
@@ -128,8 +128,8 @@ struct Repair {
     from: u64,
     to: u64,
     image: Image,
-    /// Only the clock is of the image's moment; keys are read, and compared, when the repair
-    /// goes on, and equal ones are not sent: how hash trees do it.
+    /// Whether only the clock comes from the image. Keys are then read and compared later, and equal ones are
+    /// skipped, as with Merkle trees.
     piecewise: bool,
 }
 
@@ -138,7 +138,7 @@ pub struct World {
     random: Random,
     nodes: Vec<Node>,
     stand_ins: Vec<Node>,
-    /// With the identities of the primaries that have it on disk.
+    /// Each hint with the disk IDs of the primaries that have stored it.
     hints: Vec<(Message, BTreeSet<u64>)>,
     network: Vec<(u64, Message)>,
     repairs: Vec<Repair>,
@@ -159,7 +159,7 @@ fn payload(value: u64) -> Bytes {
 
 impl World {
     pub fn new(seed: u64, course: Course) -> Self {
-        // Identities from 1: that of the log is 0.
+        // Disk IDs start at 1, because the log has ID 0.
         let disk = |index: usize| index as u64 + 1;
         Self {
             course,
@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    /// Runs to the end, and says what went wrong.
+    /// Runs the whole schedule, and returns the first violation.
     pub fn run(mut self) -> Result<(), String> {
         for step in 1..=STEPS {
             self.step(step)
@@ -224,7 +224,7 @@ impl World {
         self.course.mistake == Some(mistake)
     }
 
-    /// A write, at W holders at least; holders from `PRIMARIES` on are stand-ins.
+    /// Writes to at least W nodes. Indexes from `PRIMARIES` on are stand-ins.
     fn write(&mut self, step: u64, key: usize) {
         let client = self.random.below(CLIENTS);
         let mut holders = self.up();
@@ -296,7 +296,7 @@ impl World {
         }
     }
 
-    /// All that these dots of the key replace, themselves included.
+    /// These dots of the key, and all dots that they replace.
     fn past(&self, key: usize, dots: &Dots) -> DotSet {
         let seen = self
             .writes
@@ -318,7 +318,7 @@ impl World {
             .collect();
         for other in &live {
             if live.iter().any(|dot| self.writes[other].past.contains(dot)) {
-                return Err("a read shows a value beside one that had replaced it".to_owned());
+                return Err("a read returned a value together with one that replaced it".to_owned());
             }
         }
         let seen = self.seen_at(at, key);
@@ -354,7 +354,7 @@ impl World {
         }
     }
 
-    /// The mistake: dead dots leave the clock.
+    /// Planted bug: removes dead dots from the clock.
     fn forget(&mut self, at: usize, key: usize) {
         let real = &self.nodes[at].real;
         let record = real.record(&name(key));
@@ -378,7 +378,7 @@ impl World {
         self.nodes[at].real = RangeStore::filled(real.actor(), image);
     }
 
-    /// Late, repeated, out of order.
+    /// Delivers a random message, so that messages are delayed, duplicated and reordered.
     fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
@@ -400,7 +400,7 @@ impl World {
         self.nodes.iter().position(|node| node.disk == disk)
     }
 
-    /// A hint goes to a primary, and is deleted once W primaries, by identity, have it.
+    /// Delivers a hint to a primary, and deletes it once W distinct disks have it.
     fn hand_over(&mut self) {
         if self.hints.is_empty() {
             return;
@@ -426,7 +426,7 @@ impl World {
         }
     }
 
-    /// Read repair of one key; now and then of the range, which is on its way for a while.
+    /// Performs a read repair of one key, or sometimes starts a range repair that finishes later.
     fn repair(&mut self, key: usize) {
         let mut up = self.up();
         self.random.shuffle(&mut up);
@@ -465,8 +465,8 @@ impl World {
         }
     }
 
-    /// Both take for equal what the real records are; the exact ones could tell more, and the
-    /// rules must hold without.
+    /// Both models skip the keys whose real records are equal. The reference records could reveal more
+    /// differences, but the rules must hold without them.
     fn join_pieces(&mut self, from: usize, to: usize, clocks: &Image) {
         for key in 0..KEYS {
             let peer = &self.nodes[from];
@@ -530,7 +530,7 @@ impl World {
         self.nodes[lost] = node;
     }
 
-    /// A node starts again: its writes have a new actor.
+    /// Restarts a node, which gives its writes a new actor.
     fn restart(&mut self) {
         let node = match self.random.below(PRIMARIES + STAND_INS) {
             at if at < PRIMARIES => &mut self.nodes[at],
@@ -554,23 +554,23 @@ impl World {
         self.join_all(&[0, 1, 2], 3);
     }
 
-    /// Whether each record knows what its replica's clock holds of the key: else a late copy
-    /// would be taken for a new write.
+    /// Checks that each record knows every dot of its key that is in the replica's clock. Otherwise a late
+    /// copy would be treated as a new write.
     fn check_clocks(&self) -> Result<(), String> {
         for node in &self.nodes {
             for (dot, write) in &self.writes {
                 let clock = node.real.clock();
                 let record = node.real.record(&name(write.key));
                 if clock.contains(*dot) && !record.knows(clock, *dot) {
-                    return Err(format!("node {}: {dot} could come back", node.disk));
+                    return Err(format!("node {}: {dot} could be resurrected", node.disk));
                 }
             }
         }
         Ok(())
     }
 
-    /// Whether the real stores hold what the plain rules say, by every measure; not where a
-    /// mistake is planted, which is for the other checks to find.
+    /// Checks that the real stores match the reference model. Skipped if a bug is planted, because the other
+    /// checks must detect it.
     fn compare(&self) -> Result<(), String> {
         self.check_clocks()?;
         if self.course.mistake.is_some() {
@@ -578,10 +578,10 @@ impl World {
         }
         for node in &self.nodes {
             if let Err(key) = node.real.validate() {
-                return Err(format!("the record of {key:?} breaks its rules"));
+                return Err(format!("the record of {key:?} is invalid"));
             }
             if explicit(node.real.clock().dots()) != node.exact.clock {
-                return Err(format!("node {}: another clock", node.disk));
+                return Err(format!("node {}: clock mismatch", node.disk));
             }
             for key in 0..KEYS {
                 let record = node.real.record(&name(key));
@@ -595,13 +595,13 @@ impl World {
                     .collect();
                 if shown != meant {
                     return Err(format!(
-                        "node {}: other live values of key {key}",
+                        "node {}: live values of key {key} differ",
                         node.disk
                     ));
                 }
                 let base = node.real.clock().base();
                 if explicit(&record.beyond().without(&base)) != node.exact.beyond[key] {
-                    return Err(format!("node {}: another beyond of key {key}", node.disk));
+                    return Err(format!("node {}: `beyond` of key {key} differs", node.disk));
                 }
             }
         }
@@ -631,13 +631,14 @@ impl World {
                 return Err(format!("lost: {dot}"));
             }
             if live && replaced.contains(dot) {
-                return Err(format!("came back: {dot}"));
+                return Err(format!("resurrected: {dot}"));
             }
         }
         Ok(())
     }
 
-    /// Without gaps, there is a record for each key with live values, and no dot beyond base.
+    /// Checks that a replica without gaps has records only for keys with live values, and no dots beyond the
+    /// base.
     fn check_nothing_is_left(&self) -> Result<(), String> {
         for node in &self.nodes {
             if !self
@@ -651,7 +652,7 @@ impl World {
                 record.live().len() == 0 || !record.beyond().is_empty()
             };
             if node.real.records().any(more) {
-                return Err("more than live values and a clock is left".to_owned());
+                return Err("tombstones or dots beyond the base remain".to_owned());
             }
         }
         Ok(())

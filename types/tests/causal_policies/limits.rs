@@ -1,4 +1,4 @@
-//! What client writes are refused, by name; and that joins are not.
+//! Limits reject client writes with specific errors, but never reject joins.
 
 use bytes::Bytes;
 use quorate_types::causal::{
@@ -23,7 +23,7 @@ fn refused(
     seen: Seen<'_>,
     update: &Update,
 ) -> WriteError {
-    planned(policy, store, seen, update).expect_err("it is refused")
+    planned(policy, store, seen, update).expect_err("the write is rejected")
 }
 
 fn planned(
@@ -75,7 +75,7 @@ fn siblings_at_the_limit_stop_blind_writes_and_no_join() {
     assert_eq!(refused(policy, &store, Seen::Client(&blind), &put), full);
     assert!(
         planned(policy, &store, Seen::Coordinator, &put).is_ok(),
-        "the way out"
+        "a write with the full context resolves the siblings"
     );
     assert!(planned(policy, &store, Seen::Client(&blind), &Update::Delete).is_ok());
 }
@@ -92,7 +92,7 @@ fn elements_and_fields_have_limits() {
     assert_eq!(refused(set, &store, Seen::Coordinator, &add("new")), full);
     assert!(
         planned(set, &store, Seen::Coordinator, &add("0")).is_ok(),
-        "it is in already"
+        "the element is already present"
     );
     let long = WriteError::ElementBytes { found: 6, max: 5 };
     assert_eq!(
@@ -165,7 +165,7 @@ fn counters_neither_wrap_nor_stay_stuck() {
     let less = Update::Increment(-i64::MAX);
     assert!(
         planned(counter, &store, Seen::Coordinator, &less).is_ok(),
-        "the way out"
+        "a decrement resolves the overflow"
     );
     let lowest = store_of([amount(i64::MIN)]);
     assert!(
@@ -205,8 +205,8 @@ fn a_context_with_too_many_gaps_is_refused_with_the_way_out() {
     );
 }
 
-/// With few other parts a context says all that was seen; with many it stays small, and
-/// names what it replaces.
+/// With few other parts, a context lists everything that was seen. With many, it stays small and lists only
+/// the dots that it replaces.
 #[test]
 fn writes_of_a_part_never_replace_other_parts() {
     let roomy = Limits::default();

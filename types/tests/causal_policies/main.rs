@@ -1,5 +1,5 @@
-//! Conflict policies over replicas that hear of each other late, twice and out of order:
-//! counters count exactly, sets are add-wins, limits bind client writes by name.
+//! Conflict policies under delayed, duplicated and reordered replication: counters are exact, sets are
+//! add-wins, and limits reject client writes with specific errors.
 
 #[path = "../causal_model/random.rs"]
 mod random;
@@ -37,7 +37,7 @@ fn source<'a>(store: &RangeStore, seen: Seen<'a>) -> WriteSource<'a> {
     }
 }
 
-/// Three replicas, and every delta on its way to each of them.
+/// Three replicas, and the deltas in flight to each of them.
 struct Range {
     policy: ConflictPolicy,
     replicas: Vec<RangeStore>,
@@ -54,7 +54,7 @@ impl Range {
         }
     }
 
-    /// A client's write at a replica that said nothing about what it had seen.
+    /// A client write without a context at one replica.
     fn write(&mut self, at: usize, update: &Update) -> Vec<Delta> {
         let store = &mut self.replicas[at];
         let asker = source(store, Seen::Coordinator);
@@ -78,7 +78,7 @@ impl Range {
         deltas
     }
 
-    /// Something happens to what is on its way: a delivery, another copy, a repair.
+    /// Performs a random event: a delivery, a duplicate delivery, a repair or a restart.
     fn stir(&mut self, random: &mut Random) {
         let (from, to) = (random.below(3), random.below(3));
         match random.below(10) {
@@ -109,7 +109,7 @@ impl Range {
         }
     }
 
-    /// All is delivered, in any order; what each replica shows then, all alike.
+    /// Delivers everything in random order, checks that the replicas agree, and returns their value.
     fn end(&mut self, random: &mut Random) -> Reading {
         random.shuffle(&mut self.network);
         for (to, delta) in std::mem::take(&mut self.network) {
@@ -125,8 +125,8 @@ impl Range {
     }
 }
 
-/// A sum names what it folded, and all that was folded before it: otherwise a late copy of an
-/// early sum would be counted beside the last one, until repair.
+/// A sum's context lists the amounts that it folded and all that were folded earlier. Otherwise a late copy
+/// of an early sum would be counted in addition to the latest one, until repair.
 #[test]
 fn a_late_copy_of_an_early_sum_is_not_counted_beside_a_later_one() {
     let mut range = Range::new(ConflictPolicy::Counter);
@@ -138,8 +138,8 @@ fn a_late_copy_of_an_early_sum_is_not_counted_beside_a_later_one() {
     assert_eq!(range.reading(1), Reading::Counter(3));
 }
 
-/// A coordinator knows which sums of others are replaced. Named in its own increment, they would
-/// go where what replaced them is still to come.
+/// A coordinator knows which sums of other actors are replaced. If its increment listed them, a replica that
+/// lacks their replacements would lose them.
 #[test]
 fn an_increment_takes_no_sum_of_others_from_who_lacks_their_next_one() {
     let mut range = Range::new(ConflictPolicy::Counter);
@@ -180,7 +180,7 @@ fn increments_count_exactly_once() {
             other => panic!("seed {seed}: {other:?}"),
         };
         assert_eq!(shown, sum, "seed {seed}");
-        // One dot for each start of each writer, however many increments there were.
+        // One dot per incarnation of each writer, regardless of the number of increments.
         let starts: u32 = range
             .replicas
             .iter()
@@ -190,8 +190,8 @@ fn increments_count_exactly_once() {
     }
 }
 
-/// The set by its definition: an element is in it while there is an add of it that no later
-/// add or remove of the element has seen.
+/// The reference model of a set: an element is present while it has an add that no later add or remove of
+/// that element has seen.
 #[derive(Default)]
 struct ObservedRemove {
     adds: BTreeMap<Dot, Bytes>,
@@ -211,7 +211,7 @@ fn sets_keep_what_no_remove_has_seen() {
             );
             let action = random.unit();
             if action < 0.4 {
-                // Both replace the adds of the element that the replica has; an add is one more.
+                // Both operations replace the replica's adds of the element. An add also creates a new one.
                 let live = range.replicas[at].record(&KEY);
                 let seen = live.live().map(|(dot, _)| *dot);
                 let seen = seen.filter(|dot| meant.adds.get(dot) == Some(&element));
@@ -249,7 +249,7 @@ fn writers_of_different_fields_do_not_meet() {
         let mut last: BTreeMap<usize, Bytes> = BTreeMap::new();
         for step in 0..STEPS {
             if random.unit() < 0.4 {
-                // Each replica writes a field of its own, so no value has a rival.
+                // Each replica writes its own field, so there are no concurrent values.
                 let at = random.below(3);
                 let value = Bytes::from(step.to_string());
                 let field = Bytes::from(at.to_string());

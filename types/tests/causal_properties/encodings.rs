@@ -1,4 +1,4 @@
-//! Encodings: each value has one, and no other bytes are taken for one.
+//! Encodings are canonical: each value has exactly one, and all other input is rejected.
 
 use std::fmt::Debug;
 
@@ -18,7 +18,7 @@ const BINDING: Binding<'_> = Binding {
     key: b"key",
 };
 
-/// Numbers of all lengths.
+/// A random number of random bit length.
 fn wide(random: &mut Random) -> u64 {
     random.0.any() >> random.below(64)
 }
@@ -48,8 +48,8 @@ fn wide_dots(random: &mut Random) -> Dots {
     dots
 }
 
-/// Round trip, every cut, and a few changed bytes: whatever is taken is what would be
-/// written, so no two inputs mean the same.
+/// Checks the round trip, truncation and a few changed bytes. Any accepted input must re-encode to the same
+/// bytes, so no two inputs decode to the same value.
 fn check_encoding<T: Debug + PartialEq>(
     random: &mut Random,
     value: &T,
@@ -59,7 +59,7 @@ fn check_encoding<T: Debug + PartialEq>(
     let encoded = encode(value);
     assert_eq!(decode(&encoded).as_ref(), Ok(value));
     let at = random.below(encoded.len());
-    assert!(decode(&encoded.slice(..at)).is_err(), "cut at {at}");
+    assert!(decode(&encoded.slice(..at)).is_err(), "truncated at {at}");
     let longer = [&encoded[..], &[0]].concat();
     assert!(decode(&Bytes::from(longer)).is_err());
     let mut changed = encoded.to_vec();

@@ -1,4 +1,4 @@
-//! Joins: order and number do not matter, and deltas say as much as full states.
+//! Joins are commutative and idempotent, and deltas are equivalent to full states.
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Dots, KeyState, RangeStore};
@@ -21,8 +21,8 @@ fn random_dot(random: &mut Random) -> Dot {
     )
 }
 
-/// Writes with names of their own, and contexts of any dots: those of other keys, and some
-/// that were never given out.
+/// Writes with unique dots and arbitrary contexts, which include dots of other keys and dots that were never
+/// issued.
 pub fn deltas(random: &mut Random) -> Vec<(Bytes, Delta)> {
     let mut all: Vec<(Bytes, Delta)> = Vec::new();
     for _ in 0..random.below(DELTAS_MAX + 1) {

@@ -1,8 +1,7 @@
-//! Laws of the causal store over many random cases: joins in any order and number come to
-//! the same, deltas to the same as full states, what is encoded is decoded, and nothing
-//! else is.
+//! Property tests of the causal store: joins are commutative and idempotent, deltas are equivalent to full
+//! states, encodings round-trip, and all other input is rejected.
 //!
-//! `QUORATE_SEEDS=1000000` takes so many cases of each law.
+//! `QUORATE_SEEDS=1000000` sets the number of cases per property.
 
 #[path = "../causal_model/random.rs"]
 mod random;
@@ -13,10 +12,10 @@ mod sets;
 
 use random::Random;
 
-/// Cases of a law unless `QUORATE_SEEDS` says more.
+/// Default number of cases per property. `QUORATE_SEEDS` overrides it.
 const CASES_DEFAULT: u64 = 5_000;
 
-/// Runs a law over many seeds; its name and seed are in the message of one that fails.
+/// Checks a property over many seeds, and reports the seed that fails.
 fn for_all(law: impl Fn(&mut Random)) {
     let cases = match std::env::var("QUORATE_SEEDS") {
         Ok(text) => text.parse().expect("QUORATE_SEEDS is a number"),
@@ -26,6 +25,6 @@ fn for_all(law: impl Fn(&mut Random)) {
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             law(&mut Random::new(seed));
         }));
-        assert!(run.is_ok(), "seed {seed}: the law above does not hold");
+        assert!(run.is_ok(), "seed {seed}: the property above does not hold");
     }
 }

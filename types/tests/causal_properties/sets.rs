@@ -1,4 +1,4 @@
-//! Interval sets against sets of numbers one by one.
+//! Compares interval sets with plain sets of numbers.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ fn intervals_are_sets() {
         }
         let mut union = mine.clone();
         assert_eq!(union.union(&theirs), !right.is_subset(&left));
-        // Equal sets have equal forms.
+        // Equal sets have equal representations.
         assert_eq!(union, intervals(random, &(&left | &right)));
         assert_eq!(mine.without(&theirs), intervals(random, &(&left - &right)));
         assert_eq!(mine.common(&theirs), intervals(random, &(&left & &right)));

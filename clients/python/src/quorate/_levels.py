@@ -93,7 +93,7 @@ def _parse_level(text: str) -> kv.Rung:
             "level",
             f"`{text}` is no level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R "
             "with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "
-            "may go on with ,strict and ,memory",
+            "may be followed by ,strict and ,memory",
         )
     return kv.Rung(
         level=kv.LEVEL_EVENTUAL,

@@ -154,7 +154,7 @@ impl SimDisk {
     /// Simulates a power failure and restart. Depending on `seed`, unsynced data and directory
     /// changes are lost, kept, or partly kept (torn at 512-byte boundaries and reordered). Only the
     /// returned handle works afterwards. Clears scheduled faults.
-    #[must_use = "the old handle is dead"]
+    #[must_use = "the old handle is no longer usable"]
     pub fn power_cut(&self, seed: u64) -> Self {
         let mut state = self.shared.lock();
         let mut dice = Dice::new(seed);
@@ -190,7 +190,7 @@ impl SimDisk {
     /// Simulates a process crash. Handles and locks are lost. Written data stays visible, but
     /// unsynced data is still not durable. Only the returned handle works afterwards. Clears
     /// scheduled faults.
-    #[must_use = "the old handle is dead"]
+    #[must_use = "the old handle is no longer usable"]
     pub fn process_kill(&self) -> Self {
         let mut state = self.shared.lock();
         state.locks.clear();
@@ -658,5 +658,5 @@ fn not_found() -> io::Error {
 }
 
 fn no_power() -> io::Error {
-    io::Error::other("the simulated disk has no power")
+    io::Error::other("the simulated disk is powered off")
 }

@@ -132,7 +132,7 @@ fn advance(
     options: &EngineOptions,
 ) -> Result<bool, EngineError> {
     let table = tables.index.table.as_mut();
-    let table = table.expect("a file with an index has its table");
+    let table = table.expect("a file with an index has an entries table");
     let rows_max = options.collect_records_max.max(1) * STEP_ROWS_TIMES;
     match kept.phase.clone() {
         Phase::History(range, run, key, complement) => {

@@ -23,7 +23,7 @@ pub(super) fn terms_of_stored(kept: &Kept, key: &[u8], stored: &[u8]) -> Vec<Byt
     match record::decode(key, stored) {
         Ok(record) => kept.index.terms_of_row(key, record.value, record.causal),
         Err(error) => {
-            tracing::error!(%error, index = kept.index.id, "a row is not indexed");
+            tracing::error!(%error, index = kept.index.id, "failed to index a row");
             Vec::new()
         }
     }

@@ -116,7 +116,7 @@ impl Kept {
     }
 }
 
-/// The indexes that a file's metadata names.
+/// Reads the index definitions from a file's metadata.
 pub(super) fn read_all(
     meta: &impl ReadableTable<&'static [u8], &'static [u8]>,
 ) -> Result<Indexes, EngineError> {
@@ -128,7 +128,7 @@ pub(super) fn read_all(
             break;
         }
         let kept = Kept::decode(record::open_bytes(name.value(), stored.value())?);
-        indexes.push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "an unknown index"))?);
+        indexes.push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "invalid index record"))?);
     }
     Ok(indexes.into())
 }

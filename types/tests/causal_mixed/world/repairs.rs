@@ -1,7 +1,7 @@
-//! Repairs, a key at a time while everything else goes on, or of all by all; and the closing
-//! of starts, which waits for the latter.
+//! Repairs: incremental ones that run concurrently with other steps, and full ones between all primaries.
+//! Incarnations are closed only after a full repair.
 //!
-//! Not here: what a primary does with what a repair brings (see `primary`).
+//! How a primary applies repaired state is in `primary`.
 
 use quorate_types::Actor;
 use quorate_types::causal::{Clock, KeyState};
@@ -12,26 +12,25 @@ use crate::exact::ExactState;
 use crate::primary::explicit_among;
 use crate::table::{Closed, Entry, KEYS, Seen};
 
-/// Repairs that are open at a time.
+/// Maximum number of concurrent repairs.
 const REPAIRS_MAX: usize = 2;
 
-/// What one primary tells another of, a key at a time.
+/// A repair from one primary to another, one key at a time.
 pub struct Repair {
     pub from: u64,
     pub to: u64,
-    /// The sender's base, from before the first key was looked at.
+    /// The sender's base, read before the first key was compared.
     pub base: Seen,
-    /// How many rows had begun at the receiver then.
+    /// The number of rows that the receiver had created at that time.
     pub beginnings: u64,
     pub keys: Vec<usize>,
-    /// The index that the receiver's disk must have before it may merge the base; none while
-    /// keys are left.
+    /// The log index that the receiver's disk must reach before it merges the base; `None` while keys remain.
     pub needed: Option<usize>,
 }
 
-/// Starts that are to be closed.
+/// Incarnations waiting to be closed.
 pub struct Closing {
-    /// Who does it, unless it starts again.
+    /// The leader that closes them, unless it restarts first.
     leader: Actor,
     finished: Closed,
 }
@@ -70,7 +69,7 @@ impl World {
         }
     }
 
-    /// Compares the next key, or ends. Says whether nothing is left to do.
+    /// Compares the next key, or finishes the repair. Returns whether it is done.
     fn advance(&mut self, repair: &mut Repair) -> bool {
         let (Some(from), Some(to)) = (self.node(repair.from), self.node(repair.to)) else {
             return true;
@@ -84,14 +83,14 @@ impl World {
             .needed
             .get_or_insert(sender.durable().index.max(receiver.table.index));
         if receiver.durable().index < needed && !self.course.has(Mistake::MergeAtOnce) {
-            // It may wait for that, or leave the base to the next repair.
+            // Either keep waiting, or leave the base to the next repair.
             return self.random.unit() < 0.3;
         }
         self.nodes[to].merge(&repair.base, repair.beginnings);
         true
     }
 
-    /// Rows that are equal, and no row on both sides, are left out.
+    /// Sends one key, unless the rows are equal or neither side has one.
     fn exchange(&mut self, from: usize, to: usize, key: usize) {
         let sender = &self.nodes[from];
         if sender.rows.get(&key) != self.nodes[to].rows.get(&key) {
@@ -100,8 +99,8 @@ impl World {
         }
     }
 
-    /// All that waits is delivered, decided, applied and on disk; then all repair from all.
-    /// Finished starts are to be closed once the log has what that repair found.
+    /// Delivers, commits, applies and flushes everything pending, then repairs all pairs of primaries.
+    /// Finished incarnations are closed later, once the log has absorbed the repaired writes.
     pub fn repair_fully(&mut self) -> Result<(), String> {
         self.deliver_all();
         if self.course.has(Mistake::CloseEarly) {
@@ -129,8 +128,8 @@ impl World {
         Ok(())
     }
 
-    /// The end of a closing, some time after all primaries have repaired: the leader of that time
-    /// has the log take in its rows, and then what is closed.
+    /// Closes the pending incarnations, some time after a full repair: the leader of that time absorbs its
+    /// rows, then commits the close.
     pub fn close(&mut self) -> Result<(), String> {
         let Some(closing) = self.closing.take() else {
             return Ok(());
@@ -144,7 +143,7 @@ impl World {
         self.decide(Entry::Close(closing.finished))
     }
 
-    /// Twice from all to all, with nothing in between.
+    /// Repairs all pairs of primaries twice, with no other steps in between.
     pub fn repair_all(&mut self) -> Result<(), String> {
         for at in 0..PRIMARIES {
             self.apply(at, usize::MAX)?;
@@ -162,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// The starts that are over, and the disks that left. No node holds a hint of theirs.
+    /// The finished incarnations and the removed disks. No node holds a hint from them.
     pub fn finished(&self) -> Closed {
         let nodes = self.nodes.iter().map(|node| (node.identity, node.start));
         let stand_ins = self.stand_ins.iter().map(|at| (at.identity, at.start));

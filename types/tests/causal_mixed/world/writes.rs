@@ -1,7 +1,7 @@
-//! What clients write: eventual writes and increments, ladders, strong writes. Each is noted in
-//! the truth when it is named.
+//! Client writes: eventual writes, increments, ladders and strong writes. Each is recorded in the oracle when
+//! it gets its dot.
 //!
-//! Not here: what becomes of them (see `world`).
+//! Their delivery is in `world`.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::truth::Write;
 const AMOUNT_MAX: usize = 3;
 
 impl World {
-    /// An eventual write at W holders, or a ladder: a strong attempt, and its eventual rung.
+    /// An eventual write to W nodes, or a ladder: a strong attempt and its eventual rung.
     pub fn write(&mut self, key: usize) {
         let mut holders: Vec<usize> = (0..PRIMARIES + STAND_INS).collect();
         self.random.shuffle(&mut holders);
@@ -49,7 +49,7 @@ impl World {
         }
     }
 
-    /// An increment: its coordinator folds its own amounts, as far as it holds them.
+    /// An increment. Its coordinator folds those of its own amounts that it holds.
     fn increment(&mut self, key: usize, holders: &[usize]) {
         let amount = 1 + self.random.below(AMOUNT_MAX) as u64;
         self.truth.increments.insert(self.step, amount);
@@ -79,13 +79,13 @@ impl World {
         let value = self.course.kind.value_of(value);
         let mut counted: BTreeSet<u64> = [self.step].into();
         for (dot, _) in view.live() {
-            // Where the context is left out, what was folded is folded all the same.
+            // The amounts are folded even if a planted bug omits the context.
             let folds = dot.actor == actor || self.course.has(Mistake::FoldOthers);
             if folds {
                 counted.extend(&self.truth.writes[dot].counted);
             }
         }
-        // Of what its context holds beside that, it is not the write that replaced it.
+        // The other dots in its context were replaced by other writes.
         let replaced = view.live().map(|(dot, _)| *dot);
         let replaced: Dots = replaced
             .filter(|dot| planned.context.contains(*dot))
@@ -107,7 +107,7 @@ impl World {
         self.message_of(key, dot, Some(value), &seen)
     }
 
-    /// What a coordinator plans, or what it would with a mistake.
+    /// Plans an increment as a coordinator does, with any planted bug.
     fn planned(&self, view: &KeyState, actor: Actor, amount: u64) -> Planned {
         let amount = i64::try_from(amount).expect("a small amount");
         let seen = quorate_types::causal::WriteSource {
@@ -137,7 +137,7 @@ impl World {
         planned
     }
 
-    /// The actor of a primary, or of a stand-in behind them.
+    /// The actor of a node. Stand-ins are numbered after the primaries.
     fn actor(&self, at: usize) -> Actor {
         match at {
             at if at < PRIMARIES => self.nodes[at].actor(),
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// The strong attempt of a ladder comes soon, late or never.
+    /// Proposes the strong attempt of a ladder, which commits soon, late or never.
     fn attempt(&mut self, message: &Message, seen: &Seen, at: usize) {
         let due = self.due();
         let entry = if self.course.has(Mistake::BlindLadder) {
@@ -227,7 +227,7 @@ impl World {
         self.proposals.push((due, entry));
     }
 
-    /// The length from which on the log takes an attempt.
+    /// The log length at which an attempt commits.
     fn due(&mut self) -> usize {
         match self.random.unit() {
             at if at < 0.4 => self.log.len(),
@@ -253,15 +253,15 @@ impl World {
         }
     }
 
-    /// A strong write. Its entry carries what its client has seen in either store; now and
-    /// then it is sent again, after its answer was lost. Of a counter it is a delete.
+    /// A strong write, or a delete for a counter. Its entry carries the client's context from both stores. It
+    /// is sometimes retried, as if its response had been lost.
     pub fn strong_put(&mut self, key: usize) -> Result<(), String> {
         let is_delete = match self.course.kind {
             Kind::Counters => true,
             Kind::Values | Kind::Timed => self.random.unit() < 0.2,
         };
         if self.course.kind == Kind::Counters && self.random.unit() < 0.7 {
-            // Else little would ever be folded.
+            // Keep deletes rare, or few amounts would ever be folded.
             return Ok(());
         }
         let client = self.random.below(CLIENTS);
