@@ -88,8 +88,8 @@ impl Archive {
         let name = manifest_name(id, number);
         match self.read::<Manifest>(&name).await? {
             Some((manifest, _)) if manifest.number == number => Ok(manifest),
-            Some(_) => Err(BackupError::damaged(name, "it is another one")),
-            None => Err(BackupError::damaged(name, "it is not there")),
+            Some(_) => Err(BackupError::damaged(name, "does not match the expected object")),
+            None => Err(BackupError::damaged(name, "the object is missing")),
         }
     }
 
@@ -111,8 +111,8 @@ impl Archive {
         let name = format!("{id}/{}", chunk.name);
         match self.read(&name).await? {
             Some((found, sum)) if sum == chunk.sha256 => Ok(found),
-            Some(_) => Err(BackupError::damaged(name, "it is another one")),
-            None => Err(BackupError::damaged(name, "it is not there")),
+            Some(_) => Err(BackupError::damaged(name, "does not match the expected object")),
+            None => Err(BackupError::damaged(name, "the object is missing")),
         }
     }
 
@@ -273,16 +273,16 @@ impl Archive {
         });
         Err(match nearest {
             Some((at, nearest)) => BackupError::NotFound {
-                problem: format!("no backup in {url} has the moment {}", at.to_rfc3339()),
+                problem: format!("no backup in {url} covers {}", at.to_rfc3339()),
                 hint: format!(
-                    "the nearest is --at {}; `quorate backup describe {url}` shows all",
+                    "the nearest restore point is --at {}; `quorate backup describe {url}` lists them all",
                     Timestamp(nearest).to_rfc3339()
                 ),
             },
             None => BackupError::NotFound {
-                problem: format!("no backup {} in {url}", id.unwrap_or("is")),
+                problem: format!("no backup {} in {url}", id.unwrap_or("found")),
                 hint: format!(
-                    "`quorate backup list {url}` shows what is there; `quorate import` reads the .keys files of format 1"
+                    "`quorate backup list {url}` lists the backups; `quorate import` reads the .keys files of format 1"
                 ),
             },
         })

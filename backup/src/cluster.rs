@@ -38,7 +38,7 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
 pub(crate) async fn survey(admin: &Admin) -> Result<v1::SurveyResponse, BackupError> {
     let asked = admin.survey(v1::SurveyRequest {}).await;
     asked.map_err(|source| BackupError::Client {
-        doing: "see the cluster".to_owned(),
+        doing: "query the cluster".to_owned(),
         source,
     })
 }
@@ -51,7 +51,7 @@ pub(crate) fn options_of(keyspace: &v1::SavedKeyspace) -> Result<KeyspaceOptions
     options.map_err(|error| {
         BackupError::refused(
             format!("keyspace {}: {error}", keyspace.name),
-            "use a newer program",
+            "use a newer version of quorate",
         )
     })
 }

@@ -91,7 +91,7 @@ impl Saver<'_> {
         loop {
             let from = Timestamp(backup.last.through).to_rfc3339();
             self.observer.remark(&format!(
-                "following: backup {} has each moment from {from} on",
+                "following: backup {} can restore any time since {from}",
                 backup.id
             ));
             let begun = backup.last.spans.first().map_or(0, |span| span.from);
@@ -130,7 +130,7 @@ impl Saver<'_> {
                 }
                 Err(error) if may_pass(&error) => self
                     .observer
-                    .remark(&format!("{}; {lag} s behind, trying again", chain(&error))),
+                    .remark(&format!("{}; {lag} s behind, retrying", chain(&error))),
                 Err(error) => return error,
             }
         }
@@ -150,7 +150,7 @@ impl Saver<'_> {
                 Ok(made) => return made,
                 Err(error) => self
                     .observer
-                    .remark(&format!("no new backup yet: {}", chain(&error))),
+                    .remark(&format!("failed to start a new backup: {}", chain(&error))),
             }
             wait = KEEP_INTERVAL;
         }
@@ -167,8 +167,8 @@ impl Saver<'_> {
             .find(|name| catalog.keyspaces.iter().all(|one| one.name != **name))
         {
             return Err(BackupError::NotFound {
-                problem: format!("no keyspace {name}"),
-                hint: "`quorate keyspace list` shows what is there".to_owned(),
+                problem: format!("keyspace {name} not found"),
+                hint: "`quorate keyspace list` lists the keyspaces".to_owned(),
             });
         }
         let mut growing = Growing {
@@ -186,7 +186,7 @@ impl Saver<'_> {
             let backup = match self.archive.backup(&id).await {
                 Err(error @ BackupError::Damaged { .. }) => {
                     self.observer
-                        .remark(&format!("{error}; a new backup begins"));
+                        .remark(&format!("{error}; starting a new backup"));
                     break;
                 }
                 found => found?,
@@ -242,7 +242,7 @@ impl Saver<'_> {
         let now = draft.manifest.as_ref().map_or(0, |pass| pass.through);
         if let Some(earlier) = growing.draft.take() {
             self.observer.remark(&format!(
-                "backup {} goes on where it was broken off",
+                "resuming interrupted backup {}",
                 growing.id
             ));
             draft = earlier;
@@ -292,8 +292,8 @@ impl Saver<'_> {
         let mut catalog = found.catalog.unwrap_or_default();
         if catalog.cluster_id != growing.cluster_id {
             return Err(BackupError::refused(
-                "another cluster answers than at the beginning",
-                "run the command again to begin a backup of it",
+                "the cluster ID has changed since the backup started",
+                "run the command again to back up the new cluster",
             ));
         }
         let before = growing.backup.as_ref().map(|backup| &backup.last);
@@ -371,7 +371,7 @@ impl Saver<'_> {
                 .retain(|one| self.keyspaces.contains(&one.name));
             catalog.users = None;
         } else if catalog.users.is_none() {
-            left_out.push("users and roles: only an admin of everything may read them".to_owned());
+            left_out.push("users and roles: only a cluster-wide admin may read them".to_owned());
         }
         let closed = catalog.keyspaces.extract_if(.., |one| one.is_closed);
         left_out.extend(closed.map(|one| format!("keyspace {}: it is being restored", one.name)));
@@ -396,12 +396,12 @@ impl Saver<'_> {
                 is_unsure |= settled.is_unsure;
             }
         }
-        pass.left_out.extend(is_unsure.then(|| "perhaps the last eventual writes: not all replicas have confirmed that the log has them".to_owned()));
+        pass.left_out.extend(is_unsure.then(|| "possibly the latest eventual writes: not all replicas have confirmed that they are committed".to_owned()));
         Ok(())
     }
 
     async fn keep(&self, request: &v1::KeepHistoryRequest) -> Result<(), BackupError> {
-        patiently("have history kept", || {
+        patiently("retain history", || {
             self.admin.keep_history(request.clone())
         })
         .await

@@ -7,7 +7,7 @@ use quorate_types::Reason;
 
 /// An operation failed or completed only in part. It is always safe to rerun the same command.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum BackupError {
     /// Accessing a file, an object store or etcd failed.
     #[error("cannot {doing}")]
@@ -24,7 +24,7 @@ pub enum BackupError {
         source: ClientError,
     },
     /// An object or file is corrupt. None of its data was used.
-    #[error("{name} is damaged: {problem}")]
+    #[error("{name} is corrupt: {problem}")]
     Damaged { name: String, problem: String },
     /// A backup, keyspace or restore point does not exist.
     #[error("{problem}")]
@@ -33,10 +33,10 @@ pub enum BackupError {
     #[error("{problem}")]
     Refused { problem: String, hint: &'static str },
     /// A restore never writes to a keyspace that has keys.
-    #[error("keyspace {name} is there already, and has keys")]
+    #[error("keyspace {name} already exists and is not empty")]
     Exists { name: String },
     /// Another process wrote the object first.
-    #[error("another backup has written {name} meanwhile")]
+    #[error("a concurrent backup has already written {name}")]
     Raced { name: String },
 }
 
@@ -77,18 +77,18 @@ impl BackupError {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Raced { .. } => {
-                "beside a follower, `quorate backup create --full` makes one of its own".to_owned()
+                "while a continuous backup is running, use `quorate backup create --full` to start a separate one".to_owned()
             }
             Self::NotFound { hint, .. } => hint.clone(),
             Self::Refused { hint, .. } => (*hint).to_owned(),
             Self::Exists { name } => format!(
-                "use another name (a restore: `--keyspace {name}=NEW`), or drop it for good with `quorate keyspace drop {name}`"
+                "use another name (for a restore: `--keyspace {name}=NEW`), or drop it permanently with `quorate keyspace drop {name}`"
             ),
             Self::Client { source, .. } if source.code() == tonic::Code::Unimplemented => {
-                "the nodes run an older program: upgrade them, or use `quorate export`".to_owned()
+                "the nodes run an older version: upgrade them, or use `quorate export`".to_owned()
             }
             Self::Client { source, .. } if source.is_retryable() => {
-                "`quorate status` says what is wrong; then run the same command again".to_owned()
+                "check `quorate status`, then run the same command again".to_owned()
             }
             Self::Client { .. } | Self::Outside { .. } | Self::Damaged { .. } => return None,
         })

@@ -1,4 +1,4 @@
-//! Bulk loading of a keyspace in numbered batches ("portions"). The keyspace rejects clients until
+//! Bulk loading of a keyspace in numbered batches. The keyspace rejects clients until
 //! the load finishes.
 
 use std::collections::BTreeMap;
@@ -11,9 +11,9 @@ use quorate_types::{KeyspaceOptions, Mode, Reason};
 use crate::cluster::{options_of, patiently};
 use crate::{BackupError, Observer};
 
-/// Maximum size of a portion. A single larger row is still accepted.
+/// Maximum size of a batch. A single larger row is still accepted.
 const PORTION_BYTES_MAX: usize = 1 << 20;
-/// Maximum rows or leases in a portion. A replica applies each portion in one step.
+/// Maximum rows or leases in a batch. A replica applies each batch in one step.
 const PORTION_ROWS_MAX: usize = 4096;
 
 /// A keyspace that is being loaded.
@@ -43,7 +43,7 @@ pub(crate) fn fit(keyspace: &mut SavedKeyspace, nodes: u32, observer: &dyn Obser
         .filter(|options| options.replication > nodes)
     {
         observer.remark(&format!(
-            "keyspace {} gets {nodes} of its {} copies: there are no more nodes",
+            "keyspace {} gets {nodes} of its {} replicas: the cluster has too few nodes",
             keyspace.name, options.replication
         ));
         options.replication = nodes;
@@ -62,7 +62,7 @@ async fn begin(
         authors: authors.to_vec(),
         dry_run,
     };
-    match patiently(&format!("make keyspace {name}"), || {
+    match patiently(&format!("create keyspace {name}"), || {
         admin.begin_restore(request.clone())
     })
     .await
@@ -202,7 +202,7 @@ impl<'a> Filling<'a> {
             number: self.sent,
             page: Some(page),
         };
-        patiently(&format!("fill keyspace {}", self.keyspace.name), || {
+        patiently(&format!("load keyspace {}", self.keyspace.name), || {
             self.admin.load_rows(request.clone())
         })
         .await?;

@@ -32,10 +32,10 @@ impl Key {
                 .all(|byte| byte.is_ascii_graphic() || byte == b' ')
         {
             let problem =
-                format!("a key is one line of at least {KEY_MIN_BYTES} random ASCII characters");
+                format!("the key must be one line of at least {KEY_MIN_BYTES} random ASCII characters");
             return Err(BackupError::refused(
                 problem,
-                "`head -c 32 /dev/urandom | base64 > backup.key` makes one",
+                "`head -c 32 /dev/urandom | base64 > backup.key` generates one",
             ));
         }
         Ok(Key(text.to_owned()))
@@ -46,7 +46,7 @@ impl Key {
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
         let key = secret
             .expand(&[MAGIC], &AES_256_GCM)
-            .expect("a key is as long as one hash");
+            .expect("an AES-256 key is within HKDF's output limit");
         (
             LessSafeKey::new(key.into()),
             Nonce::assume_unique_for_key([0; 12]),
@@ -58,7 +58,7 @@ pub(crate) fn random<const COUNT: usize>() -> [u8; COUNT] {
     let mut bytes = [0; COUNT];
     SystemRandom::new()
         .fill(&mut bytes)
-        .expect("the system has random numbers");
+        .expect("the system RNG is available");
     bytes
 }
 
@@ -95,22 +95,22 @@ pub(crate) fn open(name: &str, sealed: &Bytes, key: Option<&Key>) -> Result<Byte
     let Some([format, encrypted, body @ ..]) =
         checked.and_then(|(body, _)| body.strip_prefix(MAGIC))
     else {
-        return Err(BackupError::damaged(name, "its checksum is wrong"));
+        return Err(BackupError::damaged(name, "checksum mismatch"));
     };
     let refused = |what: &str, hint| BackupError::refused(format!("{name} {what}"), hint);
     if *format != FORMAT {
         return Err(refused(
-            &format!("has format {format}, and this program knows {FORMAT}"),
-            "use a newer program",
+            &format!("has format {format}, but this version supports format {FORMAT}"),
+            "use a newer version of quorate",
         ));
     }
     match (*encrypted != 0, key) {
         (false, None) => Ok(sealed.slice_ref(body)),
         (false, Some(_)) => Err(refused(
             "is not encrypted",
-            "leave out --key-file, or keep encrypted backups in a place of their own",
+            "omit --key-file, or keep encrypted backups in a separate location",
         )),
-        (true, None) => Err(refused("is encrypted", "name its key with --key-file")),
+        (true, None) => Err(refused("is encrypted", "specify its key with --key-file")),
         (true, Some(key)) => {
             let (salt, content) = body.split_at(SALT_BYTES.min(body.len()));
             let ((key, nonce), mut content) = (key.of_object(salt), content.to_vec());
@@ -119,8 +119,8 @@ pub(crate) fn open(name: &str, sealed: &Bytes, key: Option<&Key>) -> Result<Byte
                 .map(|plain| plain.len());
             content.truncate(opened.map_err(|_| {
                 refused(
-                    "was made with another key, or under another name",
-                    "name its key with --key-file",
+                    "was encrypted with a different key or has been renamed",
+                    "specify its key with --key-file",
                 )
             })?);
             Ok(content.into())

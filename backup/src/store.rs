@@ -61,8 +61,8 @@ impl Store {
             }
             _ => {
                 return Err(BackupError::refused(
-                    format!("backups are not kept at {scheme}://"),
-                    "name a folder, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
+                    format!("unsupported backup location {scheme}://"),
+                    "specify a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
                 ));
             }
         };

@@ -1,4 +1,4 @@
-//! A cache in front of something slow.
+//! A read-through cache in front of a slow backend.
 //!
 //! After `quorate dev` and the commands of `docs/uses/cache.md`: `cargo run -p quorate-client --example cache`.
 
@@ -8,7 +8,7 @@ use std::io::Write;
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
 
-/// A page, and whether the cache had it. A cache that does not answer is one that has nothing.
+/// Returns a page and whether it was cached. A cache error counts as a miss.
 async fn page(pages: &Client, path: &'static str) -> Result<(Bytes, bool), Box<dyn Error>> {
     let read = ReadOptions {
         ladder: Some("eventual:one".parse()?),
@@ -27,7 +27,7 @@ async fn page(pages: &Client, path: &'static str) -> Result<(Bytes, bool), Box<d
     Ok((made, false))
 }
 
-/// Asks for one page twice.
+/// Requests the same page twice.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let pages = client.keyspace("pages")?;
     for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! A device that reports every ten minutes, and its hours as the replicas sum them up.
+//! A device that reports every ten minutes, with hourly summaries computed by the replicas.
 //!
 //! After `quorate dev` and the commands of `docs/uses/devices.md`: `cargo run -p quorate-client --example devices`.
 
@@ -23,7 +23,7 @@ async fn report(readings: &Client, key: String, bar: u32) -> Result<(), Box<dyn 
     Ok(())
 }
 
-/// The pressures of one device, by hour. Several pages may have a part of the same hour.
+/// Summarizes one device's pressure readings by hour. An hour may span several pages.
 async fn hours(
     readings: &Client,
     device: &str,
@@ -48,7 +48,7 @@ async fn hours(
     }
 }
 
-/// Two hours of one pump.
+/// Writes and summarizes two hours of readings from one pump.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let readings = client.keyspace("readings")?;
     for number in 0..12 {

@@ -1,9 +1,9 @@
-//! Many leases, each with a key, all kept alive at a third of their time: what that costs is read off
-//! the nodes' processor time. Then nobody keeps them, and it is told how long their keys stay.
+//! Grants many leases with one key each and renews them at a third of their TTL, so that the cost shows in
+//! the nodes' CPU time. Then stops renewing and reports how long the keys remain.
 //!
 //! `quorate keyspace create jobs --mode strong`, then
 //! `cargo run --release -p quorate-client --example leases -- 127.0.0.1:7450 100000 60`:
-//! endpoints, leases, seconds. Their time to live is 30 s.
+//! The arguments are endpoints, leases and seconds. The TTL is 30 s.
 #![allow(clippy::print_stdout)]
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ const IDS_A_REQUEST: usize = 1_000;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [endpoints, leases, seconds] = &arguments[..] else {
-        return Err("wanted: ENDPOINTS LEASES SECONDS".into());
+        return Err("usage: ENDPOINTS LEASES SECONDS".into());
     };
     let client = Client::connect(ClientOptions {
         endpoints: endpoints.split(',').map(str::to_owned).collect(),
@@ -39,12 +39,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let begun = Instant::now();
         keep(&client, &ids).await?;
         rounds += 1;
-        println!("round {rounds}: kept in {:.1?}", begun.elapsed());
+        println!("round {rounds}: renewed in {:.1?}", begun.elapsed());
         tokio::time::sleep_until(begun + TTL / 3).await;
     }
     let last = Instant::now();
     keep(&client, &ids).await?;
-    println!("nobody keeps them from here on");
+    println!("stopped renewing");
     loop {
         let left = count(&client).await?;
         println!("{:.1?}: {left} keys", last.elapsed());
@@ -60,7 +60,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 }
 
-/// Grants in waves, and keeps what was granted before: it takes longer than their time.
+/// Grants leases in waves and renews the earlier ones, because granting all takes longer than the TTL.
 async fn make(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
     let pipeline = client.pipeline();
     for (wave, chunk) in ids.chunks(20_000).enumerate() {
@@ -95,7 +95,7 @@ async fn keep(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::Cl
         .try_fold(0, |all, one| async move { Ok(all + one) })
         .await?;
     if lost > 0 {
-        println!("{lost} leases are over");
+        println!("{lost} leases have expired");
     }
     Ok(())
 }

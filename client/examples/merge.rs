@@ -1,8 +1,8 @@
-//! Two writers that do not know of each other, and a third who merges what they wrote: a
-//! shopping cart, one article a line.
+//! Two clients write concurrently and a third merges their values: a shopping cart with one article
+//! per line.
 //!
 //! `quorate dev` in one terminal, `cargo run -p quorate-client --example merge` in another;
-//! `QUORATE_ENDPOINTS` names other nodes than the usual ones.
+//! `QUORATE_ENDPOINTS` overrides the default endpoints.
 #![allow(clippy::print_stdout)]
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ..WriteOptions::default()
     };
 
-    // Neither has seen the other's value: an empty context says so.
+    // An empty context means that neither write has seen the other's value.
     for article in ["apples", "pears"] {
         let unseen = WriteOptions {
             context: Some(Bytes::new()),
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// All articles of all carts, each once.
+/// Returns the union of the articles in all carts.
 fn union(carts: &[Entry]) -> Vec<u8> {
     let lines = carts
         .iter()

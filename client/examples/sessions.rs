@@ -1,4 +1,4 @@
-//! Sessions that end by themselves, and all of which can be ended for one user.
+//! Login sessions that expire automatically and can all be revoked for one user.
 //!
 //! After `quorate dev` and the commands of `docs/uses/sessions.md`: `cargo run -p quorate-client --example sessions`.
 
@@ -13,7 +13,7 @@ use serde_json::json;
 
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// Begins a session. A real one has a long random name.
+/// Starts a session. A real application would use a long random name.
 async fn sign_in(sessions: &Client, name: &str, user: &str) -> Result<(), ClientError> {
     let options = WriteOptions {
         ttl: Some(IDLE_MAX),
@@ -24,7 +24,7 @@ async fn sign_in(sessions: &Client, name: &str, user: &str) -> Result<(), Client
     Ok(())
 }
 
-/// Without a majority, a replica that is at most 10 s behind answers.
+/// Checks a session. Without a majority, falls back to a replica that is at most 10 s behind.
 async fn is_open(sessions: &Client, name: &str) -> Result<bool, Box<dyn Error>> {
     let options = ReadOptions {
         ladder: Some("linearizable@2s > bounded:10s".parse()?),
@@ -34,7 +34,7 @@ async fn is_open(sessions: &Client, name: &str) -> Result<bool, Box<dyn Error>> 
     Ok(got.entry.is_some())
 }
 
-/// Ends all sessions that had begun when it was called, and says how many.
+/// Ends all of the user's sessions that started before the call, and returns their number.
 async fn sign_out_everywhere(sessions: &Client, user: &str) -> Result<usize, ClientError> {
     let of_user = QueryOptions::equal("by-user", Term::text(user));
     let open: Vec<_> = sessions.query_all(of_user).try_collect().await?;
@@ -44,7 +44,7 @@ async fn sign_out_everywhere(sessions: &Client, user: &str) -> Result<usize, Cli
     Ok(open.len())
 }
 
-/// One user on two devices.
+/// Signs one user in on two devices, then out of both.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let sessions = client.keyspace("sessions")?;
     for name in ["r2d4", "t8b1"] {

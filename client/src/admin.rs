@@ -72,7 +72,7 @@ fn said(splitting: Splitting) -> String {
 fn has_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     if keyspace.geography.is_none() {
         return Err(ClientError::malformed(
-            "the keyspace's geography, which an older program does not keep",
+            "the keyspace's geography, which older versions do not store",
         ));
     }
     Ok(keyspace)
@@ -726,7 +726,7 @@ async fn within<A>(
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(Failure::from_status(&status)),
         Err(_) => Err(Failure::Lost {
-            problem: format!("no answer within {timeout:?}"),
+            problem: format!("no response within {timeout:?}"),
             timed_out: true,
         }),
     }

@@ -362,7 +362,7 @@ impl Errand<'_> {
                 let problem = match (problem, last) {
                     (Some(problem), _) => problem.to_owned(),
                     (None, Some(failure)) => failure.problem(),
-                    (None, None) => "time was up".to_owned(),
+                    (None, None) => "timed out".to_owned(),
                 };
                 ClientError::Lost(Box::new(LostError {
                     timed_out,

@@ -24,7 +24,7 @@ impl Bearer {
     /// The token is empty or contains characters that are invalid in a header.
     pub(crate) fn new(token: &str) -> Result<Bearer, FieldError> {
         let refused = || {
-            let problem = "it is one line of letters, digits and underscores, as `quorate token create` prints it";
+            let problem = "must be one line of letters, digits and underscores, as printed by `quorate token create`";
             FieldError::new("access_token", problem)
         };
         if token.is_empty() {

@@ -221,7 +221,7 @@ impl Endpoint {
         let secure = match address.split_once("://") {
             Some(("https", _)) if secure.is_none() => {
                 let problem = format!(
-                    "`{address}` needs certificates: `Client::connect_with_tls` takes their folder"
+                    "`{address}` needs certificates: `Client::connect_with_tls` takes their directory"
                 );
                 return Err(FieldError::new("endpoints", problem));
             }
@@ -405,7 +405,7 @@ mod tests {
         let mut visited = Visited::default();
         visited.add(2);
         assert!(visited.leaves_any_of(3));
-        assert_ne!(endpoints.pick(None, visited), 2, "resting, but not visited");
+        assert_ne!(endpoints.pick(None, visited), 2, "avoided endpoints come before visited ones");
         endpoints.is_well(0);
         assert_eq!(endpoints.pick(None, visited), 0);
         visited.add(0);
@@ -421,7 +421,7 @@ mod tests {
         endpoints.rest(0);
         assert_eq!([pick(), pick()], [1, 1]);
         endpoints.is_well(0);
-        assert_eq!(pick(), 1, "there is no way back but by a failure");
+        assert_eq!(pick(), 1, "the sticky endpoint changes only after a failure");
         let mut visited = Visited::default();
         visited.add(1);
         assert_eq!(endpoints.pick_at_hand(visited), 2);

@@ -46,7 +46,7 @@ fn draw() -> u64 {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "this is the client's own seam: it does not run on a node"
+    reason = "the client's only access to the wall clock; it does not run on a node"
 )]
 fn since_epoch() -> Duration {
     SystemTime::now()

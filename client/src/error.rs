@@ -77,7 +77,7 @@ pub struct ServerError {
 
 /// No server responded: none was reachable, or the request timed out.
 #[derive(Clone, Debug, Error)]
-#[error("no answer within {waited:.1?} in {} attempt(s) at {}: {problem}", fate.attempts, endpoints.join(", "))]
+#[error("no response within {waited:.1?} in {} attempt(s) at {}: {problem}", fate.attempts, endpoints.join(", "))]
 pub struct LostError {
     /// True if the request timed out; false if the client gave up earlier, as when retries are off.
     pub timed_out: bool,
@@ -167,7 +167,7 @@ impl ClientError {
     pub(crate) fn malformed(expected: &'static str) -> Self {
         Self::Server(Box::new(ServerError {
             code: Code::Internal,
-            message: format!("the server's answer is not {expected}"),
+            message: format!("invalid response from the server: expected {expected}"),
             reason: Some(Reason::Internal),
             retry_after: None,
             metadata: BTreeMap::new(),

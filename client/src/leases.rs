@@ -94,10 +94,10 @@ pub struct Revoked {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LeaseLost {
     /// The lease's range reports that it no longer exists.
-    #[error("the lease is over: it was revoked, or its time had come")]
+    #[error("the lease was revoked or has expired")]
     Over,
     /// No keep-alive succeeded in time. The lease may still exist, but this client cannot know.
-    #[error("no keep-alive was answered in time: {0}")]
+    #[error("no keep-alive succeeded in time: {0}")]
     Silence(ClientError),
 }
 
@@ -131,7 +131,7 @@ impl Client {
                     receipt: receipt(answer.receipt),
                 })
             }
-            _ => Err(ClientError::malformed("that of a grant")),
+            _ => Err(ClientError::malformed("a lease grant response")),
         }
     }
 
@@ -151,7 +151,7 @@ impl Client {
                 deleted: answer.deleted,
                 receipt: receipt(answer.receipt),
             }),
-            _ => Err(ClientError::malformed("that of a revocation")),
+            _ => Err(ClientError::malformed("a lease revoke response")),
         }
     }
 
@@ -176,7 +176,7 @@ impl Client {
                 keys: answer.keys,
                 receipt: receipt(answer.receipt),
             }),
-            _ => Err(ClientError::malformed("that of a lease")),
+            _ => Err(ClientError::malformed("a lease")),
         }
     }
 
@@ -232,7 +232,7 @@ impl Client {
                     let problem = "a node is too old to list leases; upgrade all nodes";
                     return Err(FieldError::new("all", problem).into());
                 }
-                _ => return Err(ClientError::malformed("that of leases")),
+                _ => return Err(ClientError::malformed("a list of leases")),
             };
             next = (page.next > from).then_some(page.next);
             held.extend(page.held);
@@ -270,7 +270,7 @@ impl Client {
                 };
                 Ok(answer.kept.iter().map(ttl).collect())
             }
-            _ => Err(ClientError::malformed("that of a keep-alive")),
+            _ => Err(ClientError::malformed("a keep-alive response")),
         }
     }
 

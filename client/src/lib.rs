@@ -10,7 +10,7 @@
 //!     ..ClientOptions::default()
 //! })?;
 //!
-//! // At the keyspace's default level, linearizable unless it was made otherwise.
+//! // At the keyspace's default level, linearizable unless configured otherwise.
 //! let written = client.put("greeting", "hello").await?;
 //! let got = client.get("greeting").await?;
 //! assert_eq!(got.entry.map(|entry| entry.revision), Some(written.revision));
@@ -67,11 +67,11 @@
 //!     Ok(written) => println!("written at revision {}", written.revision),
 //!     Err(error) if error.effect() == Effect::None => println!("not written: {error}"),
 //!     Err(error) => match error.handle() {
-//!         // The answer was lost. The range remembers, and can be asked.
+//!         // The response was lost. Ask the range for the outcome.
 //!         Some(handle) => match client.outcome(handle).await?.state {
 //!             OutcomeState::Applied { revision, .. } => println!("written at {revision}"),
 //!             OutcomeState::NotApplied => println!("not written, and it never will be"),
-//!             OutcomeState::TooOld => println!("nobody remembers"),
+//!             OutcomeState::TooOld => println!("the outcome is no longer known"),
 //!         },
 //!         None => return Err(error),
 //!     },
@@ -94,15 +94,15 @@
 //! use quorate_client::{Client, TypedValue, WriteOptions};
 //!
 //! # async fn example(client: Client) -> Result<(), quorate_client::ClientError> {
-//! // In a keyspace with `--conflict siblings`, the default: concurrent values are all kept,
-//! // until someone who has seen them puts one in their place.
+//! // In a keyspace with `--conflict siblings`, the default: concurrent values are all kept
+//! // until a write that has seen them replaces them.
 //! client
 //!     .read_modify_write("title", WriteOptions::default(), |siblings| {
 //!         siblings.iter().map(|one| one.value.clone()).max().unwrap_or_default()
 //!     })
 //!     .await?;
 //!
-//! // In one with `--conflict counter`.
+//! // In a keyspace with `--conflict counter`.
 //! let visits = client.keyspace("visits")?;
 //! let updated = visits.increment("front page", 1, WriteOptions::default()).await?;
 //! assert!(matches!(updated.typed, Some(TypedValue::Counter(_))));
@@ -119,7 +119,7 @@
 //! let options = WriteOptions::default();
 //! match client.compare_and_set("leader", Expect::Absent, "me", options).await? {
 //!     CasOutcome::Done(written) => println!("elected at {}", written.revision),
-//!     CasOutcome::Refused { current, .. } => println!("it is {current:?}"),
+//!     CasOutcome::Refused { current, .. } => println!("the leader is {current:?}"),
 //! }
 //!
 //! let txn = Txn::default()
@@ -146,7 +146,7 @@
 //!     println!("{:?} = {:?}", entry.key, entry.value);
 //! }
 //!
-//! // Many requests in flight on one stream. All operations of a client are here.
+//! // Many requests in flight on one stream. A pipeline has all operations of a client.
 //! let pipeline = client.pipeline();
 //! let puts = (0..1000).map(|n| pipeline.put(format!("n/{n}"), n.to_string()));
 //! futures::future::try_join_all(puts).await?;
@@ -161,18 +161,18 @@
 //! use quorate_client::{Client, Fenced, WriteOptions};
 //!
 //! # async fn example(client: Client) -> Result<(), quorate_client::ClientError> {
-//! // Goes with its lease, once nobody has kept that alive for ten seconds.
+//! // The key is deleted once its lease has not been renewed for ten seconds.
 //! let lease = client.grant_lease(Duration::from_secs(10), None).await?;
 //! let options = WriteOptions { lease: Some(lease.id), ..WriteOptions::default() };
 //! client.put_with("workers/7", "here", options).await?;
 //! let mut keeper = client.keep_lease(&lease);
 //!
-//! // A lock is a key with a lease; its revision is the token that writes demand.
+//! // A lock is a key with a lease; its revision is the fencing token.
 //! let (ttl, wait) = (Duration::from_secs(10), Duration::from_secs(60));
 //! if let Some(lock) = client.lock("job", "me", ttl, wait).await? {
 //!     match client.put_fenced(&lock.fence, "job/state", "done", WriteOptions::default()).await? {
 //!         Fenced::Done { revision, .. } => println!("written at {revision}"),
-//!         Fenced::MovedOn { .. } => println!("somebody else is at work"),
+//!         Fenced::MovedOn { .. } => println!("another client holds the lock"),
 //!     }
 //!     lock.unlock().await?;
 //! }
@@ -187,7 +187,7 @@
 //! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::ClientError> {
 //! let mut session = client.session();
 //! session.put("k", "mine").await?;
-//! // By any replica that has caught up with this session: its own writes are there.
+//! // Served by any replica that has caught up with this session, so it sees its own writes.
 //! let got = session.get("k").await?;
 //! # Ok(())
 //! # }
@@ -198,7 +198,7 @@
 //! ```no_run
 //! # use quorate_client::WatchOptions;
 //! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::ClientError> {
-//! // From now on, over lost connections, gateways and leaders: each event once and in order.
+//! // Delivers each event once and in order, even if a connection, gateway or leader fails.
 //! let mut watch = client.watch(WatchOptions::prefix("config/")).await?;
 //! loop {
 //!     let event = watch.next().await?;
@@ -215,7 +215,7 @@
 //! use quorate_client::flags::{EvaluationContext, FlagsOptions};
 //!
 //! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-//! // Many keys change in one step, which can be gone back to.
+//! // Many keys change in one step, which can be rolled back.
 //! let config = client.config("app")?;
 //! let bundle = [("db/host".into(), "h".into()), ("db/port".into(), "5432".into())];
 //! let plan = config.plan(bundle.into(), false).await?;
@@ -228,7 +228,7 @@
 //! let state = copy.read(&"linearizable@200ms > cached:10m".parse()?).await?;
 //! println!("{} keys, from a copy: {:?}", state.entries.len(), state.receipt.cached_age);
 //!
-//! // Evaluated here, without a round trip.
+//! // Evaluated locally, without a round trip.
 //! let flags = client.flags(FlagsOptions::default()).await?;
 //! println!("{}", flags.boolean("new-checkout", false, &EvaluationContext::of("user-7")));
 //! # Ok(())

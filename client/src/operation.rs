@@ -84,7 +84,7 @@ pub(crate) fn ttl_millis(ttl: Option<Duration>) -> Result<u64, FieldError> {
     u64::try_from(ttl.as_millis())
         .ok()
         .filter(|millis| *millis > 0)
-        .ok_or_else(|| FieldError::new("ttl_ms", format!("{ttl:?}; allowed: 1ms and more")))
+        .ok_or_else(|| FieldError::new("ttl_ms", format!("{ttl:?}; allowed: 1ms or more")))
 }
 
 pub(crate) fn operations_into_wire(

@@ -95,7 +95,7 @@ impl ClientOptions {
             return Err(FieldError::new("connections_per_endpoint", problem));
         }
         if self.first_sequence == 0 {
-            return Err(FieldError::new("first_sequence", "0; allowed: 1 and more"));
+            return Err(FieldError::new("first_sequence", "0; allowed: 1 or more"));
         }
         Ok(())
     }

@@ -109,7 +109,7 @@ impl Client {
         let scan = options.scan;
         if scan.reverse {
             return Err(
-                FieldError::new("reverse", "an index is read from low terms to high ones").into(),
+                FieldError::new("reverse", "an index can be read only in ascending order").into(),
             );
         }
         let request = Request::Query(v1::QueryRequest {
@@ -132,7 +132,7 @@ impl Client {
             Response::Query(answer) => query_page(answer),
             _ => None,
         };
-        page.ok_or_else(|| ClientError::malformed("that of a query"))
+        page.ok_or_else(|| ClientError::malformed("a query response"))
     }
 
     /// Streams all entries of an index query, across pages, at one revision.
@@ -175,7 +175,7 @@ impl Client {
             Response::Aggregate(answer) => aggregate_page(answer).ok(),
             _ => None,
         };
-        page.ok_or_else(|| ClientError::malformed("that of an aggregate"))
+        page.ok_or_else(|| ClientError::malformed("an aggregate response"))
     }
 }
 

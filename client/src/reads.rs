@@ -42,7 +42,7 @@ impl Client {
         });
         match self.run(request, Call::read(options.timeout)).await? {
             Response::Get(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a get")),
+            _ => Err(ClientError::malformed("a get response")),
         }
     }
 
@@ -91,7 +91,7 @@ impl Client {
         });
         match self.run(request, Call::read(options.timeout)).await? {
             Response::History(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a history")),
+            _ => Err(ClientError::malformed("a history response")),
         }
     }
 
@@ -144,7 +144,7 @@ impl Client {
         let call = Call::read(timeout);
         match self.run(Request::AwaitConverged(named), call).await? {
             Response::AwaitConverged(done) => Ok(receipt(done.receipt)),
-            _ => Err(ClientError::malformed("that of a wait")),
+            _ => Err(ClientError::malformed("a convergence response")),
         }
     }
 

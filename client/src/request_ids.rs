@@ -60,10 +60,10 @@ impl Sequence {
 
     fn finish(&mut self, client: ClientId, number: u64) {
         if client != self.client {
-            return; // an id that names nothing new any more
+            return; // this client ID has been retired
         }
         let place = usize::try_from(number - self.oldest)
-            .expect("a number on its way is at most the spread above the oldest one");
+            .expect("an in-flight sequence number is within the spread of the oldest one");
         self.on_their_way[place] = false;
         while self.on_their_way.front() == Some(&false) {
             self.on_their_way.pop_front();
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(fresh.wire().sequence, 1);
         drop(slow);
         drop(fresh);
-        assert_ne!(identity.client(), ClientId(7), "an old id never comes back");
+        assert_ne!(identity.client(), ClientId(7), "a retired client ID is never reused");
     }
 
     #[test]

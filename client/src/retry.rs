@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(brought.after(&below, true, false), Next::GiveUp);
         assert!(
             brought.maybe_applied,
-            "whoever made the name up may have used it"
+            "the caller may have used its request ID before"
         );
 
         let mut after_loss = Course::default();

@@ -49,7 +49,7 @@ impl Client {
         });
         match self.run(request, Call::read(options.read.timeout)).await? {
             Response::Scan(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a scan")),
+            _ => Err(ClientError::malformed("a scan response")),
         }
     }
 

@@ -124,7 +124,7 @@ impl Lane {
         match tokio::time::timeout(timeout + ATTEMPT_GRACE, exchange).await {
             Ok(answer) => answer,
             Err(_) => Err(Failure::Lost {
-                problem: format!("no answer within {timeout:?}"),
+                problem: format!("no response within {timeout:?}"),
                 timed_out: true,
             }),
         }
@@ -170,7 +170,7 @@ fn read(response: Option<Response>) -> Answer {
         Some(Response::Error(error)) => Err(Failure::from_wire(error)),
         Some(response) => Ok(response),
         None => Err(Failure::Lost {
-            problem: "an answer without content".to_owned(),
+            problem: "empty response".to_owned(),
             timed_out: false,
         }),
     }

@@ -23,7 +23,7 @@ pub(crate) async fn call(
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(Failure::from_status(&status)),
         Err(_) => Err(Failure::Lost {
-            problem: format!("no answer within {timeout:?}"),
+            problem: format!("no response within {timeout:?}"),
             timed_out: true,
         }),
     }

@@ -41,7 +41,7 @@ impl Client {
         });
         match self.run(request, Call::write(&options)).await? {
             Response::Update(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of an update")),
+            _ => Err(ClientError::malformed("an update response")),
         }
     }
 
@@ -140,7 +140,7 @@ impl Client {
     ///     ladder: Some("eventual:quorum".parse()?),
     ///     ..WriteOptions::default()
     /// };
-    /// // A shopping cart, one article a line: the union of all carts, and one article more.
+    /// // A shopping cart, one article per line: take the union of all carts and add an article.
     /// client
     ///     .read_modify_write("cart", options, |siblings| {
     ///         let mut articles: Vec<&[u8]> = siblings
@@ -176,7 +176,7 @@ impl Client {
         };
         let got = self.get_with(key.clone(), read).await?;
         if !matches!(got.receipt.level, Some(Level::Eventual { .. })) {
-            let problem = "merging is done at eventual levels; compare_and_set at linearizable";
+            let problem = "merging requires an eventual level; at linearizable, use compare_and_set";
             return Err(FieldError::new("consistency.rungs", problem).into());
         }
         let context = got.receipt.context.clone();

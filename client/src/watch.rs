@@ -241,7 +241,7 @@ impl Client {
             .progress_interval
             .is_some_and(|it| it.as_millis() > u128::from(u32::MAX))
         {
-            let problem = "longer than a server takes";
+            let problem = "exceeds the server's maximum";
             return Err(FieldError::new("progress_interval", problem).into());
         }
         // The first message has the positions, and no events.
@@ -356,7 +356,7 @@ impl Watch {
         let silence_max = self.options.silence_max();
         let time = left.map_or(silence_max, |left| left.min(silence_max));
         let silent = |_| Failure::Lost {
-            problem: format!("nothing came within {time:?}"),
+            problem: format!("no message within {time:?}"),
             timed_out: true,
         };
         let shared = self.client.shared.clone();

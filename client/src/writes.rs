@@ -51,7 +51,7 @@ impl Client {
         });
         match self.run(request, Call::write(&options)).await? {
             Response::Put(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a put")),
+            _ => Err(ClientError::malformed("a put response")),
         }
     }
 
@@ -104,7 +104,7 @@ impl Client {
             .await?
         {
             Response::Delete(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a delete")),
+            _ => Err(ClientError::malformed("a delete response")),
         }
     }
 
@@ -146,7 +146,7 @@ impl Client {
         });
         match self.run(request, Call::write(&options)).await? {
             Response::CompareAndSet(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a compare-and-set")),
+            _ => Err(ClientError::malformed("a compare-and-set response")),
         }
     }
 
@@ -172,7 +172,7 @@ impl Client {
         });
         match self.run(request, Call::write(&options)).await? {
             Response::Txn(answer) => Ok(answer.into()),
-            _ => Err(ClientError::malformed("that of a transaction")),
+            _ => Err(ClientError::malformed("a transaction response")),
         }
     }
 
@@ -207,7 +207,7 @@ impl Client {
                 results: answer.results.into_iter().map(operation_done).collect(),
                 receipt: receipt(answer.receipt),
             }),
-            _ => Err(ClientError::malformed("that of a batch")),
+            _ => Err(ClientError::malformed("a batch response")),
         }
     }
 }

@@ -11,16 +11,16 @@ const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Why bytes could not be decoded as text. Lines and columns start at 1; columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum TextError {
     /// A byte that is invalid at this position in UTF-8.
     #[error(
         "line {line}, column {column}: the byte 0x{byte:02X} is not UTF-8: the file is in another \
-         encoding, such as Windows-1252, or is no text; save it as UTF-8"
+         encoding, such as Windows-1252, or is not text; save it as UTF-8"
     )]
     NotUtf8 { line: u64, column: u64, byte: u8 },
     /// An unpaired surrogate, or an odd number of bytes.
-    #[error("line {line}, column {column}: broken UTF-16; save the file as UTF-8")]
+    #[error("line {line}, column {column}: invalid UTF-16; save the file as UTF-8")]
     NotUtf16 { line: u64, column: u64 },
     /// UTF-32, which no editor writes by default.
     #[error("the file is UTF-32; save it as UTF-8")]
@@ -183,8 +183,8 @@ mod tests {
         );
         check(b"a: \xc3\xa9 \xe9", Err("line 1, column 6: the byte 0xE9"));
         check(b"a\xc3", Err("line 1, column 2: the byte 0xC3"));
-        check(b"\xff\xfea\0\n\0b", Err("line 2, column 1: broken UTF-16"));
-        check(b"\xff\xfea\0\x00\xd8b\0", Err("line 1, column 2: broken"));
+        check(b"\xff\xfea\0\n\0b", Err("line 2, column 1: invalid UTF-16"));
+        check(b"\xff\xfea\0\x00\xd8b\0", Err("line 1, column 2: invalid"));
         check(b"\xff\xfe\0\0a\0\0\0", Err("UTF-32"));
         // A zero byte inside this text is a character, not a sign of UTF-16.
         check(b"a\0b", Ok("a\0b"));

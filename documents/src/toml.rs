@@ -101,13 +101,13 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
         problem: problem.to_owned(),
     };
     let Node::Map(map) = document else {
-        return Err(unwritable("it is no map"));
+        return Err(unwritable("the top level is not a map"));
     };
     let mut text = String::new();
     table(map, "", &mut text).map_err(|problem| unwritable(&problem))?;
     match parse(&text) {
         Ok(same) if json::is_same(&same, document) => Ok(text),
-        Ok(_) => Err(unwritable("another document would be read")),
+        Ok(_) => Err(unwritable("the output would parse as a different document")),
         Err(error) => Err(unwritable(&error.to_string())),
     }
 }
@@ -156,7 +156,7 @@ fn table(map: &Map, path: &str, text: &mut String) -> Result<(), String> {
 
 fn inline(node: &Node) -> Result<String, String> {
     Ok(match node {
-        Node::Tagged(_) => return Err("it has no tags".to_owned()),
+        Node::Tagged(_) => return Err("tags are not supported".to_owned()),
         Node::List(list) => {
             let values: Result<Vec<_>, _> = list.iter().map(inline).collect();
             format!("[{}]", values?.join(", "))
@@ -169,7 +169,7 @@ fn inline(node: &Node) -> Result<String, String> {
             format!("{{ {} }}", entries?.join(", "))
         }
         Node::Scalar(scalar) => match scalar.kind {
-            Kind::Null => return Err("it has no `null`".to_owned()),
+            Kind::Null => return Err("`null` is not supported".to_owned()),
             Kind::Truth | Kind::Time => scalar.text.clone(),
             Kind::Text | Kind::Open => quoted(&scalar.text),
             Kind::Number => number_of(&scalar.text),

@@ -10,7 +10,7 @@ use thiserror::Error;
 /// Cloning, comparing, writing and dropping a [`Node`] recurse once per level.
 pub(crate) const DEPTH_MAX: usize = 127;
 /// The error message for a document that exceeds [`DEPTH_MAX`].
-pub(crate) const TOO_DEEP: &str = "it is nested too deep";
+pub(crate) const TOO_DEEP: &str = "the document is nested too deeply";
 
 /// A document format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl Node {
                 Kind::Null => "empty",
                 Kind::Truth => "a boolean",
                 Kind::Number => "a number",
-                Kind::Text | Kind::Open => "a text",
+                Kind::Text | Kind::Open => "a string",
                 Kind::Time => "a time",
             },
         }
@@ -211,7 +211,7 @@ pub enum DocumentError {
         problem: String,
     },
     /// A map has a duplicate key.
-    #[error("line {line}, column {column}: two values for {name:?}")]
+    #[error("line {line}, column {column}: duplicate key {name:?}")]
     Twice {
         /// Line number of the second occurrence, starting at 1.
         line: u64,
@@ -221,7 +221,7 @@ pub enum DocumentError {
         name: String,
     },
     /// The target format cannot represent the document.
-    #[error("it cannot be written as {form}: {problem}")]
+    #[error("the document cannot be written as {form}: {problem}")]
     Unwritable {
         /// The target format's name.
         form: &'static str,

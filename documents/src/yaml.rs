@@ -28,7 +28,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     let mut reader = Reader::new(text);
     let document = reader.document()?;
     if reader.document()?.is_some() {
-        let problem = "a second document begins, and one is wanted";
+        let problem = "a second document starts here; expected only one";
         return Err(wrong(&reader.begin, problem));
     }
     Ok(document.unwrap_or_else(|| Node::Scalar(Scalar::new(Kind::Null, "null"))))
@@ -189,7 +189,7 @@ impl<'a> Reader<'a> {
             }
             Event::SequenceStart(_, anchor, tag) => (anchor, tag, Node::List(self.list(depth)?)),
             Event::MappingStart(_, anchor, tag) => (anchor, tag, Node::Map(self.map(depth)?)),
-            _ => return Err(wrong(&span, "a value is wanted")),
+            _ => return Err(wrong(&span, "expected a value")),
         };
         let node = match tag {
             Some(tag) if own(&tag) => Node::Tagged(Box::new(Tagged {
@@ -216,7 +216,7 @@ impl<'a> Reader<'a> {
         self.copied += size;
         let proportional = self.text.len().saturating_mul(ALIASES_BYTES_PER_TEXT_BYTE);
         if self.copied > ALIASES_MAX_BYTES.min(proportional.saturating_add(ALIASES_BASE_BYTES)) {
-            Err(wrong(span, "its aliases stand for too much"))
+            Err(wrong(span, "aliases expand beyond the size limit"))
         } else {
             Ok(())
         }
@@ -225,7 +225,7 @@ impl<'a> Reader<'a> {
     /// Copies an anchored node to a position at `depth`.
     fn alias(&mut self, anchor: usize, depth: usize, span: &Span) -> Result<Node, DocumentError> {
         let Some(anchored) = self.anchors.get(&anchor) else {
-            return Err(wrong(span, "an alias within what it stands for"));
+            return Err(wrong(span, "an alias refers to a node that contains it"));
         };
         if depth + anchored.height > DEPTH_MAX {
             return Err(wrong(span, TOO_DEEP));
@@ -263,9 +263,9 @@ impl<'a> Reader<'a> {
                 Event::Scalar(text, ..) => text.into_owned(),
                 Event::Alias(anchor) => match self.alias(anchor, depth, &span)? {
                     Node::Scalar(scalar) => scalar.text,
-                    _ => return Err(wrong(&span, "a name is a text")),
+                    _ => return Err(wrong(&span, "a key must be a string")),
                 },
-                _ => return Err(wrong(&span, "a name is a text, not a list or a map")),
+                _ => return Err(wrong(&span, "a key must be a string, not a list or a map")),
             };
             let next = self.next()?;
             let value = self.node(next, depth + 1)?;
@@ -344,7 +344,7 @@ fn scalar(
             let digits: String = text.split_whitespace().collect();
             let bytes = STANDARD.decode(digits).ok();
             let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-            let text = text.ok_or_else(|| wrong(span, "`!!binary` that is no text in base64"))?;
+            let text = text.ok_or_else(|| wrong(span, "`!!binary` is not base64-encoded text"))?;
             return Ok(Scalar::new(Kind::Text, text));
         }
         Some("int" | "float" | "bool" | "null") => false,

@@ -17,7 +17,7 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
     } else {
         Err(DocumentError::Unwritable {
             form: Form::Yaml.name(),
-            problem: "another document would be read".to_owned(),
+            problem: "the output would parse as a different document".to_owned(),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Documents of the three forms: what is read, what is refused, and that it is written again as it was.
+//! Parsing, errors and round trips of YAML, TOML and JSON documents.
 
 #![allow(clippy::unwrap_used)]
 
@@ -80,7 +80,7 @@ fn mistakes_are_named_by_their_place() {
         (
             "a: 1\na: 2\n",
             Form::Yaml,
-            "line 2, column 1: two values for \"a\"",
+            "line 2, column 1: duplicate key \"a\"",
         ),
         (
             "a: 1\n---\nb: 2\n",
@@ -90,14 +90,14 @@ fn mistakes_are_named_by_their_place() {
         (
             "a: 1\n? [1]\n: 2\n",
             Form::Yaml,
-            "line 2, column 3: a name is a text",
+            "line 2, column 3: a key must be a string",
         ),
         ("a = 1\nb = = 2\n", Form::Toml, "line 2, column 5"),
         ("a = 1\na = 2\n", Form::Toml, "line 2, column 1"),
         (
             "{\"a\": 1,\n \"a\": 2}",
             Form::Json,
-            "line 2, column 2: two values for \"a\"",
+            "line 2, column 2: duplicate key \"a\"",
         ),
         ("{\"a\": 1,\n", Form::Json, "line 2, column 0: EOF"),
         ("{\"a\": 01}", Form::Json, "line 1, column 8"),
@@ -134,7 +134,7 @@ fn a_document_is_written_as_it_was_read() {
         written.starts_with("day = 2024-02-29\nf = 1.20\ninf = inf\n\n[[list]]\na = 1\n"),
         "{written}"
     );
-    // Each form's own scalars in the others.
+    // Format-specific scalars are converted to the other formats.
     assert_eq!(
         write(
             &parse("a: .inf\nb: 0x1F\nc: +1\n", Form::Yaml).unwrap(),
@@ -154,7 +154,7 @@ fn a_document_is_written_as_it_was_read() {
     let none = parse("{\"a\": null}", Form::Json).unwrap();
     let refused = write(&none, Form::Toml).unwrap_err().to_string();
     assert!(
-        refused.starts_with("it cannot be written as TOML"),
+        refused.starts_with("the document cannot be written as TOML"),
         "{refused}"
     );
     assert_eq!(write(&none, Form::Json).unwrap(), "{\n  \"a\": null\n}\n");
@@ -171,7 +171,7 @@ fn what_nobody_changed_keeps_its_lines() {
         write_like(&merged, Form::Yaml, &[ours, theirs]).unwrap(),
         "# The first.\non: push # ours\na: y\nlist:\n  - 01 # one\n\n# Below.\nb: 2\nnew: \"z\"\n"
     );
-    // An anchor that is gone, and what is no block, are written anew.
+    // Entries are rewritten if their anchor was removed or the source is not a block mapping.
     let merged = parse("b: {x: 1}\n", Form::Yaml).unwrap();
     let anchors = "a: &a {x: 1}\nb: *a\n";
     for texts in [&[anchors][..], &["{b: {x: 1}}"], &["- a"], &[]] {
@@ -215,7 +215,7 @@ fn depth_is_limited_after_aliases_and_merge_keys_are_expanded() {
     );
     for text in [aliased(27), merged] {
         let problem = problem_of(&text, Form::Yaml);
-        assert_eq!(problem.as_deref(), Some("it is nested too deep"));
+        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
     }
 }
 
@@ -227,7 +227,7 @@ fn expansion_of_aliases_is_proportional_to_the_text() {
     };
     assert_eq!(problem_of(&copies(100), Form::Yaml), None);
     let problem = problem_of(&copies(200), Form::Yaml);
-    assert_eq!(problem.as_deref(), Some("its aliases stand for too much"));
+    assert_eq!(problem.as_deref(), Some("aliases expand beyond the size limit"));
     let tagged = format!("%TAG !e! tag:{}\n--- !e!a 1", "x".repeat(300));
     let problem = problem_of(&tagged, Form::Yaml);
     assert_eq!(problem.as_deref(), Some("a tag prefix exceeds 256 bytes"));
@@ -243,7 +243,7 @@ fn depth_of_toml_counts_dotted_keys_within_inline_tables() {
     assert_eq!(problem_of(&nested(1), Form::Toml), None);
     for tables in [2, 78] {
         let problem = problem_of(&nested(tables), Form::Toml);
-        assert_eq!(problem.as_deref(), Some("it is nested too deep"));
+        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
         // A later error must not drop the deep table recursively either.
         assert!(problem_of(&(nested(tables) + "a = 2"), Form::Toml).is_some());
     }

@@ -24,13 +24,13 @@ pub enum SqlError {
         hint: &'static str,
     },
     /// The query exceeded the memory limit that all queries of this process share.
-    #[error("the query needs more memory than it may take")]
+    #[error("the query exceeded the memory limit")]
     Memory,
     /// A local failure, such as no disk space for temporary files.
     #[error("{0}")]
     Local(String),
     /// The replicas' partial aggregates cannot replace the rows. The query is then rerun on the rows.
-    #[error("the query needs the rows themselves")]
+    #[error("the query cannot be computed from partial aggregates")]
     NeedsRows,
     /// The caller cancelled the query.
     #[error("the query was cancelled")]
@@ -55,11 +55,11 @@ impl SqlError {
             ),
             Self::NoColumn(_) => Some(
                 "DESCRIBE TABLE lists the columns, value->>'name' reads any other field, and text \
-                 stands in single quotes",
+                 literals need single quotes",
             ),
             Self::Unsupported { hint, .. } => Some(hint),
-            Self::Memory => Some("ask for less, or raise `quorate sql --memory-max-bytes`"),
-            Self::Local(_) => Some("large sorts need room in the folder that $TMPDIR names"),
+            Self::Memory => Some("select less data, or raise `quorate sql --memory-max-bytes`"),
+            Self::Local(_) => Some("large sorts need free disk space in $TMPDIR"),
             Self::Invalid(_) | Self::NeedsRows | Self::Cancelled | Self::Client(_) => None,
         }
     }

@@ -19,7 +19,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
     database.create_scalar_function("to_boolean", 1, PURE, |call| {
         let text = text(call, 0);
         text.map(|text| {
-            parse_boolean(&text).ok_or_else(|| wrong(format!("`{text}` is no boolean")))
+            parse_boolean(&text).ok_or_else(|| wrong(format!("`{text}` is not a boolean")))
         })
         .transpose()
     })?;
@@ -31,7 +31,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
                 let hex = str::from_utf8(bytes).ok().and_then(parse_bytea);
                 Some(hex.unwrap_or_else(|| bytes.to_vec()))
             }
-            ValueRef::Integer(_) | ValueRef::Real(_) => return Err(wrong("a number is no bytea")),
+            ValueRef::Integer(_) | ValueRef::Real(_) => return Err(wrong("cannot cast a number to bytea")),
         })
     })?;
     database.create_scalar_function("split_part", 3, PURE, split_part)
@@ -118,7 +118,7 @@ mod tests {
         check("'ABC' ~* 'b'", "1");
         check("NULL !~ 'b'", "");
         check("'Yes'::boolean", "1");
-        check("'maybe'::boolean", "`maybe` is no boolean");
+        check("'maybe'::boolean", "`maybe` is not a boolean");
         check(r"'\x00ff'::bytea", r"\x00ff");
         check(
             "split_part('a/b/c', '/', 2) || split_part('a/b/c', '/', -1)",

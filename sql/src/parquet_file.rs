@@ -59,7 +59,7 @@ impl ParquetFile {
             if !column.kind.holds(cell) {
                 let (name, kind) = (&column.name, column.kind.name());
                 return Err(SqlError::Invalid(format!(
-                    "column {name} is {kind} by its first rows, and a later one is not: CAST({name} AS text) gives all one type"
+                    "column {name} has type {kind} in its first rows but not in a later one: use CAST({name} AS text)"
                 )));
             }
         }
@@ -129,7 +129,7 @@ fn field(column: &Column) -> Result<Arc<Type>, ParquetError> {
 fn whole(cell: &Cell) -> i64 {
     match cell {
         Cell::Integer(whole) => *whole,
-        _ => unreachable!("each cell was held against its column"),
+        _ => unreachable!("each cell was checked against its column's type"),
     }
 }
 

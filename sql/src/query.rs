@@ -107,7 +107,7 @@ impl Query {
         }
         if prepared.parameter_count() > 0 {
             return Err(SqlError::Invalid(
-                "parameters are written $1, $2, …".to_owned(),
+                "parameters must be written as $1, $2, …".to_owned(),
             ));
         }
         let expected = self.expected(&prepared);

@@ -41,7 +41,7 @@ impl Running {
             return Ok(Part::End);
         }
         // A truncated result must not look complete.
-        let broken = || SqlError::Invalid("the query has ended before its last row".to_owned());
+        let broken = || SqlError::Invalid("the query ended before its last row".to_owned());
         let part = self.parts.recv().await.ok_or_else(broken)??;
         self.has_ended = matches!(part, Part::End);
         Ok(part)

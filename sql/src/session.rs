@@ -128,7 +128,7 @@ impl Session {
             }
             Command::Nothing(word) => word,
             Command::Query | Command::Explain(_) | Command::Show(_) | Command::Describe(_) => {
-                unreachable!("they have rows")
+                unreachable!("these commands return rows")
             }
         }))
     }
@@ -209,7 +209,7 @@ impl Session {
         with.views.retain(|other| other.0 != name);
         if with.views.len() == VIEWS_MAX {
             return Err(SqlError::Invalid(format!(
-                "a session has at most {VIEWS_MAX} views"
+                "a session may have at most {VIEWS_MAX} views"
             )));
         }
         with.views.push((name.clone(), view));

@@ -133,7 +133,7 @@ fn find(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
 
 fn unknown(name: &str) -> SqlError {
     SqlError::Invalid(format!(
-        "there is no setting `{name}`; Quorate's own are level and at"
+        "unknown setting `{name}`; Quorate's own settings are level and at"
     ))
 }
 
@@ -143,7 +143,7 @@ fn ladder(text: &str) -> Result<Ladder, SqlError> {
     for rung in ladder.rungs() {
         rung.level.read().map_err(|error| wrong(&error))?;
         if rung.level == Level::Session {
-            let hint = "SQL writes nothing that a session could wait for: take linearizable";
+            let hint = "SQL is read-only, so a session has no writes to wait for: use linearizable";
             return Err(SqlError::unsupported("level session", hint));
         }
     }

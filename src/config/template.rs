@@ -246,7 +246,7 @@ mod tests {
             "{{ '1.20'|fromjson * 2 }} {{ '100000000000000000001'|fromjson + 1 }}",
             Ok("2.4 100000000000000000002"),
         );
-        check("{{ '{\"a\":1,\"a\":2}'|fromjson }}", Err("two values"));
+        check("{{ '{\"a\":1,\"a\":2}'|fromjson }}", Err("duplicate key"));
     }
 
     #[test]

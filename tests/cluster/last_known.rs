@@ -93,7 +93,7 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let refused = cluster.expect(5, &command).await;
-    assert!(refused.stderr.contains("no copy"), "{refused:?}");
+    assert!(refused.stderr.contains("no local copy"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +108,7 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
     let mut copy = client.cached(options).await.unwrap();
     let only_copy: CachedLadder = "cached:1h".parse().unwrap();
     let none = copy.read(&only_copy).await.unwrap_err();
-    assert!(none.to_string().contains("no copy"), "{none}");
+    assert!(none.to_string().contains("no local copy"), "{none}");
     copy.follow();
     for value in ["1", "2", "3"] {
         client.put("app/a", value).await.unwrap();

@@ -24,7 +24,7 @@ fn invalid(what: &str) -> io::Error {
 fn part(bytes: &Bytes, at: usize, length: usize) -> io::Result<Bytes> {
     let found = bytes
         .get(at..at.saturating_add(length))
-        .ok_or_else(|| invalid("a row lies outside of its page"))?;
+        .ok_or_else(|| invalid("a row is outside its page"))?;
     Ok(bytes.slice_ref(found))
 }
 
@@ -70,7 +70,7 @@ impl Bolt {
 
     fn read(&self, at: u64, length: u64) -> io::Result<Bytes> {
         if at.saturating_add(length) > self.length {
-            return Err(invalid("it is cut short"));
+            return Err(invalid("the file is truncated"));
         }
         let mut bytes = vec![0; length as usize];
         self.file.read_exact_at(&mut bytes, at)?;
@@ -106,7 +106,7 @@ impl Bolt {
                 }));
             }
         }
-        Err(invalid(&format!("it has no bucket `{name}`")))
+        Err(invalid(&format!("bucket `{name}` is missing")))
     }
 }
 
@@ -143,10 +143,10 @@ impl Rows<'_> {
                     self.bytes_left = self
                         .bytes_left
                         .checked_sub(below.len() as u64)
-                        .ok_or_else(|| invalid("its pages form a loop"))?;
+                        .ok_or_else(|| invalid("the pages form a loop"))?;
                     self.way.push((below, 0));
                 }
-                _ => return Err(invalid("a page of a tree is of another kind")),
+                _ => return Err(invalid("a tree page has an unexpected type")),
             }
         }
         Ok(None)
@@ -157,7 +157,7 @@ impl Rows<'_> {
 mod tests {
     use super::*;
 
-    /// Pages of 128 bytes: two that name the root, a branch, and a leaf with one row.
+    /// Pages of 128 bytes: two meta pages that point to the root, a branch, and a leaf with one row.
     fn sample() -> Vec<u8> {
         let mut bytes = vec![0; 512];
         for (at, byte) in [
@@ -194,10 +194,10 @@ mod tests {
         );
         for (at, byte, problem) in [
             (280, 2, "loop"),
-            (287, 255, "cut short"),
-            (399, 255, "cut short"),
+            (287, 255, "truncated"),
+            (399, 255, "truncated"),
             (415, 255, "outside"),
-            (392, 4, "another kind"),
+            (392, 4, "unexpected type"),
         ] {
             let mut bytes = sample();
             bytes[at] = byte;

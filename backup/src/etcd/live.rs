@@ -184,12 +184,12 @@ impl Changes<'_> {
             match next.await {
                 Ok(answer) if answer.canceled || answer.compact_revision > 0 => {
                     let problem = format!(
-                        "etcd does not tell the changes after revision {} {}",
+                        "etcd cannot stream the changes after revision {} {}",
                         self.revision, answer.cancel_reason
                     );
                     return Err(BackupError::refused(
                         problem,
-                        "have it compact less often, and import again",
+                        "make etcd compact less often, then import again",
                     ));
                 }
                 Ok(answer) => return Ok(answer),
@@ -290,7 +290,7 @@ pub async fn import_live(
         && now > imported.revision
     {
         observer.remark(&format!(
-            "etcd is still written to: its revisions after {} are not here",
+            "etcd is still receiving writes: revisions after {} were not imported",
             imported.revision
         ));
     }

@@ -53,8 +53,8 @@ async fn begin<'a>(
     });
     if options_of(&keyspace)?.api != Api::Etcd {
         return Err(BackupError::refused(
-            format!("keyspace {name} has not etcd's API"),
-            "name the one that nodes serve at --etcd-listen: --keyspace etcd",
+            format!("keyspace {name} does not use the etcd API"),
+            "specify the keyspace that nodes serve at --etcd-listen: --keyspace etcd",
         ));
     }
     keyspace.origin = "etcd".to_owned();

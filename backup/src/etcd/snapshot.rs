@@ -48,7 +48,7 @@ fn check(mut file: &File) -> io::Result<()> {
     file.read_to_end(&mut bytes)?;
     if bytes != sum.finish().as_ref() {
         return Err(io::Error::other(
-            "it does not end with its checksum, as what `etcdctl snapshot save` writes does",
+            "the trailing checksum that `etcdctl snapshot save` writes is missing or wrong",
         ));
     }
     Ok(())
@@ -57,7 +57,7 @@ fn check(mut file: &File) -> io::Result<()> {
 fn revision_of(key: &[u8]) -> io::Result<i64> {
     let main = key
         .first_chunk()
-        .ok_or_else(|| io::Error::other("a revision is cut short"))?;
+        .ok_or_else(|| io::Error::other("a revision is truncated"))?;
     Ok(i64::from_be_bytes(*main))
 }
 

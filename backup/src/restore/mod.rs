@@ -135,7 +135,7 @@ impl<'a> Plan<'a> {
             );
             return Err(BackupError::refused(
                 problem,
-                "set the nodes' clocks right: revisions must not go back",
+                "correct the nodes' clocks: revisions must not go backwards",
             ));
         }
         let present = cluster.catalog.unwrap_or_default().keyspaces;
@@ -251,14 +251,14 @@ impl<'a> Plan<'a> {
         } else {
             0
         };
-        let cluster = patiently("see the cluster", || admin.survey(Default::default())).await?;
+        let cluster = patiently("query the cluster", || admin.survey(Default::default())).await?;
         for (planned, mut filling) in fillings {
             filling.skip_lost_revisions(planned.as_of.0, cluster.now);
             filling.finish().await?;
         }
         if catalog.checks_rights && !cluster.catalog.unwrap_or_default().checks_rights {
             observer.remark(
-                "the backup's cluster checked rights, and this one does not: `quorate auth enable`",
+                "access control was on in the source cluster but is off in this one: run `quorate auth enable`",
             );
         }
         Ok(users)
@@ -282,12 +282,12 @@ fn chosen<'a>(
                     "the backup has no keyspace {old}; it has {}",
                     names.join(", ")
                 ),
-                hint: "one that was dropped is at an earlier moment: --at TIME".to_owned(),
+                hint: "to restore a dropped keyspace, choose an earlier time with --at TIME".to_owned(),
             }
         })?;
         if chosen.iter().any(|(_, name)| name == new) {
             return Err(BackupError::refused(
-                format!("two keyspaces would be called {new}"),
+                format!("two keyspaces would be named {new}"),
                 "give each its own name: --keyspace OLD=NEW",
             ));
         }

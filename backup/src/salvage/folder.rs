@@ -38,8 +38,8 @@ impl Folder {
         let shown = dir.display();
         if !dir.join("log").is_dir() {
             return Err(BackupError::refused(
-                format!("{shown} is no folder of a node: it has no log"),
-                "name the folders that `quorate server --dir` had",
+                format!("{shown} is not a node's data directory: it has no log"),
+                "specify the directories that were passed to `quorate server --dir`",
             ));
         }
         // The lock is held during the copy.
@@ -47,7 +47,7 @@ impl Folder {
         if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(BackupError::refused(
                 format!("{shown} is in use by a running node"),
-                "stop all nodes that are left first",
+                "stop all remaining nodes first",
             ));
         }
         Self::open_copy(dir, copy)
@@ -69,7 +69,7 @@ impl Folder {
         let (disk, logs) = (RealDisk::shared(), copy.join("log"));
         let identity = inspect(&disk, &logs)?
             .identity
-            .ok_or("its log has no segment that reads well")?;
+            .ok_or("the log has no readable segment")?;
         let node = NodeId(identity.node);
         let log = NodeLog::open(disk.clone(), &logs, identity, LogOptions::default())?;
         let engine = Engine::open(disk.clone(), &copy.join("engine"), EngineOptions::default())?;

@@ -77,14 +77,14 @@ impl Salvage {
                         != (catalog.cluster_id(), &catalog.wire().cluster)
             {
                 return Err(BackupError::refused(
-                    format!("{shown} is of no cluster, or of another one"),
-                    "leave it out",
+                    format!("{shown} belongs to no cluster or to a different one"),
+                    "omit this directory",
                 ));
             }
             if own.cluster_version() > CLUSTER_VERSION {
                 return Err(BackupError::refused(
-                    format!("{shown} is of cluster version {}", own.cluster_version()),
-                    "use a newer program",
+                    format!("{shown} has cluster version {}", own.cluster_version()),
+                    "use a newer version of quorate",
                 ));
             }
             for replica in folder
@@ -237,7 +237,7 @@ impl Salvage {
         for keyspace in self.catalog.keyspaces() {
             if keyspace.is_being_filled() {
                 observer.remark(&format!(
-                    "keyspace {} is left out: it was being restored",
+                    "skipping keyspace {}: it was being restored",
                     keyspace.name
                 ));
                 continue;

@@ -1,9 +1,9 @@
-//! Many watchers of one prefix, puts at a steady rate: each event must come once and in order at each
-//! watcher, and it is told how long after its acknowledgement it comes; first alone, then beside
-//! watchers that stand still.
+//! Runs many watchers on one prefix while putting at a steady rate. Checks that each watcher receives each
+//! event once and in order, and reports the delay after the acknowledgement: first alone, then alongside
+//! stalled watchers.
 //!
 //! `cargo run --release -p quorate-client --example watchers -- 127.0.0.1:7450 1000 1000 60 1`:
-//! endpoints, watchers, puts a second, seconds, watchers that are never read.
+//! The arguments are endpoints, watchers, puts per second, seconds, and watchers that are never read.
 #![allow(clippy::print_stdout)]
 
 mod measure;
@@ -18,7 +18,7 @@ use self::measure::{Failure, begin_all, measure};
 async fn main() -> Result<(), Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [endpoints, watchers, rate, seconds, still] = &arguments[..] else {
-        return Err("wanted: ENDPOINTS WATCHERS RATE SECONDS STILL".into());
+        return Err("usage: ENDPOINTS WATCHERS RATE SECONDS STALLED".into());
     };
     let endpoints: Vec<String> = endpoints.split(',').map(str::to_owned).collect();
     let (watchers, rate): (usize, u32) = (watchers.parse()?, rate.parse()?);
@@ -26,7 +26,7 @@ async fn main() -> Result<(), Failure> {
     run(&endpoints, watchers, (rate, events)).await?;
     let connect = |first| client(&endpoints, first);
     let still = begin_all(connect, still.parse()?).await?;
-    println!("beside {} that stand still:", still.len());
+    println!("with {} stalled watchers:", still.len());
     run(&endpoints, watchers, (rate, events)).await
 }
 
@@ -45,10 +45,10 @@ async fn run(endpoints: &[String], watchers: usize, load: (u32, u32)) -> Result<
     let watches = begin_all(|first| client(endpoints, first), watchers).await?;
     let delays = measure(&client(endpoints, 0)?, watches, load).await?;
     println!(
-        "{} puts in {:.1?}, all told in {:.1?}",
+        "{} puts in {:.1?}, all delivered in {:.1?}",
         load.1, delays.written, delays.told
     );
-    for (name, share) in [("p50", 0.5), ("p99", 0.99), ("the most", 1.0)] {
+    for (name, share) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
         let delay = delays.percentile(share);
         println!("{name}: {delay:?} after the acknowledgement");
     }

@@ -1,6 +1,6 @@
-//! Many watchers of one prefix, and puts at a steady rate: each event must come once and in order at
-//! each watcher, and it is told how long after its acknowledgement it comes. Of the example
-//! `watchers` and of the test `many_watch_one_prefix`, which say how many and how fast.
+//! Measures the delay from a put's acknowledgement to its event, for many watchers of one prefix, and checks
+//! that each watcher receives each event once and in order. Shared by the example `watchers` and the test
+//! `many_watch_one_prefix`, which choose the number of watchers and the rate.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -10,28 +10,28 @@ use quorate_client::{Client, ClientError, Watch, WatchOptions};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// What is watched.
+/// The watched key prefix.
 const PREFIX: &str = "watched/";
-/// Watchers that share a connection.
+/// Number of watchers that share a connection.
 const PER_CONNECTION: usize = 100;
 const KEYS: u32 = 100;
 const VALUE_BYTES: usize = 100;
-/// Delays are counted in steps of that.
+/// Width of a histogram bucket, in microseconds.
 const STEP_US: u32 = 100;
 
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// How long after their acknowledgement events came.
+/// Delays from the acknowledgement of a put to the delivery of its event.
 pub struct Delays {
-    /// How long the puts took, and until all was told.
+    /// Time until all puts were acknowledged. The next field is the time until all events arrived.
     pub written: Duration,
     pub told: Duration,
-    /// How many by their step.
+    /// Number of events in each histogram bucket.
     steps: BTreeMap<u32, u64>,
 }
 
 impl Delays {
-    /// The delay that this share of all does not exceed.
+    /// Returns the delay at the given quantile, from 0 to 1.
     pub fn percentile(&self, share: f64) -> Duration {
         let all: u64 = self.steps.values().sum();
         let mut left = (all as f64 * share).ceil() as u64;
@@ -45,7 +45,7 @@ impl Delays {
     }
 }
 
-/// Begins watches, a hundred on each connection; `connect` makes the next one.
+/// Starts watches, a hundred per connection. `connect` opens each connection.
 pub async fn begin_all(
     connect: impl Fn(usize) -> Result<Client, ClientError>,
     watchers: usize,
@@ -60,13 +60,13 @@ pub async fn begin_all(
     Ok(watches)
 }
 
-/// What one watcher was told: revisions in their order, summed up, and when.
+/// The events that one watcher received: a hash of their revisions in order, and their arrival times.
 struct Told {
     sum: u64,
     at_us: Vec<u32>,
 }
 
-/// Sums up revisions in their order.
+/// Hashes revisions in order.
 fn sum(revisions: impl Iterator<Item = u64>) -> u64 {
     let mut hasher = DefaultHasher::new();
     revisions.for_each(|revision| hasher.write_u64(revision));
@@ -92,7 +92,7 @@ fn micros_since(begun: Instant) -> u32 {
     u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Puts at a steady rate; when each was acknowledged, by revision.
+/// Puts at a steady rate. Returns the time of each acknowledgement, by revision.
 async fn write(
     client: &Client,
     rate: u32,
@@ -113,11 +113,11 @@ async fn write(
     puts.join_all().await.into_iter().collect()
 }
 
-/// One run: so many puts, so many a second, followed by all these watches.
+/// Sends `events` puts at `rate` per second and measures their delivery to all `watches`.
 ///
 /// # Errors
 ///
-/// A put that failed, or a watcher that was not told each event once and in order.
+/// A put failed, or a watcher did not receive each event once and in order.
 pub async fn measure(
     writer: &Client,
     watches: Vec<Watch>,
@@ -135,7 +135,7 @@ pub async fn measure(
     while let Some(told) = following.join_next().await {
         let told = told??;
         if told.sum != wanted {
-            return Err("a watcher was told an event twice, out of order, or not at all".into());
+            return Err("a watcher received an event twice, out of order, or not at all".into());
         }
         for (told, acknowledged) in told.at_us.iter().zip(acknowledged.values()) {
             let delay = told.saturating_sub(*acknowledged);

@@ -28,10 +28,10 @@ pub(super) struct Copy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(super) enum CopyDamage {
     /// The file has another format or version.
-    #[error("it is no copy of this version")]
+    #[error("unsupported cache file format")]
     Strange,
     /// The file is corrupt.
-    #[error("its checksum is wrong")]
+    #[error("checksum mismatch")]
     Checksum,
 }
 

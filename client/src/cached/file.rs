@@ -32,7 +32,7 @@ pub(super) async fn open(
     let path = folder.join(name);
     tokio::fs::create_dir_all(&folder)
         .await
-        .map_err(|error| failed("make", &folder, error))?;
+        .map_err(|error| failed("create", &folder, error))?;
     let copy = match tokio::fs::read(&path).await {
         Ok(bytes) => Copy::decode(&bytes.into()).ok(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -55,7 +55,7 @@ pub enum CachedError {
     #[error(transparent)]
     Refused(#[from] ClientError),
     /// No server responded in time, and the copy is missing, too old, or not allowed by the ladder.
-    #[error("no server answered, and {copy}")]
+    #[error("no server responded, and {copy}")]
     Unanswered {
         /// The error of the request to the servers.
         #[source]
@@ -313,7 +313,7 @@ impl Inner {
             last = Some((page.at, page.receipt));
         }
         let Some((revision, receipt)) = last else {
-            return Err(ClientError::malformed("that of a scan").into());
+            return Err(ClientError::malformed("a scan response").into());
         };
         let true_at = true_at(asked_at, receipt.staleness.unwrap_or_default());
         self.keep(revision, true_at, &entries).await?;
@@ -363,16 +363,16 @@ impl Inner {
     /// Serves a read from the copy, or returns the reason why it cannot.
     fn serve(&self, ladder: &CachedLadder, failed: Vec<String>) -> Result<CachedState, String> {
         let Some(max_age) = ladder.max_age else {
-            return Err("no copy may be taken: the ladder has no rung `cached:AGE`".to_owned());
+            return Err("the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned());
         };
         let Some(copy) = self.copy.lock().clone() else {
-            return Err("there is no copy".to_owned());
+            return Err("there is no local copy".to_owned());
         };
         let Some(age) = age(&copy) else {
-            return Err("the copy is from the future: this machine's clock went back".to_owned());
+            return Err("the local copy's timestamp is in the future: this machine's clock went backwards".to_owned());
         };
         if age > max_age {
-            return Err(format!("the copy is {age:.1?} old, above {max_age:?}"));
+            return Err(format!("the local copy is {age:.1?} old, which exceeds {max_age:?}"));
         }
         let entries = copy.entries.iter().map(|(key, (value, revision))| {
             let entry = Entry {

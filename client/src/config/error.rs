@@ -8,7 +8,7 @@ use crate::error::ClientError;
 /// Why configuration could not be read or changed. Except with [`ConfigError::Client`], the
 /// configuration is unchanged.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum ConfigError {
     /// A request to the cluster failed.
     #[error(transparent)]
@@ -24,7 +24,7 @@ pub enum ConfigError {
         source: ClientError,
     },
     /// The keyspace is hash-partitioned into several ranges, which configuration does not support.
-    #[error("keyspace `{keyspace}` is {partitioning}: its keys do not change in one step")]
+    #[error("keyspace `{keyspace}` is {partitioning}: its keys cannot be changed in one atomic step")]
     Spread {
         /// The keyspace's name.
         keyspace: String,
@@ -32,7 +32,7 @@ pub enum ConfigError {
         partitioning: String,
     },
     /// A size limit of one step was exceeded.
-    #[error("{what}: {found} are above the limit of {limit} for one step")]
+    #[error("{what}: {found} exceeds the limit of {limit} for one step")]
     TooLarge {
         /// The quantity that is too large: keys or bytes.
         what: &'static str,
@@ -58,7 +58,7 @@ pub enum ConfigError {
         there: String,
     },
     /// A step's record, or a content that it references, is missing or corrupt.
-    #[error("the record of {what} is damaged: {problem}")]
+    #[error("the record of {what} is corrupt: {problem}")]
     Damaged {
         /// The affected step or content.
         what: String,

@@ -31,11 +31,11 @@ impl ConfigPrefix {
         let problem = if text.len() > PREFIX_MAX_BYTES {
             format!("{} bytes; at most {PREFIX_MAX_BYTES}", text.len())
         } else if text.starts_with('/') {
-            "begins with `/`; keys are no paths from a root".to_owned()
+            "must not start with `/`; keys are not absolute paths".to_owned()
         } else if text.chars().any(char::is_control) {
-            "has a control character".to_owned()
+            "contains a control character".to_owned()
         } else if trimmed.split('/').next() == Some(RESERVED.trim_end_matches('/')) {
-            format!("{RESERVED} keeps the steps of all others")
+            format!("{RESERVED} is reserved for the history of steps")
         } else if trimmed.is_empty() {
             return Ok(Self(String::new()));
         } else {

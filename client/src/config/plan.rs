@@ -191,7 +191,7 @@ impl Plan {
         let found = self.changes.iter().map(bytes).sum();
         if found > CONFIG_STEP_MAX_BYTES {
             return Err(ConfigError::TooLarge {
-                what: "bytes of keys and values that differ",
+                what: "bytes of changed keys and values",
                 found,
                 limit: CONFIG_STEP_MAX_BYTES,
             });

@@ -470,8 +470,8 @@ impl Config {
         };
         let head = |state: &ConfigState| state.head.as_ref().map(|head| head.revision);
         let steps = (head(&now) != head(&plan.base)).then(|| match now.last_step() {
-            Some(step) => format!("step {} by {} was made", step.number, step.author),
-            None => "the steps are gone".to_owned(),
+            Some(step) => format!("step {} by {} was applied", step.number, step.author),
+            None => "the history of steps was deleted".to_owned(),
         });
         let keys = plan
             .seen()
@@ -559,9 +559,9 @@ impl Config {
         let got = self
             .client
             .get_with(self.prefix.content_key(name), linearizable());
-        let entry = got.await?.entry.ok_or_else(|| damaged("it is not there"))?;
+        let entry = got.await?.entry.ok_or_else(|| damaged("not found"))?;
         if content_hash(&entry.value) != hash_in(name) {
-            return Err(damaged("it has another hash"));
+            return Err(damaged("hash mismatch"));
         }
         Ok(entry.value)
     }
@@ -620,8 +620,8 @@ impl Config {
             number,
             prefix: self.prefix.to_string(),
             there: match last {
-                Some(last) => format!("there are 1 to {last}"),
-                None => "it is not kept, or nothing was applied there".to_owned(),
+                Some(last) => format!("the steps are 1 to {last}"),
+                None => "it is no longer retained, or nothing was applied to this prefix".to_owned(),
             },
         }
     }
@@ -629,7 +629,7 @@ impl Config {
     pub(super) fn damaged(&self, number: u64) -> ConfigError {
         ConfigError::Damaged {
             what: format!("step {number} of {:?}", self.prefix.as_str()),
-            problem: "it cannot be read".to_owned(),
+            problem: "failed to decode it".to_owned(),
         }
     }
 }

@@ -242,7 +242,7 @@ impl Flag {
     pub fn validate(&self) -> Result<(), FlagError> {
         for (name, value) in &self.variants {
             if !self.kind.takes(value) {
-                let problem = format!("{value} is not of the type {:?}", self.kind);
+                let problem = format!("{value} is not of type {:?}", self.kind);
                 return Err(wrong(format!("variants.{name}"), problem.to_lowercase()));
             }
         }
@@ -261,7 +261,7 @@ impl Flag {
             return Ok(());
         }
         let known: Vec<&str> = self.variants.keys().map(String::as_str).collect();
-        let problem = format!("no variant {variant:?}; there are: {}", known.join(", "));
+        let problem = format!("no variant {variant:?}; available: {}", known.join(", "));
         Err(wrong(place, problem))
     }
 
@@ -270,7 +270,7 @@ impl Flag {
             (Some(variant), true) => self.knows(format!("{place}.serve"), variant)?,
             (None, false) => {}
             (Some(_), false) | (None, true) => {
-                return Err(wrong(place, "say one of `serve` and `split`"));
+                return Err(wrong(place, "set exactly one of `serve` and `split`"));
             }
         }
         for (variant, share) in &rule.split {
@@ -278,14 +278,14 @@ impl Flag {
             if !share.is_finite() || *share < 0.0 {
                 return Err(wrong(
                     format!("{place}.split.{variant}"),
-                    "a share is 0 or more",
+                    "a share must be 0 or more",
                 ));
             }
         }
         if !rule.split.is_empty() && rule.split.values().sum::<f64>() <= 0.0 {
             return Err(wrong(
                 format!("{place}.split"),
-                "the shares come to nothing",
+                "the shares add up to 0",
             ));
         }
         for (at, condition) in rule.conditions.iter().enumerate() {
@@ -294,14 +294,14 @@ impl Flag {
                 !condition.values.is_empty() && condition.values.iter().all(fits)
             };
             let problem = match condition.test {
-                Test::Exists => (!condition.values.is_empty()).then_some("`exists` takes none"),
-                Test::In | Test::NotIn => condition.values.is_empty().then_some("there are none"),
+                Test::Exists => (!condition.values.is_empty()).then_some("`exists` takes no values"),
+                Test::In | Test::NotIn => condition.values.is_empty().then_some("must not be empty"),
                 Test::StartsWith | Test::EndsWith | Test::Contains => {
-                    (!fits(Value::is_string)).then_some("wanted: texts")
+                    (!fits(Value::is_string)).then_some("expected strings")
                 }
                 Test::Above | Test::Below => {
                     let one = condition.values.len() == 1 && fits(Value::is_number);
-                    (!one).then_some("wanted: one number")
+                    (!one).then_some("expected one number")
                 }
             };
             if let Some(problem) = problem {
@@ -341,20 +341,20 @@ mod tests {
         assert!(error.problem.contains("unknown field `colour`"), "{error}");
         check(
             r#"{"type":"boolean","variants":{"on":true,"on":false},"default":"on"}"#,
-            "definition: line 1, column 41: two values for \"on\"",
+            "definition: line 1, column 41: duplicate key \"on\"",
         );
         check(
             r#"{"type":"boolean","variants":{"on":"yes"},"default":"on"}"#,
-            "variants.on: \"yes\" is not of the type boolean",
+            "variants.on: \"yes\" is not of type boolean",
         );
         check(
             r#"{"type":"number","variants":{"one":1},"default":"two"}"#,
-            "default: no variant \"two\"; there are: one",
+            "default: no variant \"two\"; available: one",
         );
-        check(&rule("{}"), "rules[0]: say one of");
+        check(&rule("{}"), "rules[0]: set exactly one of");
         check(
             &rule(r#"{"serve":"on","split":{"on":1}}"#),
-            "rules[0]: say one of",
+            "rules[0]: set exactly one of",
         );
         check(&rule(r#"{"serve":"of"}"#), "rules[0].serve: no variant");
         check(&rule(r#"{"split":{"on":0}}"#), "rules[0].split: the shares");
@@ -369,15 +369,15 @@ mod tests {
         };
         check(
             &condition("in", "[]"),
-            "rules[0].if[0].values: there are none",
+            "rules[0].if[0].values: must not be empty",
         );
         check(
             &condition("above", r#"["1"]"#),
-            "rules[0].if[0].values: wanted: one number",
+            "rules[0].if[0].values: expected one number",
         );
         check(
             &condition("contains", "[1]"),
-            "rules[0].if[0].values: wanted: texts",
+            "rules[0].if[0].values: expected strings",
         );
         check(
             &condition("exists", "[1]"),

@@ -144,7 +144,7 @@ impl Flag {
         if let Some(wanted) = wanted
             && wanted != self.kind
         {
-            let problem = format!("it is of the type {:?}, not {wanted:?}", self.kind);
+            let problem = format!("the flag has type {:?}, not {wanted:?}", self.kind);
             return Evaluation::failed(FlagErrorCode::TypeMismatch, problem.to_lowercase());
         }
         if !self.enabled {
@@ -153,7 +153,7 @@ impl Flag {
                 variant: None,
                 reason: FlagReason::Disabled,
                 error: None,
-                trace: vec!["the flag is disabled: the caller's own default".to_owned()],
+                trace: vec!["the flag is disabled: using the caller's default".to_owned()],
             };
         }
         let mut trace = Vec::new();
@@ -167,14 +167,14 @@ impl Flag {
                 continue;
             }
             if let Some(variant) = &rule.serve {
-                trace.push(format!("{label}: holds, and serves {variant}"));
+                trace.push(format!("{label}: matches, and serves {variant}"));
                 return self.picked(variant, FlagReason::TargetingMatch, trace);
             }
             return match self.share(name, rule, context) {
                 Ok((variant, place)) => {
                     let place = place * 100.0;
                     trace.push(format!(
-                        "{label}: holds; at {place:.3} % of its split: {variant}"
+                        "{label}: matches; at {place:.3} % of its split: {variant}"
                     ));
                     self.picked(&variant, FlagReason::Split, trace)
                 }
@@ -184,7 +184,7 @@ impl Flag {
                 },
             };
         }
-        trace.push(format!("no rule holds: the default, {}", self.default));
+        trace.push(format!("no rule matches: using the default, {}", self.default));
         let reason = if self.rules.is_empty() {
             FlagReason::Static
         } else {
@@ -217,11 +217,11 @@ impl Flag {
             Some(Value::String(text)) => text,
             Some(Value::Number(number)) => number.to_string(),
             None if rule.by.is_none() => {
-                let problem = "it splits, and the context has no targeting key".to_owned();
+                let problem = "the rule has a split, but the context has no targeting key".to_owned();
                 return Err((FlagErrorCode::TargetingKeyMissing, problem));
             }
             Some(_) | None => {
-                let problem = format!("it splits by {by:?}, which is no text or number");
+                let problem = format!("the rule splits by {by:?}, which is not a string or number");
                 return Err((FlagErrorCode::InvalidContext, problem));
             }
         };
@@ -277,12 +277,12 @@ fn holds(condition: &Condition, context: &EvaluationContext) -> bool {
 fn shown(condition: &Condition, context: &EvaluationContext) -> String {
     let found = match context.attribute(&condition.attribute) {
         Some(value) => value.to_string(),
-        None => "not there".to_owned(),
+        None => "missing".to_owned(),
     };
     let test = format!("{:?}", condition.test).to_lowercase();
     let values = Value::from(condition.values.clone());
     format!(
-        "{} is {found}, wanted: {test} {values}",
+        "{} is {found}, expected: {test} {values}",
         condition.attribute
     )
 }

@@ -126,7 +126,7 @@ impl Flags {
     ) -> Evaluation {
         let parsed = self.parsed();
         if parsed.revision.is_none() {
-            let problem = "no server has answered yet, and there is no copy";
+            let problem = "no server has responded yet, and there is no local copy";
             return Evaluation::failed(FlagErrorCode::ProviderNotReady, problem);
         }
         evaluate_one(parsed.flags.get(name.as_bytes()), name, context, wanted)

@@ -1,4 +1,4 @@
-//! The operator's side: what is sent again and what is not.
+//! Admin requests: which are retried and which are not.
 
 use quorate_types::{Effect, KeyspaceOptions, Reason};
 

@@ -1,4 +1,4 @@
-//! The scripted servers: one shared map behind all of them, faults in the order of requests.
+//! Scripted servers that share one map and inject faults in request order.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -41,25 +41,24 @@ fn is_eventual(consistency: Option<&v1::Consistency>) -> bool {
     rungs.any(|rung| rung.level() == v1::Level::Eventual)
 }
 
-/// What happens to one request.
-/// What a lease is given by each keep-alive.
+/// The TTL that each keep-alive grants.
 pub const LEASE_TTL_MILLISECONDS: u64 = 900;
 
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Nothing bad.
+    /// The request is served normally.
     None,
     /// The connection breaks before the request is served.
     LoseRequest,
     /// The request is served, then the connection breaks.
     LoseAnswer,
-    /// Served, but no answer ever comes.
+    /// The request is served, but no response is sent.
     HangAfter,
-    /// An error instead of being served: reason, effect.
+    /// The request is rejected with this reason and effect.
     Refuse(&'static str, &'static str),
-    /// A batch of which this one operation is refused: index, reason, effect.
+    /// One operation of a batch is rejected: index, reason, effect.
     RefuseOne(usize, &'static str, &'static str),
-    /// Served late.
+    /// The request is served after this delay.
     Delay(Duration),
 }
 
@@ -71,10 +70,10 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// Client and sequence of a put, which it must have.
+    /// The request ID of a put. Panics if there is none.
     pub fn name(&self) -> v1::RequestId {
         match &self.request {
-            Request::Put(put) => put.request_id.expect("a put with a name"),
+            Request::Put(put) => put.request_id.expect("the put has a request ID"),
             other => panic!("not a put: {other:?}"),
         }
     }
@@ -83,7 +82,7 @@ impl Seen {
 #[derive(Default)]
 struct State {
     values: BTreeMap<Bytes, v1::KeyValue>,
-    /// The exactly-once window.
+    /// The deduplication window.
     results: HashMap<(u64, u64), u64>,
     applied: HashMap<Bytes, u32>,
     faults: VecDeque<Fault>,
@@ -91,7 +90,7 @@ struct State {
     admin_calls: Vec<&'static str>,
     admin_faults: VecDeque<Fault>,
     revision: u64,
-    /// No lease is left.
+    /// All leases have expired.
     leases_over: bool,
 }
 
@@ -134,7 +133,7 @@ impl State {
     }
 }
 
-/// What all servers share.
+/// State shared by all servers.
 #[derive(Default)]
 pub struct World {
     state: Mutex<State>,
@@ -146,7 +145,7 @@ pub struct World {
 pub struct Cluster {
     pub world: Arc<World>,
     pub addresses: Vec<SocketAddr>,
-    /// Each server has threads of its own, so that it can be killed with all it does.
+    /// Each server has its own runtime, so that it can be killed with all its tasks.
     runtimes: Vec<Option<Runtime>>,
 }
 
@@ -186,7 +185,7 @@ impl Cluster {
         Client::connect(options).unwrap()
     }
 
-    /// As `kill -9`: connections break, the port refuses.
+    /// Like `kill -9`: connections break, and new ones are refused.
     pub fn kill(&mut self, server: usize) {
         if let Some(runtime) = self.runtimes[server].take() {
             runtime.shutdown_background();
@@ -197,7 +196,7 @@ impl Cluster {
         }
     }
 
-    /// As a stopped process: connections stay, nothing is answered.
+    /// Like a stopped process: connections stay open, but no request gets a response.
     pub fn hang(&self, server: usize) {
         self.world.hung[server].store(true, Ordering::SeqCst);
     }
@@ -276,7 +275,7 @@ impl World {
         })
     }
 
-    /// As of a node that leads nothing.
+    /// A receipt from a node that is not the leader.
     fn eventual_receipt() -> Option<v1::Receipt> {
         Some(v1::Receipt {
             level: Some(eventual_one()),
@@ -288,7 +287,7 @@ impl World {
         })
     }
 
-    /// The eventual store: nobody knows names, so what is sent twice is applied twice.
+    /// Emulates the eventual store, which does not deduplicate: a write sent twice is applied twice.
     fn apply_eventually(&self, request: &Request) -> Option<Response> {
         let mut state = self.state.lock();
         let receipt = Self::eventual_receipt();
@@ -422,7 +421,7 @@ impl World {
                     .collect(),
                 receipt: self.receipt(state.revision, false, &Bytes::new()),
             }),
-            // Of a key that must be absent.
+            // Supports only the condition that the key is absent.
             Request::CompareAndSet(set) => {
                 let is_absent = !state.values.contains_key(&set.key);
                 if is_absent {
@@ -545,7 +544,7 @@ impl Server {
     }
 }
 
-/// Counts who is being served.
+/// Counts a request as in flight until dropped.
 struct Place<'a>(&'a World);
 
 impl<'a> Place<'a> {
@@ -626,7 +625,7 @@ unary! {
 }
 
 impl Server {
-    /// Serves all requests at once; each answer as it is ready.
+    /// Serves all requests concurrently, and sends each response as soon as it is ready.
     fn stream(
         self,
         requests: tonic::Streaming<v1::PipelineRequest>,

@@ -1,4 +1,4 @@
-//! The keeper of a lease: it goes on through whatever befalls single requests, and tells when the
+//! The lease keeper: it survives failures of individual requests, and reports when the
 //! lease is lost.
 
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn renewals(cluster: &Cluster) -> usize {
 async fn until(what: &str, so: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !so() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -60,7 +60,7 @@ async fn a_lease_that_nobody_answers_for_is_lost_by_the_clients_own_clock() {
     let lost = tokio::time::timeout(PATIENCE, keeper.lost()).await.unwrap();
     assert!(matches!(lost, LeaseLost::Silence(_)), "{lost}");
     let late = Instant::now().saturating_duration_since(granted.lives_until);
-    assert!(late < Duration::from_millis(500), "{late:?} after its end");
+    assert!(late < Duration::from_millis(500), "{late:?} after the lease expired");
 }
 
 #[tokio::test]
@@ -75,10 +75,10 @@ async fn a_keeper_that_is_dropped_keeps_nothing() {
     // Twice the time between two renewals.
     let later = Instant::now() + TTL;
     until("time passes", || Instant::now() >= later).await;
-    assert!(renewals(&cluster) <= before + 1, "it goes on");
+    assert!(renewals(&cluster) <= before + 1, "renewals continue after the drop");
 }
 
-/// These servers serve no watches.
+/// The scripted servers do not support watches.
 #[tokio::test]
 async fn a_lock_of_which_nobody_tells_is_asked_for_again() {
     let cluster = Cluster::start(1);

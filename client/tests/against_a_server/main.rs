@@ -1,5 +1,5 @@
-//! The client against servers that fail as a script says. The servers are real gRPC servers
-//! in this process, the data is a map, and a write's name is remembered as a range does.
+//! Tests of the client against servers with scripted faults. They are real gRPC servers in this process
+//! that store data in a map and deduplicate writes by request ID, as a range does.
 #![allow(clippy::unwrap_used)]
 
 mod admin;

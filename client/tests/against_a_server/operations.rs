@@ -1,4 +1,4 @@
-//! Operations that take more than one exchange, and what callers can spawn.
+//! Operations that take several requests, and whether their futures can be spawned.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ async fn a_batch_is_sent_again_until_all_of_it_is_done() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(names.len(), 1, "one name for all attempts");
+    assert_eq!(names.len(), 1, "all attempts share one request ID");
     assert_eq!(cluster.seen().len(), 3);
 }
 

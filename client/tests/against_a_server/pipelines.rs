@@ -1,4 +1,4 @@
-//! Many requests on one stream: order, loss of the stream, bounds.
+//! Many requests on one stream: ordering, stream failures and in-flight limits.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ async fn answers_find_their_callers_in_any_order() {
         (answer.revision, started.elapsed())
     };
     let fast = async {
-        // The slow one is first at the server: only then this one is sent.
+        // Send this request only after the slow one has reached the server.
         while cluster.seen().is_empty() {
             tokio::task::yield_now().await;
         }
@@ -60,7 +60,7 @@ async fn a_stream_lost_in_the_middle_loses_and_repeats_nothing() {
     for key in &keys {
         assert_eq!(cluster.applied(key), 1, "{key}");
     }
-    assert!(cluster.seen().len() > 100, "something was sent again");
+    assert!(cluster.seen().len() > 100, "some requests were resent");
 }
 
 #[tokio::test]
@@ -149,6 +149,6 @@ async fn each_pipeline_names_its_own_writes() {
     assert_eq!(
         cluster.applied("b"),
         1,
-        "not taken for the first one's write"
+        "not deduplicated against the first pipeline's write"
     );
 }

@@ -1,4 +1,4 @@
-//! Single calls: what is sent again, where, under which name, and what is said in the end.
+//! Retries of unary calls: which are resent, to which endpoint, with which request ID, and the final error.
 
 use std::time::{Duration, Instant};
 
@@ -260,7 +260,7 @@ async fn requests_learn_the_way_to_the_leader() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut in_a_row = 0;
     while in_a_row < 12 {
-        assert!(Instant::now() < deadline, "the way was not learned");
+        assert!(Instant::now() < deadline, "the route to the leader was not learned");
         client.put("k", "v").await.unwrap();
         let last = cluster.seen().last().unwrap().server;
         in_a_row = if last == leader { in_a_row + 1 } else { 0 };

@@ -1,4 +1,4 @@
-//! The eventual store: what may be sent again, where requests go, and merging.
+//! The eventual store: which requests are retried, routing, and merging.
 
 use quorate_client::{Change, Client, ClientError, Request, TypedValue, WriteOptions};
 use quorate_types::{Effect, Reason};
@@ -27,7 +27,7 @@ async fn an_increment_whose_answer_was_lost_is_not_sent_again() {
     let error = increment(&cluster.client()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
     assert!(error.request().is_some());
-    assert_eq!(error.handle(), None, "no range knows its name");
+    assert_eq!(error.handle(), None, "no range knows its request ID");
     assert_eq!((cluster.seen().len(), cluster.applied("k")), (1, 1));
 }
 
@@ -101,7 +101,7 @@ async fn an_eventual_put_that_ends_unknown_has_no_handle() {
     cluster.faults([Fault::LoseAnswer]);
     let error = client.put_with("k", "v", eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(error.handle(), None, "the range would say: not applied");
+    assert_eq!(error.handle(), None, "the range would report it as not applied");
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn eventual_requests_stay_with_the_endpoint_at_hand() {
     for _ in 0..20 {
         client.put_with("k", "v", eventual()).await.unwrap();
     }
-    assert_eq!(servers(), [0, 1], "one failure, and one move");
+    assert_eq!(servers(), [0, 1], "one failure causes one endpoint change");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Watches against servers that break off: the client goes on behind what it has got.
+//! Watches against servers whose streams break: the client resumes after the last event it received.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -21,23 +21,23 @@ use crate::frozen::Relay;
 
 const RANGE: u64 = 7;
 const PROGRESS: Duration = Duration::from_millis(100);
-/// No test waits longer.
+/// Maximum time that a test waits.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// How one stream ends, after so many events.
+/// How one stream ends, after the given number of events.
 #[derive(Clone, Copy, Debug)]
 enum End {
-    /// It never does; when all events are told there is nothing more.
+    /// The stream stays open and idle after the last event.
     Never,
     /// The server ends it.
     After(usize),
-    /// An error of this reason.
+    /// The stream fails with this reason.
     Refused(usize, &'static str),
-    /// Nothing comes any more, not even progress.
+    /// The stream goes silent, without progress notifications.
     Silent(usize),
 }
 
-/// What all servers share: a log of one key's revisions, and how the next streams end.
+/// State shared by all servers: how the next streams end, and the requests received.
 #[derive(Default)]
 struct Script {
     ends: VecDeque<End>,
@@ -56,7 +56,7 @@ fn position(revision: u64) -> v1::WatchPosition {
     v1::WatchPosition {
         range: RANGE,
         revision,
-        // Within a revision, so that it must be sent back as it is.
+        // A position within a revision, which the client must send back unchanged.
         key: Some(Bytes::from_static(b"stored key")),
     }
 }
@@ -200,7 +200,7 @@ async fn each_event_comes_once_however_often_streams_break() {
     assert_eq!(told, (1..=40).collect::<Vec<u64>>());
     let requests = &script.lock().requests;
     assert_eq!(requests.len(), ends.len() + 1);
-    // Where it had come to, word for word.
+    // The client resumes at exactly the last position it received.
     assert_eq!(requests[2].positions, [position(3)]);
     assert!(
         requests
@@ -235,8 +235,8 @@ async fn what_cannot_pass_ends_the_watch_and_names_the_way_on() {
     let error = watch.next().await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RevisionCollected));
     assert_eq!(error.metadata("first_revision"), Some("90"));
-    assert_eq!(script.lock().requests.len(), 1, "it was not tried again");
-    // Who keeps the positions goes on in another watch.
+    assert_eq!(script.lock().requests.len(), 1, "the watch was not retried");
+    // A new watch can resume from the saved positions.
     let positions = watch.positions();
     assert_eq!(positions[0].revision, Revision(2));
     let resumed = WatchOptions {
@@ -257,7 +257,7 @@ async fn a_watch_that_nobody_serves_says_so_in_time() {
     let client = Client::connect(options_of(Duration::from_millis(300))).unwrap();
     let error = client.watch(options()).await.unwrap_err();
     assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
-    // One that has begun gives up when it is told to.
+    // A running watch gives up only after its configured timeout.
     let ends = [End::After(1); 1000];
     let (client, _script) = start(0, &ends).await;
     let patient = WatchOptions {
@@ -265,7 +265,7 @@ async fn a_watch_that_nobody_serves_says_so_in_time() {
         ..options()
     };
     let mut watch = client.watch(patient).await.unwrap();
-    // Each stream says where it is, so somebody answers: that is no silence.
+    // Each stream reports its position, which counts as a response.
     let batch = watch.next_batch().await.unwrap();
     assert!(batch.events.is_empty());
 }

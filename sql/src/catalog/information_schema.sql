@@ -1,4 +1,4 @@
--- The standard's views of what `tables.sql` has.
+-- The SQL standard's views of the tables in `tables.sql`.
 
 ATTACH ':memory:' AS information_schema;
 

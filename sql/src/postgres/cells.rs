@@ -31,11 +31,11 @@ pub(super) fn encode(
     for (at, (cell, column)) in row.iter().zip(columns).enumerate() {
         if !column.kind.holds(cell) {
             let what = format!(
-                "another type than {} in column `{}`",
+                "a type other than {} in column `{}`",
                 column.kind.name(),
                 column.name
             );
-            let hint = "values differ in their types: cast the column, as in ::text or ::float8";
+            let hint = "the values have mixed types: cast the column, as in ::text or ::float8";
             return Err(SqlError::unsupported(what, hint));
         }
         let mut put = |bytes: &[u8]| {

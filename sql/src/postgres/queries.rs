@@ -82,7 +82,7 @@ impl Portals {
             >= RESULTS_MAX
         {
             return Err(SqlError::Invalid(format!(
-                "{RESULTS_MAX} results are open already"
+                "too many open results; the limit is {RESULTS_MAX}"
             )));
         }
         let begun = Begun {
@@ -181,7 +181,7 @@ async fn cancellable<T>(
 fn statements(text: &str) -> Result<Vec<Statement>, SqlError> {
     if text.len() > TEXT_MAX_BYTES {
         return Err(SqlError::Invalid(
-            "a message has at most 4 MiB of SQL".to_owned(),
+            "a message may contain at most 4 MiB of SQL".to_owned(),
         ));
     }
     Statement::parse(text)
@@ -305,7 +305,7 @@ impl QueryParser for Preparer {
     {
         let mut all = statements(text)?;
         if all.len() > 1 {
-            return Err(SqlError::Invalid("one statement is prepared at a time".to_owned()).into());
+            return Err(SqlError::Invalid("cannot prepare multiple statements".to_owned()).into());
         }
         let told = Mutex::default();
         Ok(all
@@ -471,7 +471,7 @@ fn as_told(rows: Rows, prepared: &Prepared) -> Result<Sending, SqlError> {
             was.name == is.name || !prepared.statement.parameters().is_empty()
         };
         if told.len() != result.columns.len() || !told.iter().zip(&result.columns).all(is_same) {
-            let what = "running a prepared statement whose table has other columns now";
+            let what = "running a prepared statement whose table's columns have changed";
             return Err(SqlError::unsupported(what, "prepare it again"));
         }
         result.columns = told;

@@ -51,7 +51,7 @@ impl Connection {
         if self.is_refused {
             return Err(fatal(
                 "53300",
-                format!("there are {SESSIONS_MAX} connections already"),
+                format!("too many connections; the limit is {SESSIONS_MAX}"),
             ));
         }
         match (message, &self.password) {
@@ -75,7 +75,7 @@ impl Connection {
                     return Err(fatal("28P01", "wrong password".to_owned()));
                 }
             }
-            _ => return Err(fatal("08P01", "the connection has not begun".to_owned())),
+            _ => return Err(fatal("08P01", "expected a startup message".to_owned())),
         }
         let options = client
             .metadata()

@@ -221,7 +221,7 @@ unsafe impl VTab for Table {
         _: &str,
         _: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
-        let groups = Arc::clone(&groups.expect("the module is registered with them").0);
+        let groups = Arc::clone(&groups.expect("the module is registered with its groups").0);
         let declaration = CString::new(groups.declaration())?;
         let base = vtab::sqlite3_vtab::default();
         Ok((Cow::Owned(declaration), Table { base, groups }))

@@ -85,7 +85,7 @@ unsafe impl VTab for Table {
         _: &str,
         _: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
-        let reader = &reader.expect("each module is registered with it").0;
+        let reader = &reader.expect("each module is registered with the reader").0;
         let schema = reader
             .schema(keyspace)
             .map_err(|error| reader.fail(error))?;
@@ -127,7 +127,7 @@ impl Table {
         let plan = self
             .reader
             .plan(number)
-            .expect("SQLite takes a plan that was offered");
+            .expect("SQLite uses a plan that was offered");
         let mut span = plan.span.clone();
         for (comparison, value) in plan.comparisons.iter().zip(values) {
             span.narrow(*comparison, *value);

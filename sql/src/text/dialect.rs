@@ -175,7 +175,7 @@ impl<'a> Rewriter<'a> {
             None if name == "regclass" => ("to_regclass", String::new()),
             None if name.starts_with("reg") => return Ok(()),
             None => {
-                let hint = "there are text, bigint, double precision, boolean, bytea and json; \
+                let hint = "use text, bigint, double precision, boolean, bytea or json; \
                             times are text or numbers, for date() and strftime()";
                 return Err(SqlError::unsupported(format!("the type {name}"), hint));
             }

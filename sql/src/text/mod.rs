@@ -15,7 +15,7 @@ use crate::value::{Cell, Kind};
 
 /// Maximum size of one statement.
 const STATEMENT_MAX_BYTES: usize = 1 << 20;
-const WRITES_HINT: &str = "SQL only reads; `quorate put`, `delete`, `txn` and `import` write";
+const WRITES_HINT: &str = "SQL is read-only; write with `quorate put`, `delete`, `txn` or `import`";
 
 /// One tokenized statement, not yet validated.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ impl Statement {
         let statement = |part: &[Token]| {
             if part.iter().map(|token| token.text.len()).sum::<usize>() > STATEMENT_MAX_BYTES {
                 return Err(SqlError::Invalid(
-                    "a statement has at most 1 MiB".to_owned(),
+                    "a statement may be at most 1 MiB".to_owned(),
                 ));
             }
             let tokens = part.to_vec();
@@ -82,7 +82,7 @@ impl Statement {
 
     /// Tokenizes an internally generated statement.
     pub(crate) fn own(text: &str) -> Statement {
-        let tokens = tokens(text).expect("our own statements close their quotes");
+        let tokens = tokens(text).expect("generated statements have balanced quotes");
         Statement { tokens }
     }
 
@@ -130,7 +130,7 @@ impl Statement {
             }
             _ => {
                 let what = format!("a statement that begins with `{}`", words[0].text);
-                let hint = "there are SELECT, WITH, EXPLAIN, SHOW, DESCRIBE, SET and CREATE VIEW";
+                let hint = "use SELECT, WITH, EXPLAIN, SHOW, DESCRIBE, SET or CREATE VIEW";
                 return Err(SqlError::unsupported(what, hint));
             }
         })
@@ -168,7 +168,7 @@ impl Statement {
         hints
             .map(|hint| {
                 let parts = hint.strip_suffix(')').and_then(|hint| hint.split_once('('));
-                let wrong = format!("hint `{hint}`: wanted is level(stale), or at(-10s)");
+                let wrong = format!("hint `{hint}`: expected level(stale) or at(-10s)");
                 let (name, value) = parts.ok_or(SqlError::Invalid(wrong))?;
                 Ok((name.trim(), value.trim().trim_matches('\'')))
             })
@@ -216,14 +216,14 @@ fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
 /// The error for an isolation level above `READ COMMITTED`.
 pub(crate) fn one_snapshot() -> SqlError {
     let hint =
-        "each statement has a snapshot of its own; after SET at = REVISION all have the same";
+        "each statement has its own snapshot; use SET at = REVISION to share one";
     SqlError::unsupported("one snapshot for a whole transaction", hint)
 }
 
 fn setting(words: &[&Token]) -> Result<Command, SqlError> {
     let at = words.iter().position(|token| token.is_any(&["=", "to"]));
     let Some((name, [_, value @ ..])) = at.map(|at| words.split_at(at)) else {
-        return Err(SqlError::Invalid("wanted is SET name = 'value'".to_owned()));
+        return Err(SqlError::Invalid("expected SET name = 'value'".to_owned()));
     };
     if name.first().is_some_and(|token| token.is("local")) {
         let hint =

@@ -142,7 +142,7 @@ async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
         &cluster,
         3,
         &format!("backup restore {dir} --at -1h"),
-        "the nearest is --at",
+        "the nearest restore point is --at",
     )
     .await;
 
@@ -207,7 +207,7 @@ async fn damage_is_named_and_nothing_of_it_restored() {
         let mut changed = bytes.clone();
         changed[bytes.len() / 2] ^= 1;
         std::fs::write(&path, changed).unwrap();
-        let named = format!("{} is damaged", path.file_name().unwrap().display());
+        let named = format!("{} is corrupt", path.file_name().unwrap().display());
         says(&cluster, 7, &format!("backup verify {dir}"), &named).await;
         says(
             &cluster,
@@ -271,7 +271,7 @@ async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
         &cluster,
         0,
         &format!("backup create {dir}"),
-        "goes on where",
+        "resuming interrupted backup",
     )
     .await;
     let stored: usize = files(Path::new(&dir)).values().map(Vec::len).sum();

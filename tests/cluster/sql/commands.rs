@@ -33,7 +33,7 @@ async fn what_cannot_be_answered_is_refused_by_name() {
         (
             2,
             "WITH a AS (SELECT 1) DELETE FROM pg_class".to_owned(),
-            "only reads",
+            "read-only",
         ),
         (
             2,

@@ -1,4 +1,4 @@
-//! What the scripted servers answer operators.
+//! The admin service of the scripted servers.
 
 use std::pin::Pin;
 

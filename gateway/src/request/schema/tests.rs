@@ -87,7 +87,7 @@ fn values_are_held_against_all_schemas_of_their_key() {
     );
     check(&options, "app/a.yaml", "a: 1\na: 2\n", Err("line 2"));
     let twice = r#"{"port":80,"port":70000}"#;
-    check(&options, "app/a", twice, Err("two values for \"port\""));
+    check(&options, "app/a", twice, Err("duplicate key \"port\""));
     check(&options, "app/a", "\u{feff}{\"port\":80}", Ok(()));
     check(&options, "app/a.yaml", "\u{0}", Err("invalid YAML"));
     let all = with(&[("", r#"{"type":"integer"}"#)]);

@@ -159,7 +159,7 @@ fn recursive_schemas_accept_valid_values_and_refuse_others() {
                 assert!(message.contains(expected), "{message}");
             }
             let message = refusal(&world, "rules", "a.yaml", &alias_chain("1", 60, 1, 120)).await;
-            assert!(message.unwrap().contains("nested too deep"));
+            assert!(message.unwrap().contains("nested too deeply"));
         });
     });
 }
