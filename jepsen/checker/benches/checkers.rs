@@ -1,8 +1,8 @@
-//! How fast the checkers are, and how their time grows: `cargo bench -p quorate-jepsen`.
+//! Measures the checkers' speed and scaling: `cargo bench -p quorate-jepsen`.
 //!
-//! Histories are made here, serializable or linearizable by construction, from a seed; making
-//! them is not measured. Each size is checked from operations in memory. Peak memory is that of
-//! the whole process so far. Exponents are of processor time, against the smallest size.
+//! Histories are generated from a seed and are serializable or linearizable by construction. Generation is
+//! not measured. Each size is checked from operations in memory. Peak memory covers the whole process so
+//! far. Exponents are computed from CPU time, relative to the smallest size.
 
 #![allow(clippy::print_stdout, clippy::cast_precision_loss)]
 
@@ -16,11 +16,11 @@ use quorate_jepsen::{Budget, Model, Options, Verdict};
 const SIZES: [usize; 3] = [10_000, 100_000, 1_000_000];
 const CLIENTS: usize = 20;
 const REGISTERS: u64 = 1_000;
-/// Appends to a list before another key takes its place.
+/// Maximum number of appends to a list before a new key replaces it.
 const LIST_MAX_ELEMENTS: usize = 32;
 const LISTS: u64 = 50;
 
-/// xorshift: the same history every time.
+/// A xorshift RNG, so that every run generates the same history.
 struct Dice(u64);
 
 impl Dice {
@@ -32,7 +32,7 @@ impl Dice {
     }
 }
 
-/// Clients that take turns at random: each step one of them ends what it began, and begins anew.
+/// Randomly interleaved clients. At each step, one completes its operation and invokes the next.
 struct Clients {
     dice: Dice,
     begun: Vec<(u64, Option<(Value, Value)>)>,
@@ -48,8 +48,8 @@ impl Clients {
         }
     }
 
-    /// Makes `count` operations. The effect of each is decided between its two ends: `act` is
-    /// called when another client's turn comes, and gives function, question and answer.
+    /// Generates `count` operations. Each takes effect between its invocation and its completion: `act` may
+    /// be called during another client's turn, and returns the operation's input and output.
     fn run(
         &mut self,
         count: usize,
@@ -58,7 +58,7 @@ impl Clients {
     ) {
         let f = Name::from("txn");
         for _ in 0..count {
-            // One that is open takes effect now; another one returns, if it has had its effect.
+            // One client completes its operation, and another client's pending operation takes effect.
             let client = self.dice.roll(CLIENTS as u64) as usize;
             let (invoked, effect) = self.begun[client].clone();
             let (asked, answered) = effect.unwrap_or_else(|| act(&mut self.dice));
@@ -110,7 +110,8 @@ fn operation(
     }
 }
 
-/// Registers under many keys: reads and writes of five values, so that there is no short cut.
+/// Generates reads and writes of many registers. With five values, the unique-value shortcut does not
+/// apply.
 fn registers(count: usize, values: u64, take: impl FnMut(Operation)) {
     let mut state = vec![Value::Nil; REGISTERS as usize];
     let mut written = 0;
@@ -132,8 +133,8 @@ fn registers(count: usize, values: u64, take: impl FnMut(Operation)) {
     Clients::new().run(count, act, take);
 }
 
-/// Transactions of four steps over lists that are replaced when they are long. So many reads of a
-/// thousand miss the last element.
+/// Generates four-step transactions on lists, which are replaced once they are long. `stale_per_mille` of
+/// every thousand reads miss the last element.
 fn lists(count: usize, stale_per_mille: u64, take: impl FnMut(Operation)) {
     let mut state: Vec<(i64, Vec<Value>)> =
         (0..LISTS as i64).map(|key| (key, Vec::new())).collect();
@@ -164,17 +165,17 @@ fn lists(count: usize, stale_per_mille: u64, take: impl FnMut(Operation)) {
     Clients::new().run(count, act, take);
 }
 
-/// Operations that are made, and then measured, at a time.
+/// Number of operations that are generated, and then measured, at a time.
 const CHUNK_OPERATIONS: usize = 4_096;
 
-/// Time as the clock and as the processor counts it; on a busy machine they differ.
+/// Wall-clock time and CPU time, which differ on a busy machine.
 #[derive(Clone, Copy, Default)]
 struct Spent {
     wall: Duration,
     processor: Duration,
 }
 
-/// Nanoseconds that this thread was on a processor, where the system tells.
+/// This thread's CPU time, if the system reports it.
 fn processor() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanoseconds = text.split(' ').next().and_then(|text| text.parse().ok());
@@ -191,7 +192,7 @@ impl Spent {
     }
 }
 
-/// The time of taking in and checking, without that of making the operations.
+/// Measures the time to consume and check the operations, excluding their generation.
 fn measure(
     model: Model,
     independent: bool,
@@ -202,13 +203,13 @@ fn measure(
         independent,
         ..Options::default()
     };
-    let mut checker = checker(model, &options).expect("a model");
+    let mut checker = checker(model, &options).expect("the options are valid");
     let mut spent = Spent::default();
     let mut chunk = Vec::with_capacity(CHUNK_OPERATIONS);
     let mut take = |chunk: &mut Vec<Operation>| {
         spent.on(|| {
             for operation in chunk.iter() {
-                checker.operation(operation).expect("it fits the model");
+                checker.operation(operation).expect("the operation fits the model");
             }
         });
         chunk.clear();
@@ -225,7 +226,7 @@ fn measure(
     spent
 }
 
-/// The most memory that this process ever held.
+/// The peak memory use of this process.
 fn peak_megabytes() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -249,8 +250,8 @@ fn row(name: &str, measured: impl Fn(usize) -> Spent) {
         };
         let peak = peak_megabytes();
         println!(
-            "{name:<24} {size:>9} operations {wall:>8.3} s, {seconds:>8.3} s of processor, \
-             exponent {exponent:>5}, peak {peak} MiB"
+            "{name:<24} {size:>9} operations {wall:>8.3} s, {seconds:>8.3} s of CPU, exponent \
+             {exponent:>5}, peak {peak} MiB"
         );
     }
 }

@@ -31,10 +31,10 @@ pub enum Spent {
 impl fmt::Display for Spent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Time => "the deadline has passed",
-            Self::Memory => "the memory limit is reached",
-            Self::OpenOperations => "too many operations are open at one time",
-            Self::Steps => "the steps granted are used up",
+            Self::Time => "deadline exceeded",
+            Self::Memory => "memory limit exceeded",
+            Self::OpenOperations => "too many concurrent operations",
+            Self::Steps => "step limit exceeded",
         })
     }
 }

@@ -34,7 +34,7 @@ impl Misfit {
         let f = &operation.f;
         Self::new(
             operation,
-            format!("its function is `{f}`, known are {known}"),
+            format!("unknown function `{f}`; expected one of: {known}"),
         )
     }
 }
@@ -54,8 +54,8 @@ pub(crate) fn put(operation: &Operation) -> Result<&Value, Misfit> {
     }
     let (f, asked, answered) = (&operation.f, asked.shortened(), answered.shortened());
     let what = format!(
-        "`{f}` was invoked with `{asked}` and completed with `{answered}`: a completion repeats \
-         the value, or has none"
+        "`{f}` was invoked with `{asked}` and completed with `{answered}`: a completion must \
+         repeat the value or omit it"
     );
     Err(Misfit::new(operation, what))
 }
@@ -73,12 +73,13 @@ pub(crate) fn saw(operation: &Operation) -> Result<&Value, Misfit> {
     }
     let what = if is_pair {
         format!(
-            "a read of `{}`: if values are [KEY VALUE], check each key by itself (--independent)",
+            "a read was invoked with `{}`: if values are [KEY VALUE], check each key separately \
+             (--independent)",
             asked.shortened()
         )
     } else {
         format!(
-            "a read takes no value, this one `{}`: if it is a key, name it `key`",
+            "a read takes no value, found `{}`: if it is a key, move it to the `key` field",
             asked.shortened()
         )
     };
@@ -97,7 +98,7 @@ pub(crate) fn saw_elements(operation: &Operation) -> Result<&[Value], Misfit> {
     let keyed = key.is_none() || answered.as_pair().map(|(key, _)| key) == key;
     let elements = if keyed { saw(operation)? } else { answered };
     elements.as_elements().ok_or_else(|| {
-        let what = format!("a read answers a list, not `{}`", answered.shortened());
+        let what = format!("a read must return a list, not `{}`", answered.shortened());
         Misfit::new(operation, what)
     })
 }

@@ -44,7 +44,7 @@ fn inner(operation: &Operation) -> Result<(Value, Operation), Misfit> {
     }
     let wanted = |found: &Value| {
         let found = found.shortened();
-        let what = format!("wanted [KEY VALUE] or a `key` beside the value, found `{found}`");
+        let what = format!("expected [KEY VALUE] or a separate `key` field, found `{found}`");
         Misfit::new(operation, what)
     };
     let asked = operation.asked.as_pair();
@@ -114,7 +114,7 @@ impl Checker for PerKey {
             return checker.operation(operation);
         }
         let (has, other) = if keyed { ("a", "none") } else { ("no", "one") };
-        let what = format!("it has {has} `key`, and the operation of line {first} {other}");
+        let what = format!("it has {has} `key`, but the operation on line {first} has {other}");
         Err(Misfit::new(operation, what))
     }
 
@@ -124,7 +124,7 @@ impl Checker for PerKey {
         };
         let mut report = checker.check(budget);
         if keyed {
-            let remark = "operations name a `key`: each was checked by itself";
+            let remark = "operations have a `key`: each key was checked separately";
             report.remarks.push(remark.to_owned());
         }
         report

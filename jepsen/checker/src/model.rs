@@ -136,7 +136,7 @@ impl FromStr for Model {
         let found = Self::ALL.into_iter().find(|model| model.name() == text);
         found.ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|model| model.name()).collect();
-            format!("no such model; known are {}", names.join(", "))
+            format!("unknown model; expected one of: {}", names.join(", "))
         })
     }
 }
@@ -199,7 +199,7 @@ pub fn checker(model: Model, options: &Options) -> Result<Box<dyn Checker>, Chec
     let independent = options.independent;
     let options = options.clone();
     let make: Make =
-        Rc::new(move || make(model, &options).expect("the same options made one before"));
+        Rc::new(move || make(model, &options).expect("the options were already validated"));
     Ok(if independent {
         Box::new(Independent::new(make, keys == Keys::Beside))
     } else {
@@ -228,7 +228,7 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
         | Model::Watch => false,
     };
     if let Some(name) = consistency.filter(|_| !known) {
-        let what = format!("the model {model} knows no consistency `{name}`");
+        let what = format!("model {model} does not support consistency `{name}`");
         return Err(CheckError::Option(what));
     }
     Ok(match model {

@@ -58,11 +58,11 @@ pub fn html(report: &Report, model: &str) -> String {
         operations = report.operations,
     );
     if let Some(because) = &report.unknown {
-        page += &format!("<p>Not known: {}</p>", escaped(because));
+        page += &format!("<p>Inconclusive: {}</p>", escaped(because));
     }
     if !report.ruled_out.is_empty() {
         let models = report.ruled_out.join(", ");
-        page += &format!("<p>Ruled out: {models}, and whatever is stronger</p>");
+        page += &format!("<p>Ruled out: {models}, and all stronger models</p>");
     }
     page + &findings(report) + "</html>\n"
 }

@@ -323,7 +323,7 @@ impl Report {
             text += &format!("{tally}\n");
         }
         if let Some(because) = &self.unknown {
-            text += &format!("not known: {because}\n");
+            text += &format!("inconclusive: {because}\n");
         }
         for finding in &self.findings {
             let key = finding.key.as_ref();
@@ -335,12 +335,12 @@ impl Report {
         }
         for (name, count) in &self.counts {
             if *count > FINDINGS_SHOWN_MAX as u64 {
-                text += &format!("\n{name}: {count} times in all\n");
+                text += &format!("\n{name}: {count} occurrences in total\n");
             }
         }
         if !self.ruled_out.is_empty() {
             let models = self.ruled_out.join(", ");
-            text += &format!("\nruled out: {models}, and whatever is stronger\n");
+            text += &format!("\nruled out: {models}, and all stronger models\n");
         }
         for remark in &self.remarks {
             text += &format!("\nremark: {remark}\n");

@@ -168,8 +168,8 @@ impl Value {
         match self {
             Self::Nil | Self::Bool(_) | Self::Int(_) | Self::Number(_) | Self::Text(_) => None,
             Self::Name(name) => match &**name {
-                "..." => Some("it was cut short when it was printed (`...`)"),
-                "##NaN" => Some("NaN equals nothing, not even itself"),
+                "..." => Some("it was truncated when it was printed (`...`)"),
+                "##NaN" => Some("NaN is not equal to any value, including itself"),
                 _ => None,
             },
             Self::List(values) | Self::Set(values) => values.iter().find_map(Self::incomparable),

@@ -1,4 +1,4 @@
-//! Files that are no histories: each is refused with its line and the reason.
+//! Parsing of history files. An invalid file is rejected with a line number and a reason.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ fn checked(name: &str, bytes: &[u8]) -> Result<Verdict, CheckError> {
     check(told, Model::CasRegister, &options, &mut Budget::unbounded()).map(|report| report.verdict)
 }
 
-/// A file must be refused in a line, for a reason that says this.
+/// Asserts that a file is rejected at `line` with a message that contains `reason`.
 fn refused(name: &str, bytes: impl AsRef<[u8]>, line: u64, reason: &str) {
     let bytes = bytes.as_ref();
     let shown = String::from_utf8_lossy(bytes);
@@ -23,7 +23,7 @@ fn refused(name: &str, bytes: impl AsRef<[u8]>, line: u64, reason: &str) {
     };
     assert!(
         problem.contains(reason),
-        "wanted `{reason}`, found `{problem}` for {shown}"
+        "expected `{reason}`, found `{problem}` for {shown}"
     );
     assert_eq!(found, line, "{problem}: {shown}");
 }
@@ -54,7 +54,7 @@ fn all_formats_are_read() {
     }
 }
 
-/// Jepsen's lines since 2014, by what its logger put in front.
+/// Covers the logger prefixes that Jepsen has used since 2014.
 #[test]
 fn logs_of_all_ages_are_read() {
     let events = [
@@ -114,8 +114,8 @@ fn what_a_log_says_beside_events_is_counted() {
         other_lines: 5,
     };
     assert_eq!(told.tally(), expected);
-    refused("jepsen.log", "INFO jepsen.util - 3\t:inv", 1, "`type` is");
-    refused("h.log", "0\t:ok\t:read\t[1\n", 1, "cut off");
+    refused("jepsen.log", "INFO jepsen.util - 3\t:inv", 1, "`type` must be");
+    refused("h.log", "0\t:ok\t:read\t[1\n", 1, "truncated");
     refused("h.log", "0 :ok :read 4 1 :ok :read 5\n", 1, "two lines");
 }
 
@@ -155,11 +155,11 @@ fn empty_files_are_no_histories() {
 
 #[test]
 fn files_that_were_cut_off_say_where() {
-    refused("h.edn", format!("{INVOKE}{{:process 0 :type"), 2, "cut off");
-    refused("h.edn", format!("[{INVOKE}{OK}"), 3, "cut off");
-    refused("h.json", r#"{"process":0,"type":"inv"#, 1, "cut off");
-    refused("h.json", r#"[{"process":0,"type":"invoke"}"#, 1, "cut off");
-    refused("h.edn", "{:process 0 :error \"never ends", 1, "cut off");
+    refused("h.edn", format!("{INVOKE}{{:process 0 :type"), 2, "truncated");
+    refused("h.edn", format!("[{INVOKE}{OK}"), 3, "truncated");
+    refused("h.json", r#"{"process":0,"type":"inv"#, 1, "truncated");
+    refused("h.json", r#"[{"process":0,"type":"invoke"}"#, 1, "truncated");
+    refused("h.edn", "{:process 0 :error \"never ends", 1, "truncated");
 }
 
 #[test]
@@ -168,19 +168,19 @@ fn lines_of_two_writers_in_one_are_refused() {
         "h.jsonl",
         "{\"process\":0,\"type\":\"inv{\"process\":1}\noke\"}",
         1,
-        "not expected",
+        "unexpected character",
     );
     refused(
         "h.edn",
         "{:process 0 :type {:process 1 :type :invoke}}",
         1,
-        "`type` is",
+        "`type` must be",
     );
     refused(
         "h.log",
         "INFO  jepsen.util - 0 :invINFO  jepsen.util - 1 :invoke :read nil\n",
         1,
-        "`type` is",
+        "`type` must be",
     );
 }
 
@@ -198,20 +198,20 @@ fn bytes_that_are_no_text_are_refused() {
 
 #[test]
 fn foreign_files_are_refused() {
-    refused("h.json", "hello", 1, "no JSON");
-    refused("h.edn", "hello world", 1, "wanted the map of an event");
-    refused("h.log", "GET / HTTP/1.1", 1, "wanted: INFO");
-    refused("h.json", "{\"a\":1}", 1, "without `type`");
-    refused("h.edn", "\u{1}\u{2}[", 1, "wanted the map");
+    refused("h.json", "hello", 1, "not valid JSON");
+    refused("h.edn", "hello world", 1, "expected an event map");
+    refused("h.log", "GET / HTTP/1.1", 1, "expected: INFO");
+    refused("h.json", "{\"a\":1}", 1, "has no `type`");
+    refused("h.edn", "\u{1}\u{2}[", 1, "expected an event map");
     refused("h.edn", "[".repeat(1000), 1, "too deep");
     refused("h.json", format!("[{}", "[".repeat(1000)), 1, "too deep");
 }
 
 #[test]
 fn completions_need_an_invocation() {
-    refused("h.edn", OK, 1, "without having invoked");
+    refused("h.edn", OK, 1, "without an invocation");
     refused("h.edn", format!("{INVOKE}{OK}{OK}"), 3, "twice");
-    refused("h.edn", format!("{INVOKE}{INVOKE}"), 2, "is open");
+    refused("h.edn", format!("{INVOKE}{INVOKE}"), 2, "is still pending");
     let other = OK.replace(":write", ":read");
     refused(
         "h.edn",
@@ -234,7 +234,7 @@ fn time_goes_forward() {
     let near = event("invoke", 0, 5 * second) + &event("invoke", 1, 5 * second - 9);
     assert!(
         checked("h.edn", near.as_bytes()).is_ok(),
-        "neighbours change places"
+        "adjacent events may be slightly out of order"
     );
     let client = |process| event("invoke", process, 10) + &event("ok", process, 20);
     let joined = client(0) + &event("invoke", 0, 30) + &event("ok", 0, 40) + &client(1);
@@ -250,7 +250,7 @@ fn operations_must_fit_the_model() {
         "h.edn",
         INVOKE.replace("write", "transfer"),
         1,
-        "known are read, write, cas",
+        "expected one of: read, write, cas",
     );
     refused("h.edn", INVOKE.replace("write", "cas"), 1, "[OLD NEW]");
 }
@@ -262,7 +262,7 @@ fn a_deadline_makes_it_unknown() {
     let report = check(told, Model::ListAppend, &Options::default(), &mut budget);
     assert!(
         matches!(report, Err(CheckError::Misfit(_))),
-        "a write is no transaction"
+        "a write is not a transaction"
     );
     let text = "{:process 0 :type :invoke :f :txn :value [[:append :x 1]]}";
     let told = operations(text.as_bytes(), Path::new("h.edn"));

@@ -1,4 +1,4 @@
-//! Small histories of each model: what is valid, what is not, and what it is called.
+//! Small valid and invalid histories for each model, and the names of their anomalies.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use quorate_jepsen::history::operations;
 use quorate_jepsen::picture::html;
 use quorate_jepsen::{Budget, Model, Options, Report, Verdict, check};
 
-/// Holds a history in EDN against a model, with options as on the command line.
+/// Checks an EDN history against a model, with options in command-line syntax.
 fn report(model: &str, options: &str, edn: &str) -> Report {
     let words: Vec<&str> = options.split_whitespace().collect();
     let has = |word: &str| words.contains(&word);
@@ -26,7 +26,7 @@ fn report(model: &str, options: &str, edn: &str) -> Report {
         .unwrap_or_else(|error| panic!("{edn}\n{error:?}"))
 }
 
-/// A history must be valid (no names), or show exactly these anomalies.
+/// Asserts that a history has exactly these anomalies, or is valid if `expected` is empty.
 fn expect(model: &str, options: &str, expected: &[&str], edn: &str) {
     let report = report(model, options, edn);
     let found: Vec<&str> = report
@@ -43,7 +43,7 @@ fn expect(model: &str, options: &str, expected: &[&str], edn: &str) {
     assert_eq!(report.verdict, verdict, "{edn}\n{}", report.to_text(model));
 }
 
-/// One line an operation: process, function, value asked, value answered; all in sequence.
+/// Builds a sequential history from (process, function, input, output) tuples.
 fn sequence(lines: &[(i64, &str, &str, &str)]) -> String {
     let event = |process: i64, kind: &str, f: &str, value: &str| {
         format!("{{:process {process} :type :{kind} :f :{f} {value}}}\n")
@@ -192,7 +192,7 @@ fn transactions(steps: &[(i64, &str)]) -> String {
     sequence(&lines)
 }
 
-/// All transactions at once.
+/// Builds a history in which all transactions are concurrent.
 fn concurrent(steps: &[&str]) -> String {
     let event = |kind: &str| {
         let lines = steps.iter().enumerate().map(|(process, steps)| {
@@ -584,7 +584,7 @@ fn a_strong_write_that_nobody_saw_end_is_known_by_who_replaced_it() {
     expect("mixed", "", &["nonlinearizable"], &history(":value [2 3]"));
 }
 
-/// Two writers and what watchers were told: one that begins with now, one with the beginning.
+/// Builds a history of writes and two watchers' events. One starts from now, the other from the beginning.
 fn watched(now: &str, beginning: &str) -> String {
     let put = |key, asked, answered| (0, "put", key, asked, answered);
     let before = [put("k", "1", ":value {:value 1 :revision 10}")];
@@ -632,12 +632,12 @@ fn watched(now: &str, beginning: &str) -> String {
 
 #[test]
 fn watchers_are_told_each_change_once_and_in_order() {
-    // Keys k are in range 1, keys l in range 2; how ranges mix is free.
+    // Key k is in range 1 and key l in range 2. Events of different ranges may interleave freely.
     const NOW: &str = "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 50 :k nil]";
     const ALL: &str = "[2 30 :l 3] [1 10 :k 1] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]";
     let cases: &[(&[&str], &str, &str)] = &[
         (&[], NOW, ALL),
-        // A write without an answer may have taken effect, for all then.
+        // A write without a response may have taken effect, but then for all watchers.
         (
             &[],
             "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 45 :k 5] [1 50 :k nil]",
@@ -648,7 +648,7 @@ fn watchers_are_told_each_change_once_and_in_order() {
             NOW,
             "[2 30 :l 3] [1 10 :k 1] [1 20 :k 2] [1 40 :k 4] [1 45 :k 5] [1 50 :k nil]",
         ),
-        // In between, the first, the last, a delete, a whole range, the one from before.
+        // Missing events: one in the middle, the first, the last (a delete), a whole range, an earlier one.
         (&["lost"], "[1 20 :k 2] [2 30 :l 3] [1 50 :k nil]", ALL),
         (&["lost"], "[2 30 :l 3] [1 40 :k 4] [1 50 :k nil]", ALL),
         (&["lost"], "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4]", ALL),
@@ -658,7 +658,7 @@ fn watchers_are_told_each_change_once_and_in_order() {
             NOW,
             "[2 30 :l 3] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]",
         ),
-        // To nobody.
+        // An event that no watcher received.
         (
             &["lost"],
             "[1 20 :k 2] [1 40 :k 4] [1 50 :k nil]",
@@ -680,7 +680,7 @@ fn watchers_are_told_each_change_once_and_in_order() {
             ALL,
         ),
         (&["invented"], NOW, &format!("{ALL} [2 60 :l 9]")),
-        // Of another key; a delete that failed.
+        // An event for the wrong key, and one for a failed delete.
         (
             &["invented", "lost"],
             NOW,

@@ -1,6 +1,5 @@
-//! Recorded histories with declared verdicts, from a folder that is not in this repository:
-//! `QUORATE_HISTORIES` names it. Its `verdicts.tsv` says which model each file is held against,
-//! with which options, and what is to come out.
+//! Checks recorded histories with known verdicts. They are in the directory `QUORATE_HISTORIES`, outside
+//! this repository. Its `verdicts.tsv` lists each file's model, options and expected verdict.
 
 #![allow(clippy::print_stderr)]
 
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 use quorate_jepsen::history::operations;
 use quorate_jepsen::{Budget, Model, Options, Report, check};
 
-/// How long one file may take before it is called unknown.
+/// Maximum time to check one file before its verdict is unknown.
 const FILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn options(text: &str) -> Options {
@@ -26,7 +25,7 @@ fn options(text: &str) -> Options {
             "--negative-balances" => options.negative_balances = true,
             "--consistency" => options.consistency = Some(value().to_owned()),
             "--group-size" => options.group_size_keys = value().parse().expect("a number"),
-            other => panic!("verdicts.tsv asks for {other}"),
+            other => panic!("unknown option in verdicts.tsv: {other}"),
         }
     }
     options
@@ -36,7 +35,7 @@ fn checked(path: &Path, model: Model, options: &Options) -> Report {
     let begin = Instant::now();
     let expired = || begin.elapsed() > FILE_TIMEOUT;
     let mut budget = Budget::new(&expired, 4 << 30);
-    let file = BufReader::new(File::open(path).expect("a file of verdicts.tsv"));
+    let file = BufReader::new(File::open(path).expect("a file listed in verdicts.tsv"));
     check(operations(file, path), model, options, &mut budget)
         .unwrap_or_else(|error| panic!("{}: {error:?}", path.display()))
 }
@@ -44,7 +43,7 @@ fn checked(path: &Path, model: Model, options: &Options) -> Report {
 #[test]
 fn declared_verdicts_come_out() {
     let Some(folder) = std::env::var_os("QUORATE_HISTORIES") else {
-        eprintln!("SKIPPED: QUORATE_HISTORIES names no folder of recorded histories");
+        eprintln!("SKIPPED: QUORATE_HISTORIES is not set to a directory of recorded histories");
         return;
     };
     let folder = Path::new(&folder);
@@ -81,5 +80,5 @@ fn declared_verdicts_come_out() {
         wrong.len(),
         wrong.join("\n")
     );
-    assert!(!times.is_empty(), "verdicts.tsv names no file");
+    assert!(!times.is_empty(), "verdicts.tsv lists no files");
 }

@@ -1,5 +1,5 @@
-//! What stands in histories: values of any size and kind, clients with names, keys. Each model must
-//! tell the right history from one that is wrong by as little as can be.
+//! The contents of histories: values of any size and type, named clients, and keys. Each model must
+//! distinguish a correct history from a minimally incorrect one.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ fn checked(model: &str, file: &str, text: &str) -> Result<Report, CheckError> {
     check(told, model, &Options::default(), &mut Budget::unbounded())
 }
 
-/// A history must get this verdict.
+/// Asserts that a history gets this verdict.
 fn expect(model: &str, file: &str, text: &str, expected: Verdict) {
     let report = checked(model, file, text);
     let report = report.unwrap_or_else(|error| panic!("{model}: {text}\n{error:?}"));
@@ -24,7 +24,7 @@ fn expect(model: &str, file: &str, text: &str, expected: Verdict) {
     );
 }
 
-/// A history must be refused in a line, for a reason that says this.
+/// Asserts that a history is rejected at `line` with a message that contains `reason`.
 fn refused(model: &str, text: &str, line: u64, reason: &str) {
     let (found, problem) = match checked(model, "h", text) {
         Ok(report) => panic!("{model} is {}: {text}", report.verdict),
@@ -34,12 +34,12 @@ fn refused(model: &str, text: &str, line: u64, reason: &str) {
     };
     assert!(
         problem.contains(reason),
-        "wanted `{reason}`, found `{problem}` for {text}"
+        "expected `{reason}`, found `{problem}` for {text}"
     );
     assert_eq!(found, line, "{problem}: {text}");
 }
 
-/// One line an event, with its fields in EDN.
+/// Builds an EDN history with one event per line.
 fn edn(events: &[(&str, &str, &str)]) -> String {
     let lines = events.iter().map(|(kind, f, rest)| {
         let process = if rest.contains(":process") {
@@ -56,7 +56,7 @@ fn value(value: &str) -> String {
     format!(":value {value}")
 }
 
-/// A register, a set and a list that were given one value and show another.
+/// Builds register, set and list histories that write one value and read another.
 fn shown(written: &str, read: &str) -> [(&'static str, String); 3] {
     let [put, seen] = [written, read].map(value);
     let [lists, list] = [
@@ -137,7 +137,7 @@ fn values_that_differ_by_little_differ() {
         ("true", "\"true\""),
     ] {
         for (model, history) in shown(written, read) {
-            // Elements of lists that nobody appended may be another writer's.
+            // A list element that was never appended may come from a writer outside the history.
             if model != "list-append" {
                 expect(model, "h.edn", &history, Verdict::Invalid);
             }
@@ -148,15 +148,15 @@ fn values_that_differ_by_little_differ() {
 #[test]
 fn values_that_nobody_can_compare_are_refused() {
     for (value, why) in [
-        ("#{1 2 ...}", "cut short"),
-        ("##NaN", "NaN equals nothing"),
+        ("#{1 2 ...}", "truncated when"),
+        ("##NaN", "NaN is not equal"),
         ("#object[java.util.Date 0x1f \"x\"]", "address"),
         ("#<Object java.lang.Object@1f>", "address"),
-        ("[1 #]", "cut short"),
+        ("[1 #]", "truncated when"),
     ] {
         refused("cas-register", &shown(value, value)[0].1, 1, why);
     }
-    // Beside what clients wrote and saw, they do no harm.
+    // Such values are harmless outside the values that clients wrote or read.
     let history = "{:process :nemesis :type :info :f :start :value #<Node n1>}\n\
                    {:process 0 :type :invoke :f :read}\n\
                    {:process 0 :type :info :f :read :value ##NaN :error #object[E 0x1 \"e\"]}\n";
@@ -203,7 +203,7 @@ fn clients_with_names_are_clients() {
 #[test]
 fn a_chaos_monkey_by_another_name_is_refused() {
     let history = "{:process \"monkey\" :type :info :f :kill}\n";
-    refused("cas-register", history, 1, "is called `nemesis`");
+    refused("cas-register", history, 1, "must be named `nemesis`");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn objects_with_keys_are_judged_by_key() {
         "mutex",
         &locks.replace(":key", ":value"),
         3,
-        "name them `key`",
+        "move them to the `key` field",
     );
     refused(
         "cas-register",
@@ -292,12 +292,12 @@ fn answers_repeat_what_was_asked() {
     };
     let right = transaction(":value [[:append 1 2] [:r 1 [2]]]");
     expect("list-append", "h", &right, Verdict::Valid);
-    refused("list-append", &transaction(""), 1, "not known");
+    refused("list-append", &transaction(""), 1, "results are unknown");
     refused(
         "list-append",
         &transaction(":value [[:append 1 3] [:r 1 [3]]]"),
         1,
-        "other steps",
+        "different steps",
     );
 }
 

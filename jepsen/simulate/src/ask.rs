@@ -161,7 +161,7 @@ impl World {
         let Some(mut process) = self.process(at) else {
             // The node is down.
             self.trace
-                .keep(|| What::Answered("(its process does not run)".to_owned()));
+                .keep(|| What::Answered("(the node is not running)".to_owned()));
             return Asked::Refused;
         };
         let served = process.serve(request, within).await;
@@ -169,7 +169,7 @@ impl World {
             What::Answered(match &served {
                 Some(Ok(_)) => String::new(),
                 Some(Err(error)) => format!("({})", chain(error)),
-                None => "(its process ended)".to_owned(),
+                None => "(the node stopped)".to_owned(),
             })
         });
         match served {

@@ -167,7 +167,7 @@ impl Tape {
         let operations = operations(Cursor::new(lines), Path::new("history.jsonl"));
         let name = self.work.name();
         match check(operations, model, &options, &mut budget) {
-            Err(error) => vec![Found::other(format!("{name}: not to be checked: {error}"))],
+            Err(error) => vec![Found::other(format!("{name}: failed to check the history: {error}"))],
             Ok(report) if report.verdict == Verdict::Invalid => {
                 let findings = report.findings.iter();
                 let told = findings.map(|finding| {
@@ -197,7 +197,7 @@ fn told(call: &Call, kind: &str, value: &Json) -> String {
                 .map_or(String::new(), |value| format!(" = {value}"));
             let seen = fields.get("context").and_then(Json::as_array);
             let seen = seen.filter(|seen| !seen.is_empty());
-            let seen = seen.map(|seen| format!(", having seen {}", Json::from(seen.clone())));
+            let seen = seen.map(|seen| format!(", context {}", Json::from(seen.clone())));
             format!("{value}{}", seen.unwrap_or_default())
         }
         Json::Null => String::new(),
@@ -206,8 +206,8 @@ fn told(call: &Call, kind: &str, value: &Json) -> String {
     match kind {
         "invoke" => format!("{f}{key}{written}"),
         "ok" if f.ends_with("read") => format!("{}{written}", key.trim_start()),
-        "ok" => format!("{f}{key}{written} is done"),
-        "fail" => format!("{f}{key}{written} is not done, and will not be"),
-        _ => format!("{f}{key}{written} is done, or not: nobody knows"),
+        "ok" => format!("{f}{key}{written} succeeded"),
+        "fail" => format!("{f}{key}{written} failed"),
+        _ => format!("{f}{key}{written} has an unknown outcome"),
     }
 }

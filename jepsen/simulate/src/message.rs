@@ -81,7 +81,7 @@ impl Names {
     fn dot(&self, dot: Dot) -> String {
         let actor = dot.actor;
         if actor == Actor::LOG {
-            return "the log's".to_owned();
+            return "log entry".to_owned();
         }
         match self.disks.get(&actor.disk) {
             Some(node) => format!("n{node}.{}:{}", actor.start, dot.counter),
@@ -104,7 +104,7 @@ impl Names {
 
     fn delta(&self, bytes: &Bytes) -> String {
         let Ok(delta) = Delta::decode(bytes) else {
-            return "what cannot be read".to_owned();
+            return "(undecodable)".to_owned();
         };
         let what = match &delta.value {
             Some(value) => format!("= {}", text_of(value)),
@@ -130,7 +130,7 @@ impl Names {
     /// Describes a key's live values in a replica's encoded state.
     pub(crate) fn state(&self, bytes: &Bytes) -> String {
         let Ok(state) = KeyState::decode(bytes) else {
-            return "what cannot be read".to_owned();
+            return "(undecodable)".to_owned();
         };
         let live = state.live();
         let live: Vec<String> = live
@@ -155,7 +155,7 @@ impl Names {
         }
         Said {
             text: if text.is_empty() {
-                "no key".to_owned()
+                "no keys".to_owned()
             } else {
                 text
             },
@@ -191,12 +191,12 @@ impl Names {
 
     fn payload(&self, payload: &Bytes) -> Said {
         match payload.first() {
-            Some(&PAYLOAD_BLANK) => Said::new("a new leader's first"),
+            Some(&PAYLOAD_BLANK) => Said::new("no-op"),
             Some(&PAYLOAD_COMMAND) => match wire::Command::decode(payload.slice(1..)) {
                 Ok(command) => self.command(&command),
-                Err(_) => Said::new("what cannot be read"),
+                Err(_) => Said::new("(undecodable)"),
             },
-            Some(_) | None => Said::new("members"),
+            Some(_) | None => Said::new("membership"),
         }
     }
 
@@ -226,9 +226,9 @@ impl Names {
                     ..said
                 }
             }
-            Operation::Ceiling(_) => Said::new("a ceiling of revisions"),
-            Operation::CollectBelow(_) => Said::new("old versions go"),
-            Operation::CloseRequest(_) => Said::new("a name of a write is closed"),
+            Operation::Ceiling(_) => Said::new("revision ceiling"),
+            Operation::CollectBelow(_) => Said::new("collect old versions"),
+            Operation::CloseRequest(_) => Said::new("close request ID"),
             other => Said::new(first_word(&format!("{other:?}")).to_lowercase()),
         }
     }
@@ -241,44 +241,44 @@ impl Names {
             Body::Vote(vote) => {
                 let term = vote.vote.map_or(0, |vote| vote.term);
                 let what = if vote.pre_vote {
-                    "would you vote"
+                    "pre-vote"
                 } else {
                     "vote"
                 };
-                Said::new(format!("{what} for me in term {term}?"))
+                Said::new(format!("{what} request for term {term}"))
             }
             Body::VoteResponse(response) => {
                 let term = response.vote.map_or(0, |vote| vote.term);
                 let what = if response.granted {
-                    "you have my vote"
+                    "vote granted"
                 } else {
-                    "no vote"
+                    "vote denied"
                 };
                 Said::new(format!("{what}, term {term}"))
             }
             Body::Snapshot(chunk) => {
                 let index = chunk.last.map_or(0, |last| last.index);
-                Said::new(format!("a snapshot as of {index}"))
+                Said::new(format!("snapshot at index {index}"))
             }
             Body::SnapshotResponse(response) if response.installed => {
-                Said::new("the snapshot is installed")
+                Said::new("snapshot installed")
             }
-            Body::TransferLeader(transfer) => Said::new(format!("n{} is to lead", transfer.to)),
+            Body::TransferLeader(transfer) => Said::new(format!("transfer leadership to n{}", transfer.to)),
             Body::Forward(forward) => self.forward(forward),
             Body::ForwardResponse(response) => self.forwarded(response),
             Body::TransferLeaderResponse(response) => {
                 Said::new(if response.accepted { "yes" } else { "no" })
             }
-            Body::ReadIndex(_) => Said::new("how far is what is committed?"),
+            Body::ReadIndex(_) => Said::new("read index request"),
             Body::ReadIndexResponse(response) => {
                 let index = response.log_id.map_or(0, |log_id| log_id.index);
                 if response.ok {
                     Said::new(format!("committed up to {index}"))
                 } else {
-                    Said::new("I do not lead")
+                    Said::new("not the leader")
                 }
             }
-            Body::Failure(failure) => Said::new(format!("fails: {}", failure.problem)),
+            Body::Failure(failure) => Said::new(format!("failed: {}", failure.problem)),
             Body::Eventual(request) => self.asks(request),
             Body::EventualResponse(response) => self.answers(response),
             other => Said::new(first_word(&format!("{other:?}"))),
@@ -338,10 +338,10 @@ impl Names {
         match response {
             Some(Response::Error(error)) => Said::new(format!("refused: {}", error.message)),
             Some(Response::Get(get)) => match &get.entry {
-                Some(entry) => Said::new(format!("it is {}", text_of(&entry.value))),
-                None => Said::new("there is none"),
+                Some(entry) => Said::new(format!("value {}", text_of(&entry.value))),
+                None => Said::new("not found"),
             },
-            Some(Response::CompareAndSet(set)) if !set.succeeded => Said::new("it was another"),
+            Some(Response::CompareAndSet(set)) if !set.succeeded => Said::new("comparison failed"),
             Some(_) => Said::new("done"),
             None => Said::new("nothing"),
         }
@@ -373,12 +373,12 @@ impl Names {
             Asks::Fetch(fetch) => {
                 let key = self.key(&fetch.key);
                 Said {
-                    text: format!("what have you of {}?", short(&key)),
+                    text: format!("fetch {}", short(&key)),
                     keys: vec![key],
                 }
             }
-            Asks::Chunk(_) => Said::new("a chunk of a request"),
-            Asks::NextChunk(_) => Said::new("the next chunk of a response?"),
+            Asks::Chunk(_) => Said::new("request chunk"),
+            Asks::NextChunk(_) => Said::new("fetch next response chunk"),
             Asks::Join(join) => with("join", self.key_states(&join.states)),
             Asks::Decide(decide) if decide.states.is_empty() => {
                 with("decide", self.deltas(&decide.key, &decide.deltas))
@@ -388,16 +388,16 @@ impl Names {
                 let keys: Vec<String> = collect.keys.iter().map(|key| self.key(key)).collect();
                 let named: Vec<&str> = keys.iter().map(|key| short(key)).collect();
                 Said {
-                    text: format!("what is beside your log of {}?", named.join(", ")),
+                    text: format!("collect overlay rows of {}", named.join(", ")),
                     keys,
                 }
             }
-            Asks::TreeRoot(_) => Said::new("are our trees equal?"),
-            Asks::TreeLeaves(_) | Asks::TreeKeys(_) => Said::new("where do they differ?"),
-            Asks::ClockMerge(_) => Said::new("take over my clock"),
-            Asks::Page(_) => Said::new("a page"),
+            Asks::TreeRoot(_) => Said::new("compare hash tree roots"),
+            Asks::TreeLeaves(_) | Asks::TreeKeys(_) => Said::new("find hash tree differences"),
+            Asks::ClockMerge(_) => Said::new("merge clock"),
+            Asks::Page(_) => Said::new("fetch page"),
             Asks::RepairNow(_) => Said::new("repair now"),
-            Asks::StartsAsked(_) => Said::new("which starts do you speak for?"),
+            Asks::StartsAsked(_) => Said::new("query incarnations"),
         }
     }
 
@@ -424,7 +424,7 @@ impl Names {
             Answers::StoresTaken(taken) => Said::new(format!("stored {}", holder(taken.primary))),
             Answers::Fetched(fetched) => {
                 let beside = if fetched.tentative {
-                    ", beside the log"
+                    ", tentative"
                 } else {
                     ""
                 };
@@ -432,13 +432,13 @@ impl Names {
             }
             Answers::Joined(joined) => with_states("joined", self.key_states(&joined.states)),
             Answers::Collected(collected) => {
-                with_states("beside it is", self.key_states(&collected.states))
+                with_states("overlay rows", self.key_states(&collected.states))
             }
             Answers::Committed(_) => Said::new("committed"),
-            Answers::Chunk(_) => Said::new("a chunk"),
+            Answers::Chunk(_) => Said::new("response chunk"),
             Answers::Problem(problem) => Said::new(format!("refused: {problem}")),
-            Answers::TreeSums(sums) if sums.equal => Said::new("they are equal"),
-            Answers::TreeSums(_) => Said::new("they differ"),
+            Answers::TreeSums(sums) if sums.equal => Said::new("hash trees match"),
+            Answers::TreeSums(_) => Said::new("hash trees differ"),
             other => Said::new(first_word(&format!("{other:?}"))),
         }
     }
@@ -463,10 +463,10 @@ fn appended(response: &wire::AppendResponse) -> String {
     let index = response.log_id.map_or(0, |log_id| log_id.index);
     let term = response.vote.map_or(0, |vote| vote.term);
     match response.kind() {
-        Kind::Success => "has all of it".to_owned(),
-        Kind::Partial => format!("has the log up to {index}"),
-        Kind::Conflict => format!("has something else at {index}"),
-        Kind::HigherVote => format!("refused: I am in term {term}"),
+        Kind::Success => "all entries appended".to_owned(),
+        Kind::Partial => format!("appended up to index {index}"),
+        Kind::Conflict => format!("conflict at index {index}"),
+        Kind::HigherVote => format!("rejected: higher term {term}"),
     }
 }
 
@@ -522,7 +522,7 @@ mod tests {
             ..wire::AppendRequest::default()
         };
         let said = names().body(&Body::Append(append));
-        let text = "append 17..18 of term 3: a new leader's first; put key-2 = 41";
+        let text = "append 17..18 of term 3: no-op; put key-2 = 41";
         assert_eq!(said.text, text);
         assert_eq!(said.keys, ["mixed/key-2"]);
     }

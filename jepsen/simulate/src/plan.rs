@@ -70,7 +70,7 @@ impl Family {
     pub fn named(name: &str) -> Result<Family, String> {
         let names = Family::ALL.map(Family::name).join(", ");
         let found = Family::ALL.into_iter().find(|family| family.name() == name);
-        found.ok_or_else(|| format!("known are {names}"))
+        found.ok_or_else(|| format!("expected one of: {names}"))
     }
 
     /// The family's name on the command line.

@@ -93,7 +93,7 @@ pub fn run(plan: &Plan, running: &Running) -> Outcome {
         let found = if plan.damages() {
             Vec::new()
         } else {
-            vec![Found::other("the process is aborted".to_owned())]
+            vec![Found::other("the process aborted".to_owned())]
         };
         cut_short(&running.trace, found)
     });
@@ -146,7 +146,7 @@ async fn played(plan: Plan, trace: Trace) -> Outcome {
             tapes.iter().flat_map(Tape::judge).collect()
         }
         Err(_) => vec![Found::other(format!(
-            "it hangs: not over after {longest:?}"
+            "the run hung: not finished after {longest:?}"
         ))],
     };
     trace.take(&world.disks_digest());
@@ -237,7 +237,7 @@ async fn left_over(world: Shared) -> Option<String> {
     let deadline = Instant::now() + ENDED_MAX;
     while alive() > 0 {
         if Instant::now() >= deadline {
-            return Some(format!("{} tasks go on after the end", alive()));
+            return Some(format!("{} tasks are still running after shutdown", alive()));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -32,7 +32,7 @@ pub fn seeded_runtime(seed: u64) -> Runtime {
     #[cfg(not(tokio_unstable))]
     let _ = seed;
     let runtime = builder.build();
-    runtime.expect("a runtime without sockets needs nothing of the system")
+    runtime.expect("a runtime without I/O needs no system resources")
 }
 
 /// Starts recording panics on every thread, and clears those recorded for this thread.
@@ -96,9 +96,9 @@ pub fn apart<T: Send + 'static>(what: impl FnOnce() -> T + Send + 'static) -> Op
     let thread = APART.take().unwrap_or_else(start_thread);
     thread
         .send(Box::new(job))
-        .expect("it ends after its sender");
+        .expect("the worker thread outlives its sender");
     // A thread that panics exits without sending a result.
-    let done = receiver.recv().expect("what is done apart has panicked");
+    let done = receiver.recv().expect("the job panicked on the worker thread");
     if done.is_some() {
         APART.set(Some(thread));
     }

@@ -174,12 +174,12 @@ impl Setting {
         let setting = SETTINGS.iter().find(|setting| setting.name == name);
         let setting = setting.ok_or_else(|| {
             let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
-            format!("known are {}", names.join(", "))
+            format!("expected one of: {}", names.join(", "))
         })?;
         let (least, most) = setting.bounds;
         let value = value.parse().ok();
         let value = value.filter(|value| (least..=most).contains(value));
-        let value = value.ok_or_else(|| format!("`{name}` is a number from {least} to {most}"))?;
+        let value = value.ok_or_else(|| format!("`{name}` must be from {least} to {most}"))?;
         Ok((setting, value))
     }
 }

@@ -2,7 +2,7 @@
 //! a text file of comments and blocks of commands, each block followed by its output.
 //!
 //! ```text
-//! # What is told, in three sentences.
+//! # A description of the scenario, in three sentences.
 //!
 //! put mixed a=1 at 1 linearizable
 //! ---
@@ -157,6 +157,6 @@ mod tests {
     #[test]
     fn what_is_no_command_is_refused() {
         let problem = play("cluster nodes=3 keyspaces=registers\ndance\n---\n").unwrap_err();
-        assert!(problem.contains("`dance`: known are"), "{problem}");
+        assert!(problem.contains("`dance`: expected one of"), "{problem}");
     }
 }

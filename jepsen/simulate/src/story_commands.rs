@@ -52,7 +52,7 @@ fn nodes(text: &str) -> Result<Vec<usize>, String> {
     let node = |text: &str| {
         let number = text.trim().parse::<usize>().ok();
         let at = number.and_then(|number| number.checked_sub(1));
-        at.ok_or_else(|| format!("`{text}` is no node"))
+        at.ok_or_else(|| format!("invalid node `{text}`"))
     };
     text.split(',').map(node).collect()
 }
@@ -120,7 +120,7 @@ struct Ask<'a> {
 
 impl<'a> Ask<'a> {
     fn parse(rest: &'a str) -> Result<Ask<'a>, String> {
-        let wanted = "wanted: KEYSPACE WHAT at NODE [fenced] [within DURATION] LEVEL";
+        let wanted = "usage: KEYSPACE WHAT at NODE [fenced] [within DURATION] LEVEL";
         let (head, rest) = rest.split_once(" at ").ok_or(wanted)?;
         let (keyspace, what) = head.split_once(' ').ok_or(wanted)?;
         let (at, rest) = rest.split_once(' ').ok_or(wanted)?;
@@ -185,7 +185,7 @@ impl Scene {
             "holds" => self.holds(rest).await,
             "log" => self.log(rest),
             "trace" => self.traced(rest),
-            _ => Err(format!("known are {COMMANDS}")),
+            _ => Err(format!("expected one of: {COMMANDS}")),
         }
     }
 
@@ -230,10 +230,10 @@ impl Scene {
     fn place(&self, keyspace: &str) -> Result<(RangeId, Vec<usize>, u32), String> {
         let world = self.world()?;
         let process = world.all().find_map(|at| world.process(at));
-        let catalog = process.ok_or("no node runs")?.raft.catalog();
+        let catalog = process.ok_or("no node is running")?.raft.catalog();
         let keyspace = catalog
             .keyspace(keyspace)
-            .ok_or("there is no such keyspace")?;
+            .ok_or("keyspace not found")?;
         let (range, _) = keyspace.route(b"");
         let at = |node: &NodeId| (node.0 - 1) as usize;
         let mut primaries: Vec<usize> = range.replicas.iter().map(at).collect();
@@ -243,7 +243,7 @@ impl Scene {
 
     fn process(&self, at: usize) -> Result<Process, String> {
         let process = self.world()?.process(at);
-        process.ok_or_else(|| format!("n{} does not run", id_of(at)))
+        process.ok_or_else(|| format!("n{} is not running", id_of(at)))
     }
 
     fn revision(&mut self, revision: u64) -> String {
@@ -293,9 +293,9 @@ impl Scene {
             }
             Ok(Response::Put(done)) => format!("done: {}", self.receipt(done.receipt)),
             Ok(Response::Delete(done)) => format!("done: {}", self.receipt(done.receipt)),
-            Ok(_) => "answered".to_owned(),
+            Ok(_) => "responded".to_owned(),
             Err(error) if error.effect() == Effect::None => format!("refused: {}", chain(&error)),
-            Err(error) => format!("nobody knows: {}", chain(&error)),
+            Err(error) => format!("indeterminate: {}", chain(&error)),
         };
         Ok(vec![line])
     }
@@ -320,7 +320,7 @@ impl Scene {
             text += &format!(", with {}", list(&receipt.replicas));
         }
         if !receipt.stand_ins.is_empty() {
-            text += &format!(", standing in {}", list(&receipt.stand_ins));
+            text += &format!(", stand-ins {}", list(&receipt.stand_ins));
         }
         if receipt.revision > 0 {
             text += &format!(", revision {}", self.revision(receipt.revision));
@@ -329,14 +329,14 @@ impl Scene {
             text += ", not yet in the log";
         }
         for failed in &receipt.failed {
-            text += &format!("; before that: {failed}");
+            text += &format!("; earlier attempt: {failed}");
         }
         text
     }
 
     /// `fill KEYSPACE N at NODE LEVEL`: writes N keys.
     async fn fill(&mut self, rest: &str) -> Lines {
-        let wanted = "wanted: KEYSPACE N at NODE LEVEL";
+        let wanted = "usage: KEYSPACE N at NODE LEVEL";
         let (keyspace, rest) = rest.split_once(' ').ok_or(wanted)?;
         let (count, rest) = rest.split_once(' ').ok_or(wanted)?;
         for number in 1..=count.parse::<u64>().map_err(|_| wanted)? {
@@ -346,7 +346,7 @@ impl Scene {
                 return Ok(told);
             }
         }
-        Ok(vec![format!("{count} keys are written")])
+        Ok(vec![format!("{count} keys written")])
     }
 
     /// `cut A,B | C`, `cut A -> B` (one way), `heal`, `lose A -> B`
@@ -357,7 +357,7 @@ impl Scene {
             return quiet();
         }
         let both = rest.split_once('|');
-        let wanted = "wanted: A,B | C, or A -> B";
+        let wanted = "usage: A,B | C, or A -> B";
         let (left, right) = both.or_else(|| rest.split_once("->")).ok_or(wanted)?;
         for one in nodes(left)? {
             for other in nodes(right)? {
@@ -395,9 +395,9 @@ impl Scene {
 
     /// `lead KEYSPACE NODE`: transfers leadership to the node.
     async fn lead(&mut self, rest: &str) -> Lines {
-        let (keyspace, node) = rest.split_once(' ').ok_or("wanted: KEYSPACE NODE")?;
+        let (keyspace, node) = rest.split_once(' ').ok_or("usage: KEYSPACE NODE")?;
         let (range, primaries, _) = self.place(keyspace)?;
-        let to = *nodes(node)?.first().ok_or("wanted: a node")?;
+        let to = *nodes(node)?.first().ok_or("expected a node")?;
         let world = self.world()?;
         let leads = |at: usize| {
             world
@@ -410,14 +410,14 @@ impl Scene {
         let mut groups = primaries.iter().filter_map(|at| world.group(*at, range));
         let leader = groups
             .find(|group| group.is_leader())
-            .ok_or("nobody leads")?;
+            .ok_or("no leader")?;
         let deadline = Instant::now() + WITHIN;
         leader
             .move_leader(id_of(to), deadline)
             .await
             .map_err(|error| chain(&error))?;
         world
-            .eventually("it leads", AWAIT_MAX, || leads(to))
+            .eventually("the node becomes leader", AWAIT_MAX, || leads(to))
             .await?;
         quiet()
     }
@@ -428,7 +428,7 @@ impl Scene {
         let words: Vec<&str> = rest.split(' ').collect();
         match words[..] {
             ["whole"] => {
-                let same = world.eventually("all replicas are the same", AWAIT_MAX, || {
+                let same = world.eventually("all replicas converge", AWAIT_MAX, || {
                     world.rest().is_ok()
                 });
                 match (same.await, world.rest()) {
@@ -446,12 +446,12 @@ impl Scene {
                         .and_then(|group| group.leader())
                 };
                 world
-                    .eventually("somebody leads", AWAIT_MAX, || leader().is_some())
+                    .eventually("a leader is elected", AWAIT_MAX, || leader().is_some())
                     .await?;
                 let leader = leader().map_or(0, |node| node.0);
                 Ok(vec![format!("n{leader} leads")])
             }
-            _ => Err("wanted: whole, or leader KEYSPACE among NODES".to_owned()),
+            _ => Err("usage: whole, or leader KEYSPACE among NODES".to_owned()),
         }
     }
 
@@ -463,7 +463,7 @@ impl Scene {
         for at in world.all() {
             let name = format!("n{}", id_of(at));
             let Ok(process) = self.process(at) else {
-                lines.push(format!("{name}: does not run"));
+                lines.push(format!("{name}: not running"));
                 continue;
             };
             let report = process.raft.local_report(false, keyspace).await;
@@ -471,11 +471,11 @@ impl Scene {
             let replica = report.and_then(|report| report.replica.clone());
             let mut text = match (&replica, primaries.contains(&at)) {
                 (Some(replica), _) => format!(
-                    "{name}: {} in term {}, has applied {}",
+                    "{name}: {} in term {}, applied index {}",
                     replica.role, replica.term, replica.applied
                 ),
                 (None, true) => format!("{name}: primary"),
-                (None, false) => format!("{name}: holds none of it"),
+                (None, false) => format!("{name}: no replica"),
             };
             let hints = process.eventual.hints().0;
             if hints > 0 {
@@ -486,7 +486,7 @@ impl Scene {
                 .report(range)
                 .map(|report| report.overlay_rows);
             if let Some(rows) = rows.ok().filter(|rows| *rows > 0) {
-                text += &format!(", {rows} rows beside the log");
+                text += &format!(", {rows} overlay rows");
             }
             lines.push(text);
         }
@@ -495,7 +495,7 @@ impl Scene {
 
     /// `holds KEYSPACE KEY`: shows each node's local state of a key.
     async fn holds(&mut self, rest: &str) -> Lines {
-        let (keyspace, key) = rest.split_once(' ').ok_or("wanted: KEYSPACE KEY")?;
+        let (keyspace, key) = rest.split_once(' ').ok_or("usage: KEYSPACE KEY")?;
         let (range, primaries, number) = self.place(keyspace)?;
         let world = self.world()?;
         let mut encoded = number.to_be_bytes().to_vec();
@@ -505,7 +505,7 @@ impl Scene {
         for at in world.all() {
             let name = format!("n{}", id_of(at));
             let Ok(process) = self.process(at) else {
-                lines.push(format!("{name}: does not run"));
+                lines.push(format!("{name}: not running"));
                 continue;
             };
             let mut parts = Vec::new();
@@ -520,11 +520,11 @@ impl Scene {
                 } else {
                     live.join(" and ")
                 };
-                parts.push(format!("the log says {live}"));
+                parts.push(format!("committed: {live}"));
             }
             if keyspace != Work::Registers.keyspace() && primaries.contains(&at) {
                 parts.push(format!(
-                    "shows {}",
+                    "view: {}",
                     self.shows(&process, range, &encoded).await
                 ));
             }
@@ -560,7 +560,7 @@ impl Scene {
         for at in primaries {
             let name = format!("n{}", id_of(at));
             let Ok(process) = self.process(at) else {
-                lines.push(format!("{name}: does not run"));
+                lines.push(format!("{name}: not running"));
                 continue;
             };
             let log = process.raft.log().group(range.0);

@@ -257,11 +257,11 @@ impl<'a> Teller<'a> {
         match self.told.last_mut() {
             Some(told) if told.text.starts_with(&begin) => {
                 let asked = told.text.split_off(begin.len());
-                told.text = format!("[{}–{number}] {client}: {asked}; told: {text}", number - 1);
+                told.text = format!("[{}–{number}] {client}: {asked}; result: {text}", number - 1);
                 told.calls.push(number);
             }
             _ => {
-                self.event(micros, format!("[{number}] {client} is told: {text}"));
+                self.event(micros, format!("[{number}] {client} receives: {text}"));
                 if let Some(told) = self.told.last_mut() {
                     told.calls = vec![number];
                 }
@@ -304,7 +304,7 @@ impl<'a> Teller<'a> {
             return;
         };
         let text = self.told[line].text.clone();
-        let text = format!("n{to} hears only now from n{from}: {text}");
+        let text = format!("n{to} receives a delayed message from n{from}: {text}");
         self.tell(micros, Weight::Usual, text);
     }
 
@@ -317,7 +317,7 @@ impl<'a> Teller<'a> {
             .map(|body| self.names.body(body));
         if let Some(said) = said.filter(|said| self.concerns(&said.keys)) {
             let (from, to) = (sent.from, sent.to);
-            let text = format!("n{to} hears once more from n{from}: {}", said.text);
+            let text = format!("n{to} receives a duplicate from n{from}: {}", said.text);
             self.tell(micros, Weight::Usual, text);
         }
     }
@@ -340,7 +340,7 @@ impl<'a> Teller<'a> {
         let news = self.watched.range(..=committed).map(|(index, _)| *index);
         let news: Vec<u64> = news.filter(|index| self.committed.insert(*index)).collect();
         for index in news {
-            let text = format!("n{} says that {index} is committed", sent.from);
+            let text = format!("n{} reports index {index} committed", sent.from);
             self.tell(micros, Weight::Usual, text);
         }
     }
@@ -509,13 +509,13 @@ impl<'a> Teller<'a> {
                 continue;
             }
             if left_out > 0 {
-                lines.push(format!("             … {left_out} lines are left out"));
+                lines.push(format!("             … {left_out} lines omitted"));
                 left_out = 0;
             }
             lines.push(moment(told.micros) + &told.rendered());
         }
         if left_out > 0 {
-            lines.push(format!("             … {left_out} lines are left out"));
+            lines.push(format!("             … {left_out} lines omitted"));
         }
         lines
     }
@@ -588,8 +588,8 @@ impl Told {
         }
         match self.again {
             0 => {}
-            1 => text += " (and once more)",
-            times => text += &format!(" (and {times} times more)"),
+            1 => text += " (resent once)",
+            times => text += &format!(" (resent {times} times)"),
         }
         text
     }

@@ -257,7 +257,7 @@ impl State {
         let text = match &line.what {
             What::Event(text) => text.clone(),
             What::Call(call) => {
-                let way = if call.begins { "asks" } else { "is told" };
+                let way = if call.begins { "invokes" } else { "receives" };
                 let (number, client, text) = (call.number, call.client, &call.text);
                 format!("[{number}] client {client} {way}: {text}")
             }
@@ -271,7 +271,7 @@ impl State {
                 };
                 let body = sent.envelope.body.as_ref();
                 let text = body.map_or_else(
-                    || "an answer without a body".to_owned(),
+                    || "response without a body".to_owned(),
                     |body| self.names.body(body).text,
                 );
                 let (from, to, range) = (sent.from, sent.to, sent.envelope.group);

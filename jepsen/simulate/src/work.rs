@@ -97,7 +97,7 @@ impl Work {
     pub fn named(name: &str) -> Result<Work, String> {
         let names = Work::ALL.map(Work::name).join(", ");
         let found = Work::ALL.into_iter().find(|work| work.name() == name);
-        found.ok_or_else(|| format!("known are {names}"))
+        found.ok_or_else(|| format!("expected one of: {names}"))
     }
 
     /// The workload's name on the command line.

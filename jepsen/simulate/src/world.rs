@@ -185,7 +185,7 @@ impl World {
             let geography = self.geography(*work);
             let is_known =
                 |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
-            self.eventually("all nodes know of regions", READY_MAX, || {
+            self.eventually("all nodes support regions", READY_MAX, || {
                 geography.is_none() || self.process(0).is_some_and(is_known)
             })
             .await?;
@@ -200,7 +200,7 @@ impl World {
                 }),
                 ..v1::CreateKeyspaceRequest::default()
             };
-            let gateway = self.process(0).ok_or("node 1 does not start")?.gateway;
+            let gateway = self.process(0).ok_or("node 1 failed to start")?.gateway;
             let created = gateway.create_keyspace(request, Instant::now() + READY_MAX);
             created.await.map_err(|error| chain(&error))?;
             self.eventually("a keyspace is known everywhere", READY_MAX, || {
@@ -219,7 +219,7 @@ impl World {
                 keyspaces.filter_map(|name| Some((known.as_ref()?.keyspace(name)?.id, name)));
             names.keyspaces = found.map(|(id, name)| (id.0, name.to_owned())).collect();
         });
-        self.eventually("all ranges are led", READY_MAX, || {
+        self.eventually("all ranges have leaders", READY_MAX, || {
             self.ranges().into_iter().all(led)
         })
         .await

@@ -1,5 +1,5 @@
-//! What would abort the process is left where it is. A process of its own: the thread that would do
-//! so stays in the hook for panics, which the usual harness wants to change at its end.
+//! A double panic parks its thread instead of aborting the process. This test needs its own process: the
+//! thread stays in the panic hook, which the standard harness tries to replace when it exits.
 
 use quorate_simulate::apart;
 

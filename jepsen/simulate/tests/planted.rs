@@ -1,5 +1,5 @@
-//! Mistakes that take what only a simulation has at hand must be noticed: each is hunted from the
-//! seed that once showed it, and then by others.
+//! Planted bugs that only a simulation can trigger must be detected. Each search starts at the seed that
+//! once exposed the bug, and continues with later seeds.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use std::time::Duration;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate_simulate::{Family, Options, Plan, Running, Setting, Work, run};
 use quorate_types::planted::Bug;
 
-/// Seeds that are tried until one must have shown a mistake. The rarest shows in one of some fifty.
+/// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
 const SEEDS_MAX: u64 = 300;
 
-/// Plays seeds with a mistake until one shows it.
+/// Runs seeds with a planted bug until one exposes it.
 fn must_be_noticed(first: u64, family: Family, work: Work, bug: Bug) {
     let options = Options {
         family,
@@ -29,7 +29,7 @@ fn hunt(first: u64, options: &Options) {
             return;
         }
     }
-    panic!("not noticed within {SEEDS_MAX} seeds from {first} on");
+    panic!("bug not detected in {SEEDS_MAX} seeds starting at {first}");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_replica_that_comes_back_under_its_old_number_is_noticed() {
 
 #[test]
 fn keys_that_are_compared_and_not_reserved_are_noticed() {
-    // Two transactions have to cross between their steps: many clients, few keys, each in a range of its own.
+    // Two transactions must interleave their steps: use many clients and few keys, each in its own range.
     let settings = ["ranges=8", "keys=6", "pause-millis=10"];
     let options = Options {
         family: Family::Calm,

@@ -1,6 +1,6 @@
-//! The stories, played: what is seen must be what they say.
+//! Runs the stories and compares their actual output with the expected output.
 //!
-//! `UPDATE_GOLDEN=1` writes what was seen into them instead.
+//! `UPDATE_GOLDEN=1` writes the actual output to the story files instead.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::fs;
@@ -20,9 +20,9 @@ fn difference(expected: &str, seen: &str) -> String {
     let lines = (0..longest).map(|at| (at, line(expected, at), line(seen, at)));
     let mut differ = lines.filter(|(_, expected, seen)| expected != seen);
     let told = differ.next().map(|(at, expected, seen)| {
-        format!("line {}\n  expected {expected}\n  seen     {seen}", at + 1)
+        format!("line {}\n  expected {expected}\n  actual   {seen}", at + 1)
     });
-    told.unwrap_or_else(|| "the ends of lines".to_owned())
+    told.unwrap_or_else(|| "line endings differ".to_owned())
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn stories_come_to_pass_as_they_are_told() {
     let mut wrong = Vec::new();
     for story in STORIES {
         let path = path(story.name);
-        // As it is now: a changed story needs no new build.
+        // Read the file at run time, so that editing a story needs no rebuild.
         let text = fs::read_to_string(&path).unwrap();
         match play(&text) {
             Ok(seen) if update => fs::write(&path, seen).unwrap(),
@@ -41,7 +41,7 @@ fn stories_come_to_pass_as_they_are_told() {
         }
     }
     let how =
-        "`UPDATE_GOLDEN=1 cargo test -p quorate-simulate --test stories` takes over what is seen";
+        "run `UPDATE_GOLDEN=1 cargo test -p quorate-simulate --test stories` to accept the output";
     assert!(wrong.is_empty(), "{}\n{how}", wrong.join("\n"));
 }
 
@@ -51,10 +51,10 @@ fn every_story_opens_with_what_it_tells() {
         let comment = story.text.lines().take_while(|line| line.starts_with('#'));
         let words: Vec<&str> = comment.collect();
         let sentences = words.join(" ").matches(['.', ':']).count();
-        assert!(sentences >= 3, "{} tells too little", story.name);
+        assert!(sentences >= 3, "the description of {} is too short", story.name);
         assert!(
             story.text.contains("\n---\n"),
-            "{} shows nothing",
+            "{} has no output",
             story.name
         );
     }

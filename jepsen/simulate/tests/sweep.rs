@@ -1,6 +1,6 @@
-//! Some seeds of whole clusters, and that a seed decides all of a run.
+//! Simulates whole clusters for a few seeds, and checks that a seed determines the entire run.
 //!
-//! `QUORATE_SEEDS` says how many seeds are tried, `QUORATE_SEED` with which it begins.
+//! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use quorate_simulate::{Options, Outcome, Plan, Running, run};

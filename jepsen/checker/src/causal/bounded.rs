@@ -36,7 +36,7 @@ struct Read {
 
 fn whole(operation: &Operation, of: &crate::value::Value, name: &str) -> Result<i64, Misfit> {
     let found = of.field(name).and_then(|value| value.as_int());
-    found.ok_or_else(|| Misfit::new(operation, format!("wanted a number `{name}` in `{of}`")))
+    found.ok_or_else(|| Misfit::new(operation, format!("expected a numeric field `{name}` in `{of}`")))
 }
 
 impl Checker for Bounded {
@@ -79,7 +79,7 @@ impl Checker for Bounded {
     fn check(mut self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         if self.timeless > 0 {
-            return report.not_known("some operations have no time");
+            return report.not_known("some operations have no timestamp");
         }
         for written in self.written.values_mut() {
             written.sort_unstable();
@@ -102,8 +102,8 @@ impl Checker for Bounded {
                 let past = read.since.saturating_sub(at) / NANOSECONDS_PER_MILLISECOND;
                 let ago = read.bound_ms.saturating_add(past);
                 let summary = format!(
-                    "a read of key {key} ({}) is at version {}, but version {version} was \
-                     acknowledged {ago} ms before it, at least; at most {} ms were asked for",
+                    "a read of key {key} ({}) returned version {}, but version {version} was \
+                     acknowledged at least {ago} ms earlier; the requested bound is {} ms",
                     read.place, read.version, read.bound_ms
                 );
                 report.invalid(Finding::new("past-its-bound", summary));

@@ -278,8 +278,8 @@ impl Key {
                 let states: Vec<String> = stuck.states.iter().map(told).collect();
                 let place = self.places[call.source as usize];
                 let summary = format!(
-                    "{what} ({place}) fits into no order; with whatever eventual writes taken in, \
-                     the values before it were: {}",
+                    "{what} ({place}) cannot be linearized; possible values before it, with any \
+                     eventual writes absorbed: {}",
                     states.join(", ")
                 );
                 report.invalid(Finding::new("nonlinearizable", summary));

@@ -18,7 +18,7 @@ use crate::value::Value;
 /// The operation's `key` field, which is required.
 fn key(operation: &Operation) -> Result<Value, Misfit> {
     let key = operation.key.clone();
-    key.ok_or_else(|| Misfit::new(operation, "it has no `key`"))
+    key.ok_or_else(|| Misfit::new(operation, "missing `key`"))
 }
 
 /// A write's value and causal context. Accepts `{value, context}`, or a bare value with an empty context.
@@ -41,7 +41,7 @@ fn context(operation: &Operation) -> Result<Vec<Value>, Misfit> {
             Some(values) => Ok(values.to_vec()),
             None => Err(Misfit::new(
                 operation,
-                format!("`{context}` is no list of values"),
+                format!("context `{context}` is not a list of values"),
             )),
         },
     }
@@ -55,7 +55,7 @@ fn shown(operation: &Operation) -> Result<&[Value], Misfit> {
             Misfit::new(
                 operation,
                 format!(
-                    "a read shows a list of values, not `{}`",
+                    "a read must return a list of values, not `{}`",
                     answered.shortened()
                 ),
             )

@@ -48,7 +48,7 @@ impl Checker for Sessions {
         };
         let key = self.keys.id(&key(operation)?);
         if operation.process == Process::Unnamed {
-            let what = "it names no `process`, so nobody knows whose session it is";
+            let what = "missing `process`, which identifies the session";
             return Err(Misfit::new(operation, what));
         }
         if operation.outcome != Outcome::Ok {
@@ -60,7 +60,7 @@ impl Checker for Sessions {
             None => (is_read && answered.is_nil()).then_some(0),
         };
         let version = version.ok_or_else(|| {
-            let what = format!("wanted an answer {{value, version}}, found `{answered}`");
+            let what = format!("expected a result {{value, version}}, found `{answered}`");
             Misfit::new(operation, what)
         })?;
         let act = Act {
@@ -109,8 +109,8 @@ impl Sessions {
                 let key = self.keys.value(act.key);
                 let what = if act.is_read { "read" } else { "write" };
                 let summary = format!(
-                    "a {what} of key {key} ({}) is at version {}, but its session knew version \
-                     {version} ({place})",
+                    "a {what} of key {key} ({}) returned version {}, but its session had already \
+                     seen version {version} ({place})",
                     act.place, act.version
                 );
                 report.invalid(Finding::new(name, summary));

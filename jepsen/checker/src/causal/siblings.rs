@@ -106,7 +106,7 @@ impl Key {
             let at = id as usize;
             self.writers.resize(self.writers.len().max(at + 1), NONE);
             if self.writers[at] != NONE {
-                let what = format!("{value} is written twice: values of a key are unique");
+                let what = format!("{value} is written twice: the values of a key must be unique");
                 return Err(Misfit::new(operation, what));
             }
             self.writers[at] = self.writes.len() as u32;
@@ -136,13 +136,13 @@ impl Key {
         let Some((end, place)) = ends.next() else {
             report
                 .remarks
-                .push("no final-read: what was lost cannot be told".to_owned());
+                .push("no final-read: lost writes cannot be detected".to_owned());
             return report;
         };
         for (other, other_place) in ends.filter(|(other, _)| other != end) {
             let (one, other) = (self.told(end), self.told(other));
             let summary =
-                format!("at last one read ({place}) shows {one}, another ({other_place}) {other}");
+                format!("final reads differ: {one} ({place}) and {other} ({other_place})");
             report.invalid(Finding::new("diverged", summary));
         }
         self.end(end, *place, &mut report);
@@ -160,12 +160,12 @@ impl Key {
                 .writer(*value)
                 .map(|write| (write.outcome, write.place))
             {
-                None => "nobody wrote".to_owned(),
-                Some((Outcome::Fail, place)) => format!("a write that failed ({place}) wrote"),
+                None => "was never written".to_owned(),
+                Some((Outcome::Fail, place)) => format!("was written by a failed write ({place})"),
                 Some((Outcome::Ok | Outcome::Unknown, _)) => continue,
             };
             let value = self.values.value(*value);
-            let summary = format!("a read ({place}) shows {value}, which {why}");
+            let summary = format!("a read ({place}) returned {value}, which {why}");
             report.invalid(Finding::new("unwritten", summary));
         }
     }
@@ -194,7 +194,8 @@ impl Key {
             for other in read.iter().filter(|other| replaced.contains(other)) {
                 let (value, other) = (self.values.value(*value), self.values.value(*other));
                 let summary = format!(
-                    "a read ({place}) shows {other} beside {value}, whose writer had seen and replaced it"
+                    "a read ({place}) returned {other} together with {value}, whose writer had \
+                     seen and replaced it"
                 );
                 report.invalid(Finding::new("resurrected", summary));
             }
@@ -231,7 +232,8 @@ impl Key {
             if let Some(value) = lost {
                 let value = self.values.value(value);
                 let summary = format!(
-                    "{value} was acknowledged ({}), nobody replaced it, and at last it is gone ({place})",
+                    "{value} was acknowledged ({}) and never replaced, but is missing from the \
+                     final read ({place})",
                     write.place
                 );
                 report.invalid(Finding::new("lost-update", summary));
@@ -241,7 +243,8 @@ impl Key {
             if let Some(by) = surely.get(value) {
                 let value = self.values.value(*value);
                 let summary = format!(
-                    "{value} was seen and replaced ({by}), and at last it is there ({place})"
+                    "{value} was seen and replaced ({by}), but is present in the final read \
+                     ({place})"
                 );
                 report.invalid(Finding::new("resurrected", summary));
             }

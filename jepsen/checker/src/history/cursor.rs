@@ -42,7 +42,7 @@ impl<R: Read> Cursor<R> {
 
     /// Consumes the byte that `peek` returned.
     pub(super) fn skip(&mut self) {
-        debug_assert!(self.at < self.end, "only what was peeked at is skipped");
+        debug_assert!(self.at < self.end, "skip must follow a successful peek");
         if self.buffer[self.at] == b'\n' {
             self.line += 1;
         }

@@ -67,7 +67,7 @@ pub(super) fn item<R: Read>(
         if levels == 0 {
             return Err(ReadError::syntax(
                 line,
-                "collections lie too deep in each other",
+                "collections are nested too deeply",
             ));
         }
         let value = match byte {
@@ -90,7 +90,7 @@ pub(super) fn item<R: Read>(
             }
             b']' | b')' | b'}' => {
                 let close = char::from(byte);
-                return Err(ReadError::syntax(line, format!("`{close}` closes nothing")));
+                return Err(ReadError::syntax(line, format!("unmatched `{close}`")));
             }
             _ => atom(cursor)?,
         };
@@ -116,7 +116,7 @@ fn dispatched<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Option<V
     match cursor.peek()? {
         Some(b'{') => {
             let set = Value::set(collection(cursor, b'}', levels)?);
-            let twice = |value: Value| format!("`{}` is twice in a set", value.shortened());
+            let twice = |value: Value| format!("duplicate element `{}` in a set", value.shortened());
             set.map(Some)
                 .map_err(|value| ReadError::syntax(line, twice(value)))
         }
@@ -137,7 +137,7 @@ fn unreadable<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     let mut depth = 0;
     loop {
         let byte = cursor.next()?.filter(|byte| *byte != b'\n');
-        let byte = byte.ok_or_else(|| ReadError::syntax(line, "`#<` without its `>`"))?;
+        let byte = byte.ok_or_else(|| ReadError::syntax(line, "`#<` without a closing `>`"))?;
         bytes.push(byte);
         depth += i32::from(byte == b'<') - i32::from(byte == b'>');
         if depth == 0 {
@@ -155,7 +155,7 @@ fn tagged<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadE
         return Ok(Value::Name(format!("#{tag}").into()));
     }
     if tag.is_empty() && cursor.peek()? != Some(b'"') {
-        let what = "`#` without a tag: something was cut short when it was printed";
+        let what = "`#` without a tag: the value was truncated when it was printed";
         return Err(ReadError::syntax(line, what));
     }
     let value = inner(cursor, levels)?;
@@ -216,7 +216,7 @@ fn map<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadErro
         match item(cursor, Some(b'}'), levels - 1)? {
             Item::Value(value, _) => entries.push((key, value)),
             Item::Closed => {
-                let what = format!("the map ends behind the key `{key}`, without its value");
+                let what = format!("the map ends after the key `{key}`, which has no value");
                 return Err(ReadError::syntax(cursor.line(), what));
             }
             Item::End => return Err(cut_off(cursor)),
@@ -295,7 +295,7 @@ fn atom<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
                 let number = decimal(digits)
                     .or_else(|| ratio(digits))
                     .or_else(|| hexadecimal(digits));
-                let what = || format!("`{token}` is no number that EDN knows");
+                let what = || format!("`{token}` is not a valid EDN number");
                 number.ok_or_else(|| ReadError::syntax(line, what()))?
             }
             None => Value::Name(token.into()),

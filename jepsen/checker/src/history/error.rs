@@ -30,7 +30,7 @@ impl ReadError {
 
     /// A map with a duplicate key.
     pub(super) fn twice(line: u64, key: &Value) -> Self {
-        Self::syntax(line, format!("`{}` is there twice in one map", key.label()))
+        Self::syntax(line, format!("key `{}` appears twice in one map", key.label()))
     }
 
     /// A line that is well-formed but is not a valid event.
@@ -41,19 +41,19 @@ impl ReadError {
 
 /// The ways in which a history can be invalid.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Problem {
     /// Reading the file failed.
-    #[error("cannot be read")]
+    #[error("failed to read the file")]
     Io(#[from] io::Error),
     /// The file contains no events.
     #[error("the history is empty: no event was found")]
     Empty,
     /// The file is not valid UTF-8.
-    #[error("not UTF-8: the file is in another encoding, or is no text; save it as UTF-8")]
+    #[error("invalid UTF-8: the file is binary or uses another encoding; save it as UTF-8")]
     NotUtf8,
     /// The file ends in the middle of a value.
-    #[error("the file ends within {0}: it was cut off")]
+    #[error("unexpected end of file in {0}: the file is truncated")]
     Truncated(&'static str),
     /// A syntax error in the file's format.
     #[error("{0}")]
@@ -62,7 +62,7 @@ pub enum Problem {
     #[error("{0}")]
     Event(String),
     /// A completion without an invocation.
-    #[error("process {process} completes `{f}` without having invoked anything{hint}")]
+    #[error("process {process} completes `{f}` without an invocation{hint}")]
     NotInvoked {
         process: String,
         f: String,
@@ -84,8 +84,8 @@ pub enum Problem {
     },
     /// A second invocation before the first was completed.
     #[error(
-        "process {process} invokes `{f}` while its operation of line {invoked} is open: \
-         a process does one thing at a time"
+        "process {process} invokes `{f}` while its operation on line {invoked} is still pending: \
+         a process can run only one operation at a time"
     )]
     StillOpen {
         process: String,
@@ -106,8 +106,8 @@ pub enum Problem {
     },
     /// An event whose time is before that of an earlier event.
     #[error(
-        "out of time order: time {time} ns is before {before} ns of line {line}; sort the events by \
-         `time`"
+        "out of time order: time {time} ns precedes {before} ns on line {line}; sort the events \
+         by `time`"
     )]
     TimeBackwards {
         /// This event's time, in nanoseconds.
@@ -119,8 +119,8 @@ pub enum Problem {
     },
     /// An index that does not increase.
     #[error(
-        "out of order: index {index} follows index {before}; sort the events by `index`, or leave \
-         it out if they happened in the order of the file"
+        "out of order: index {index} follows index {before}; sort the events by `index`, or omit \
+         it if the file is in chronological order"
     )]
     IndexBackwards {
         /// This event's index.

@@ -95,7 +95,7 @@ impl Builder {
             other => other,
         };
         let Value::Map(entries) = value else {
-            let what = format!("wanted the map of an event, found `{}`", value.shortened());
+            let what = format!("expected an event map, found `{}`", value.shortened());
             return Err(ReadError::event(line, what));
         };
         let mut event = self.blank(line);
@@ -112,7 +112,7 @@ impl Builder {
                 continue;
             };
             if given.contains(&field) {
-                let what = format!("`{}` is there twice in one event", field.name());
+                let what = format!("field `{}` appears twice in one event", field.name());
                 return Err(ReadError::event(line, what));
             }
             given.push(field);
@@ -127,13 +127,13 @@ impl Builder {
             }
         }
         event.kind = kind.ok_or_else(|| {
-            let what = "an event without `type`: wanted invoke, ok, fail or info";
+            let what = "event has no `type`: expected invoke, ok, fail or info";
             ReadError::event(line, what)
         })?;
         let lost = strange.iter().find(|(field, _)| !given.contains(field));
         if let (Some((field, name)), false) = (lost, event.process.is_nemesis()) {
             let field = field.name();
-            let what = format!("`{name}` is not read: rename it to `{field}` if it is that");
+            let what = format!("unknown field `{name}`: rename it to `{field}` if equivalent");
             return Err(ReadError::event(line, what));
         }
         comparable(event)
@@ -230,7 +230,7 @@ pub(super) fn kind_of(value: &Value, line: u64) -> Result<Kind, ReadError> {
     let found = kinds.find(|(name, _)| name.eq_ignore_ascii_case(text));
     found.map(|(_, kind)| kind).ok_or_else(|| {
         let found = value.shortened();
-        let what = format!("`type` is invoke, ok, fail or info, not `{found}`");
+        let what = format!("`type` must be invoke, ok, fail or info, not `{found}`");
         ReadError::event(line, what)
     })
 }
@@ -249,8 +249,8 @@ fn whole(value: &Value, field: Field, line: u64) -> Result<Option<i64>, ReadErro
             _ => "",
         };
         let what = format!(
-            "`{name}` is a whole number{unit}, not `{found}`: leave it out if there is none, \
-             events happened in the order of the file"
+            "`{name}` must be a whole number{unit}, not `{found}`: omit it if there is none; \
+             events are ordered as in the file"
         );
         ReadError::event(line, what)
     })

@@ -19,21 +19,21 @@ pub enum Format {
 const FOREIGN: [(&[u8], &str); 6] = [
     (
         b"\x1f\x8b",
-        "it is packed with gzip: unpack it first (gunzip)",
+        "the file is compressed with gzip: decompress it first (gunzip)",
     ),
     (
         b"PK\x03\x04",
-        "it is a zip archive: unpack it first (unzip)",
+        "the file is a zip archive: extract it first (unzip)",
     ),
     (
         b"\x28\xb5\x2f\xfd",
-        "it is packed with zstd: unpack it first (unzstd)",
+        "the file is compressed with zstd: decompress it first (unzstd)",
     ),
-    (b"\xfd7zXZ", "it is packed with xz: unpack it first (unxz)"),
-    (b"BZh", "it is packed with bzip2: unpack it first (bunzip2)"),
+    (b"\xfd7zXZ", "the file is compressed with xz: decompress it first (unxz)"),
+    (b"BZh", "the file is compressed with bzip2: decompress it first (bunzip2)"),
     (
         b"JEPSEN",
-        "it is Jepsen's own binary file: take the history.edn that lies beside it",
+        "the file is in Jepsen's binary format: use the history.edn in the same directory",
     ),
 ];
 

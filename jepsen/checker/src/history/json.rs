@@ -27,7 +27,7 @@ pub(super) fn value<R: Read>(
         return Ok(None);
     };
     if levels == 0 {
-        return Err(ReadError::syntax(line, "values lie too deep in each other"));
+        return Err(ReadError::syntax(line, "values are nested too deeply"));
     }
     let value = match byte {
         b'[' => array(cursor, levels)?,
@@ -50,9 +50,9 @@ pub(super) fn unexpected<R: Read>(cursor: &mut Cursor<R>) -> Result<ReadError, R
     Ok(match cursor.peek()? {
         None => ReadError::new(line, Problem::Truncated("a value")),
         Some(byte) if byte.is_ascii_graphic() => {
-            ReadError::syntax(line, format!("`{}` is not expected here", char::from(byte)))
+            ReadError::syntax(line, format!("unexpected character `{}`", char::from(byte)))
         }
-        Some(byte) => ReadError::syntax(line, format!("byte {byte:#04x} is not expected here")),
+        Some(byte) => ReadError::syntax(line, format!("unexpected byte {byte:#04x}")),
     })
 }
 
@@ -118,7 +118,7 @@ fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
         match cursor.next()?.ok_or_else(cut_off)? {
             b'"' => return text(bytes, line),
             b'\\' => escape(cursor, &mut bytes, line)?,
-            b'\n' => return Err(ReadError::syntax(line, "a string runs past its line's end")),
+            b'\n' => return Err(ReadError::syntax(line, "unterminated string at end of line")),
             byte => bytes.push(byte),
         }
     }
@@ -143,7 +143,7 @@ pub(super) fn escape<R: Read>(
             bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
         other => {
-            let what = format!("`\\{}` is no escape in a string", char::from(other));
+            let what = format!("invalid escape `\\{}` in a string", char::from(other));
             return Err(ReadError::syntax(line, what));
         }
     }
@@ -152,7 +152,7 @@ pub(super) fn escape<R: Read>(
 
 /// Decodes `\uXXXX`, including surrogate pairs.
 fn unicode<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<char, ReadError> {
-    let half = || ReadError::syntax(line, "half of a surrogate pair is no character");
+    let half = || ReadError::syntax(line, "unpaired surrogate in a string");
     let high = hexadecimal(cursor, line)?;
     if !(0xd800..0xdc00).contains(&high) {
         return char::from_u32(high).ok_or_else(half);
@@ -173,7 +173,7 @@ fn hexadecimal<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<u32, ReadEr
             .next()?
             .and_then(|byte| char::from(byte).to_digit(16));
         let digit = digit
-            .ok_or_else(|| ReadError::syntax(line, "`\\u` without four hexadecimal digits"))?;
+            .ok_or_else(|| ReadError::syntax(line, "`\\u` must be followed by four hex digits"))?;
         code = code * 16 + digit;
     }
     Ok(code)
@@ -196,6 +196,6 @@ fn word<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
         "true" => Value::Bool(true),
         "false" => Value::Bool(false),
         _ => decimal(&token)
-            .ok_or_else(|| ReadError::syntax(line, format!("`{token}` is no JSON")))?,
+            .ok_or_else(|| ReadError::syntax(line, format!("`{token}` is not valid JSON")))?,
     })
 }

@@ -9,7 +9,7 @@ use super::{Kind, edn};
 use crate::value::Value;
 
 /// The error message that describes the expected line format.
-pub(super) const WANTED: &str = "wanted: INFO jepsen.util - PROCESS :KIND :F VALUE";
+pub(super) const WANTED: &str = "expected: INFO jepsen.util - PROCESS :KIND :F VALUE";
 /// Separators that end the logger's prefix.
 const SEPARATORS: [&str; 2] = [": ", " - "];
 
@@ -112,7 +112,7 @@ fn ended(cursor: &mut Cursor<&[u8]>, number: u64) -> Result<(), ReadError> {
     match cursor.peek()? {
         None | Some(b'\t') => Ok(()),
         Some(_) => {
-            let what = "something follows the value: are these two lines in one?";
+            let what = "unexpected text after the value: were two lines joined?";
             Err(ReadError::syntax(number, what))
         }
     }

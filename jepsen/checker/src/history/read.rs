@@ -167,7 +167,7 @@ impl<R: Read> Events<R> {
             None => Ok(()),
             Some(_) => Err(ReadError::syntax(
                 self.cursor.line(),
-                "something follows the end of the history's list",
+                "unexpected data after the end of the history's list",
             )),
         }
     }
@@ -221,15 +221,15 @@ impl fmt::Display for Tally {
         write!(f, "read: {} events", self.events)?;
         for (what, count) in [
             ("operations never completed", self.open_operations),
-            ("events of the nemesis, passed over", self.nemesis_events),
-            ("lines without an event, passed over", self.other_lines),
+            ("nemesis events skipped", self.nemesis_events),
+            ("non-event lines skipped", self.other_lines),
         ] {
             if count > 0 {
                 write!(f, "; {what}: {count}")?;
             }
         }
         if self.events == self.nemesis_events {
-            f.write_str("; no client did anything, so there was nothing to judge")?;
+            f.write_str("; no client operations to check")?;
         }
         Ok(())
     }

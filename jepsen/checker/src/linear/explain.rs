@@ -37,7 +37,8 @@ impl<A: Copy> Told<'_, A> {
     fn stuck(&self, stuck: &Stuck) -> Finding {
         let states: Vec<String> = stuck.states.iter().map(|id| (self.state)(*id)).collect();
         let summary = format!(
-            "{} fits into no order; orders of all that returned before lead to: {}",
+            "{} cannot be linearized; possible states after the operations that returned before \
+             it: {}",
             self.call(stuck.call),
             states.join(", ")
         );
@@ -51,10 +52,10 @@ impl<A: Copy> Told<'_, A> {
         let told = |what: &str, number: &u32| format!("{what}: {}", self.call(*number));
         let mut steps: Vec<String> = before
             .iter()
-            .map(|number| told("before it", number))
+            .map(|number| told("earlier", number))
             .collect();
-        steps.extend(beside.iter().map(|number| told("at the same time", number)));
-        steps.push(told("cannot be placed", &stuck.call));
+        steps.extend(beside.iter().map(|number| told("concurrent", number)));
+        steps.push(told("cannot be linearized", &stuck.call));
         let drawn = before.iter().chain(&beside).chain([&stuck.call]);
         let bars = drawn
             .map(|number| self.bar(*number, *number == stuck.call))
@@ -90,15 +91,15 @@ impl<A: Copy> Told<'_, A> {
     pub(super) fn clash(&self, clash: &Unique) -> Finding {
         match clash {
             Unique::NotApplicable | Unique::Valid => {
-                unreachable!("what is valid, or not decided, clashes with nothing")
+                unreachable!("a valid or undecided result has no conflict")
             }
             Unique::Unwritten(read) => Finding::new(
                 ANOMALY,
-                format!("{} saw what nobody wrote", self.call(*read)),
+                format!("{} returned a value that was never written", self.call(*read)),
             ),
             Unique::FromTheFuture(read, write) => Finding::new(
                 ANOMALY,
-                format!("{} returned before its write began", self.call(*read)),
+                format!("{} returned before its write was invoked", self.call(*read)),
             )
             .steps(vec![self.call(*read), self.call(*write)]),
             Unique::Returned([one, other]) => self.returned(*one, *other),
@@ -106,14 +107,14 @@ impl<A: Copy> Told<'_, A> {
     }
 
     fn returned(&self, one: (u32, u32), other: (u32, u32)) -> Finding {
-        let summary = "a value was in place, gave way to another, and came back, \
-                       though each is written once";
+        let summary = "a value was overwritten and then reappeared, although each value is \
+                       written once";
         let mut steps = Vec::new();
         let ends = [
-            (one.0, "in place when this returned"),
-            (other.0, "and this, of the other value, too"),
-            (other.1, "the other value was still there after this began"),
-            (one.1, "but so was the first value after this began"),
+            (one.0, "first value present when this returned"),
+            (other.0, "second value present when this returned"),
+            (other.1, "second value still present after this was invoked"),
+            (one.1, "first value also present after this was invoked"),
         ];
         let mut bars = Vec::new();
         for (number, what) in ends {

@@ -40,7 +40,7 @@ impl Default for Strings {
             appended: QuickMap::default(),
         };
         let empty = strings.id("");
-        debug_assert_eq!(empty, EMPTY, "the empty string is the first");
+        debug_assert_eq!(empty, EMPTY, "the empty string is interned first");
         strings
     }
 }
@@ -122,7 +122,7 @@ impl AppendKv {
             | Value::Set(_)
             | Value::Map(_)
             | Value::Tagged(_) => {
-                let what = format!("values are strings, not `{}`", value.shortened());
+                let what = format!("values must be strings, not `{}`", value.shortened());
                 Err(Misfit::new(operation, what))
             }
         }
@@ -142,7 +142,7 @@ impl AppendKv {
 
     fn key(&mut self, operation: &Operation) -> Result<usize, Misfit> {
         let Some(key) = &operation.key else {
-            return Err(Misfit::new(operation, "it has no `key`"));
+            return Err(Misfit::new(operation, "missing `key`"));
         };
         if let Some(number) = self.numbers.get(key) {
             return Ok(*number);
@@ -195,7 +195,7 @@ impl Checker for AppendKv {
         budget.grant(u64::MAX);
         if !left.is_empty() {
             let count = left.len();
-            let remark = format!("{count} further keys were not decided: one invalid is enough");
+            let remark = format!("{count} more keys were left undecided: one key is already invalid");
             report.remarks.push(remark);
         }
         report

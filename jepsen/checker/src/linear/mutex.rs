@@ -61,8 +61,8 @@ impl Mutex {
         }
         let (asked, first) = (asked.shortened(), first.shortened());
         let what = format!(
-            "it is asked for `{asked}`, and line {line} for `{first}`: if these are names of \
-             locks, name them `key`; if not, leave them out"
+            "its value is `{asked}`, but line {line} has `{first}`: if these are lock names, move \
+             them to the `key` field; otherwise omit them"
         );
         Err(Misfit::new(operation, what))
     }

@@ -34,7 +34,7 @@ fn balances(operation: &Operation) -> Result<Balances, Misfit> {
     let answered = saw(operation)?;
     let wrong = |found: &Value| {
         let found = found.shortened();
-        let what = format!("a read answers a map of whole balances, not `{found}`");
+        let what = format!("a read must return a map of integer balances, not `{found}`");
         Misfit::new(operation, what)
     };
     let entries = answered.as_map().ok_or_else(|| wrong(answered))?;
@@ -99,7 +99,7 @@ impl Checker for Bank {
         };
         for (_, place, read) in &self.reads {
             if let Some((anomaly, what)) = wrong(first, read, self.negative_balances) {
-                let summary = format!("a read ({place}) shows {what}");
+                let summary = format!("a read ({place}) returned {what}");
                 report.invalid(Finding::new(anomaly, summary));
             }
         }

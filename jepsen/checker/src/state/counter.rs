@@ -33,7 +33,7 @@ impl Checker for Counter {
         self.operations += 1;
         let whole = |value: &Value| {
             let found = value.shortened();
-            let what = || format!("wanted a whole number of up to 63 bits, found `{found}`");
+            let what = || format!("expected an integer of up to 63 bits, found `{found}`");
             value.as_int().ok_or_else(|| Misfit::new(operation, what()))
         };
         match (&*operation.f, operation.outcome) {
@@ -68,7 +68,7 @@ impl Checker for Counter {
             let value = i128::from(read.value);
             if value < least || value > most {
                 let summary = format!(
-                    "a read ({}) shows {value}, but {least} to {most} was possible",
+                    "a read ({}) returned {value}, but the possible range is {least} to {most}",
                     read.place
                 );
                 report.invalid(Finding::new("out-of-bounds", summary));

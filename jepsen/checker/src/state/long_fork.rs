@@ -42,7 +42,7 @@ impl LongFork {
     fn read(&mut self, operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
         if parts.len() != self.group_size {
             let (wanted, found) = (self.group_size, parts.len());
-            let what = format!("a read takes a group of {wanted} keys, this one {found}");
+            let what = format!("a read must cover a group of {wanted} keys, found {found}");
             return Err(Misfit::new(operation, what));
         }
         let mut seen: BTreeMap<String, bool> = BTreeMap::new();
@@ -80,7 +80,7 @@ impl Checker for LongFork {
         self.operations += 1;
         let Some(parts) = operation.known().as_list() else {
             let what = format!(
-                "wanted a list of reads or writes, found `{}`",
+                "expected a list of reads or writes, found `{}`",
                 operation.known().shortened()
             );
             return Err(Misfit::new(operation, what));
@@ -93,14 +93,14 @@ impl Checker for LongFork {
             return Ok(());
         }
         if !does("r") && !does("read") {
-            let what = "wanted reads alone or writes alone: [r KEY VALUE], [w KEY VALUE]";
+            let what = "expected only reads or only writes: [r KEY VALUE], [w KEY VALUE]";
             return Err(Misfit::new(operation, what));
         }
         if operation.outcome != Outcome::Ok {
             return Ok(());
         }
         if operation.answered.is_nil() {
-            let what = "it was completed without a value, so what it read is not known";
+            let what = "the completion has no value, so the read results are unknown";
             return Err(Misfit::new(operation, what));
         }
         self.read(operation, parts)
@@ -118,8 +118,8 @@ impl Checker for LongFork {
                     };
                     let (first, second) = (&keys[first], &keys[second]);
                     let summary = format!(
-                        "one read ({one_place}) saw the write of key {first} and not that of \
-                         {second}; another ({other_place}) the other way round"
+                        "one read ({one_place}) saw the write of key {first} but not of key \
+                         {second}; another ({other_place}) saw the opposite"
                     );
                     report.invalid(Finding::new("long-fork", summary));
                 }

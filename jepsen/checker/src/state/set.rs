@@ -94,7 +94,7 @@ impl Checker for Set {
                 }
                 let value = self.elements.value(add.element);
                 let summary = format!(
-                    "{value} was added ({}) and is not in the last read ({})",
+                    "{value} was added ({}) but is missing from the final read ({})",
                     add.place, read.place
                 );
                 report.invalid(Finding::new("lost", summary));
@@ -112,20 +112,20 @@ impl Checker for Set {
             let value = self.elements.value(element as u32);
             let summary = match origins[element] {
                 Origin::Added => continue,
-                Origin::None => format!("{value} is there, and nobody added it"),
+                Origin::None => format!("{value} is present but was never added"),
                 Origin::Refused(place) => {
-                    format!("{value} is there, but adding it failed ({place})")
+                    format!("{value} is present, but its add failed ({place})")
                 }
                 Origin::Late(place) => {
-                    format!("{value} is there before adding it began ({place})")
+                    format!("{value} was read before its add was invoked ({place})")
                 }
             };
             report.invalid(Finding::new("unexpected", summary));
         }
         if unjudged > 0 {
             report.remarks.push(format!(
-                "{unjudged} elements were acknowledged only after the last read had begun: whether \
-                 they stay is not known"
+                "{unjudged} elements were acknowledged after the final read started, so they \
+                 could not be checked for loss"
             ));
         }
         report

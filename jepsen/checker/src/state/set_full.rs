@@ -68,7 +68,7 @@ impl SetFull {
         for pair in seen.windows(2).filter(|pair| pair[0] == pair[1]) {
             let value = self.elements.value(pair[0]);
             let place = Place::of(operation);
-            let summary = format!("a read ({place}) shows {value} more than once");
+            let summary = format!("a read ({place}) contains {value} more than once");
             self.duplicates.push(Finding::new("duplicated", summary));
         }
         seen.dedup();
@@ -115,9 +115,9 @@ impl SetFull {
         let early = seen.find(|read| life.attempted.is_none_or(|begun| read.returned < begun));
         if let Some(read) = early {
             let why = match (life.attempted, life.refused) {
-                (Some(_), _) => "adding it began only later",
-                (None, true) => "adding it failed",
-                (None, false) => "nobody added it",
+                (Some(_), _) => "its add was invoked later",
+                (None, true) => "its add failed",
+                (None, false) => "it was never added",
             };
             let summary = format!("{value} was read ({}), but {why}", read.place);
             report.invalid(Finding::new("unexpected", summary));
@@ -141,14 +141,16 @@ impl SetFull {
                 .unwrap_or_default();
             let Some(after) = after else {
                 let summary = format!(
-                    "{value}, added{place}, is missing in the last read that could show it ({})",
+                    "{value}, added{place}, is missing from the last read that should contain it \
+                     ({})",
                     read.place
                 );
                 report.invalid(Finding::new("lost", summary));
                 return Fate::Lost;
             };
             let summary = format!(
-                "{value}, added{place}, is missing in a read ({}), and back in a later one ({})",
+                "{value}, added{place}, is missing from a read ({}) but present in a later one \
+                 ({})",
                 read.place, after.place
             );
             let finding = Finding::new("stale", summary);
@@ -228,8 +230,8 @@ impl Checker for SetFull {
         }
         let slowest_milliseconds = slowest / 1_000_000;
         report.remarks.push(format!(
-            "{stable} elements stayed, {unread} acknowledged ones were never read; the last \
-             stale read began {slowest_milliseconds} ms after its element was known"
+            "{stable} elements are stable, {unread} were acknowledged but never read; the latest \
+             stale read started {slowest_milliseconds} ms after its element was known"
         ));
         match stable {
             0 => report.not_known("no element was ever read"),

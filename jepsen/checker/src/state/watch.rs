@@ -73,14 +73,14 @@ struct Change {
 impl Watch {
     fn write(&mut self, operation: &Operation, is_put: bool) -> Result<(), Misfit> {
         let key = operation.key.clone();
-        let key = key.ok_or_else(|| Misfit::new(operation, "it has no `key`"))?;
+        let key = key.ok_or_else(|| Misfit::new(operation, "missing `key`"))?;
         let answered = &operation.answered;
         let revision = match (operation.outcome, answered.field("revision")) {
             (Outcome::Ok, Some(Value::Int(revision))) => Some(*revision),
             // The key did not exist, so nothing changed.
             (Outcome::Ok, Some(Value::Nil)) if !is_put => return Ok(()),
             (Outcome::Ok, _) => {
-                let what = format!("wanted an answer {{revision}}, found `{answered}`");
+                let what = format!("expected a result {{revision}}, found `{answered}`");
                 return Err(Misfit::new(operation, what));
             }
             (Outcome::Fail | Outcome::Unknown, _) => None,
@@ -99,7 +99,7 @@ impl Watch {
 
     fn watcher(&mut self, operation: &Operation) -> Result<&mut Watcher, Misfit> {
         let number = operation.asked.field("watcher").and_then(Value::as_int);
-        let number = number.ok_or_else(|| Misfit::new(operation, "it names no `watcher`"))?;
+        let number = number.ok_or_else(|| Misfit::new(operation, "missing `watcher`"))?;
         Ok(self.watchers.entry(number).or_default())
     }
 
@@ -108,7 +108,7 @@ impl Watch {
         let with_all = match from {
             Some("now") => false,
             Some("beginning") => true,
-            _ => return Err(Misfit::new(operation, "`from` is now or beginning")),
+            _ => return Err(Misfit::new(operation, "`from` must be now or beginning")),
         };
         let begin = Begin {
             invoked: operation.invoked.position,
@@ -117,14 +117,14 @@ impl Watch {
         };
         let watcher = self.watcher(operation)?;
         if watcher.begin.replace(begin).is_some() {
-            return Err(Misfit::new(operation, "this watcher has begun before"));
+            return Err(Misfit::new(operation, "this watcher has already started"));
         }
         Ok(())
     }
 
     fn told(&mut self, operation: &Operation, is_last: bool) -> Result<(), Misfit> {
         let wrong = || {
-            let what = "wanted an answer {events [[RANGE REVISION KEY VALUE] …]}";
+            let what = "expected a result {events [[RANGE REVISION KEY VALUE] …]}";
             Misfit::new(operation, what)
         };
         let events = operation.answered.field("events").and_then(Value::as_list);
@@ -158,7 +158,7 @@ impl Watch {
                 if let Some(change) = changes.get(&told.name) {
                     if change.value != told.value {
                         let summary = format!(
-                            "{told} ({}, watcher {number}); another one was told {}",
+                            "{told} ({}, watcher {number}); another watcher received {}",
                             told.place,
                             shown(change.value.as_ref())
                         );
@@ -190,14 +190,14 @@ impl Watch {
             };
             let (range, revision, _) = told.name;
             if !seen.insert(&told.name) {
-                found("twice", "it had been told before".to_owned());
+                found("twice", "it was already delivered".to_owned());
                 continue;
             }
             match last.get(&range) {
                 Some(before) if before.name.1 > revision => {
                     found(
                         "disorder",
-                        format!("before it, {before} ({})", before.place),
+                        format!("delivered after {before} ({})", before.place),
                     );
                 }
                 _ => {
@@ -210,7 +210,7 @@ impl Watch {
             if let (Some(write), Some(begin)) = (write, begin)
                 && write.returned < begin.invoked
             {
-                let why = "it was acknowledged before the watch from now on was asked for";
+                let why = "it was acknowledged before the watch from `now` was invoked";
                 found("early", format!("{why} ({})", write.place));
             }
         }
@@ -239,7 +239,7 @@ impl Watch {
             if is_owed && is_due {
                 let what = described(&name.2, change.value.as_ref(), Some(name.1));
                 let of = write.map(|write| format!(" ({})", write.place));
-                let rest = "was told to others, and not to watcher";
+                let rest = "was delivered to other watchers, but not to watcher";
                 let summary = format!("{what}{} {rest} {number}", of.unwrap_or_default());
                 report.invalid(Finding::new("lost", summary));
             }
@@ -264,7 +264,7 @@ impl Watch {
                 let what = described(&write.key, write.value.as_ref(), write.revision);
                 let place = write.place;
                 let summary =
-                    format!("{what} ({place}) was told to nobody, nor to watcher {number}");
+                    format!("{what} ({place}) was not delivered to watcher {number} or any other");
                 report.invalid(Finding::new("lost", summary));
             }
         }
@@ -333,17 +333,17 @@ impl<'a> Matching<'a> {
         }
         Err(match possible().next() {
             Some(_) => ("repeated", "its write took effect at another revision"),
-            None if candidates.is_empty() => ("invented", "nobody wrote that"),
+            None if candidates.is_empty() => ("invented", "it was never written"),
             None => (
                 "invented",
-                "no write that succeeded, of this key and by then, is that",
+                "it matches no write to this key that could have taken effect by then",
             ),
         })
     }
 }
 
 fn shown(value: Option<&Value>) -> String {
-    value.map_or_else(|| "its delete".to_owned(), ToString::to_string)
+    value.map_or_else(|| "a delete".to_owned(), ToString::to_string)
 }
 
 fn described(key: &Value, value: Option<&Value>, revision: Option<i64>) -> String {
@@ -394,12 +394,12 @@ impl Checker for Watch {
             .filter(|it| it.begin.is_some() && it.end.is_some())
             .count();
         report.remarks.push(format!(
-            "{} changes, told {told} times to {} watchers, {ended} of them followed to the end",
+            "{} changes, {told} deliveries to {} watchers, {ended} of which ran to the end",
             changes.len(),
             self.watchers.len()
         ));
         match ended {
-            0 => report.not_known("no watcher was followed to its end"),
+            0 => report.not_known("no watcher ran to the end"),
             _ => report,
         }
     }

@@ -148,7 +148,7 @@ fn any(graph: &Graph, allowed: Allowed, knot: &[u32]) -> Cycle {
             Some(cycle(graph, *start, *kind, &path))
         })
     });
-    found.expect("a strongly connected component has a way back to each of its transactions")
+    found.expect("every transaction in a strongly connected component lies on a cycle")
 }
 
 struct Search<'a> {

@@ -155,7 +155,7 @@ pub fn parse(name: &str) -> Result<&'static str, String> {
     find(name).map(|model| model.name).ok_or_else(|| {
         let names: Vec<&str> = MODELS.iter().map(|model| model.name).collect();
         format!(
-            "no such consistency: `{name}`; known are {}",
+            "unknown consistency model `{name}`; expected one of: {}",
             names.join(", ")
         )
     })

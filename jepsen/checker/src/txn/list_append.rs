@@ -106,7 +106,7 @@ impl ListAppend {
         match (count, self.closed) {
             (0, _) => {}
             (_, true) => {
-                let summary = format!("{count} elements were read that nobody appended");
+                let summary = format!("{count} elements were read but never appended");
                 report.mention(Finding::new("garbage-read", summary));
             }
             (_, false) => report.remarks.push(format!(
@@ -137,7 +137,7 @@ impl Checker for ListAppend {
                     self.store.keys.value(step.key),
                     self.store.values.value(element),
                 );
-                let what = format!("{value} is appended to key {key} twice: elements are unique");
+                let what = format!("{value} is appended to key {key} twice: elements must be unique");
                 return Err(Misfit::new(operation, what));
             }
         }
@@ -295,11 +295,11 @@ impl Walk<'_> {
         let failed = self.store.rows[append.transaction as usize].outcome == Outcome::Fail;
         let key = self.store.keys.value(key);
         let (anomaly, what) = match (own, failed, append.last) {
-            (true, ..) => ("future-read", "what it appends only later"),
-            (false, false, false) => ("G1b", "another transaction half done"),
+            (true, ..) => ("future-read", "an element that it appends later"),
+            (false, false, false) => ("G1b", "an intermediate state of another transaction"),
             (false, true, _) | (false, false, true) => return,
         };
-        let summary = format!("a transaction's read of key {key} shows {what}");
+        let summary = format!("a transaction's read of key {key} returned {what}");
         let mut steps = vec![self.told(append.transaction), self.told(number)];
         steps.dedup();
         let finding = Finding::new(anomaly, summary).steps(steps);
@@ -313,7 +313,7 @@ impl Walk<'_> {
             .map(|id| self.store.values.value(*id).to_string())
             .collect();
         let summary = format!(
-            "a transaction's read of key {key}, [{}], does not fit what it read and appended before",
+            "a transaction's read of key {key}, [{}], contradicts its earlier reads and appends",
             list.join(" ")
         );
         let steps = vec![self.told(number)];
@@ -328,7 +328,7 @@ impl Walk<'_> {
             .map(|id| self.store.values.value(*id).to_string())
             .collect();
         let key = self.store.keys.value(key);
-        let summary = format!("two reads of key {key} cannot both come from one order of appends");
+        let summary = format!("two reads of key {key} imply incompatible append orders");
         let steps = vec![
             self.told(number),
             format!("another read: [{}]", longest.join(" ")),

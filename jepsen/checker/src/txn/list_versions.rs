@@ -160,24 +160,24 @@ fn told(store: &Store, number: u32) -> String {
 
 fn duplicate(store: &Store, key: u32, element: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
-    let summary = format!("a read of key {key} shows {element} twice, which was appended once");
+    let summary = format!("a read of key {key} contains {element} twice, but it was appended once");
     Finding::new("duplicate-elements", summary).steps(vec![told(store, reader)])
 }
 
 fn aborted_read(store: &Store, key: u32, element: u32, writer: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
-    let summary = format!("a read of key {key} shows {element}, whose transaction failed");
+    let summary = format!("a read of key {key} contains {element}, whose transaction failed");
     Finding::new("G1a", summary).steps(vec![
         format!("failed: {}", told(store, writer)),
-        format!("read it: {}", told(store, reader)),
+        format!("reader: {}", told(store, reader)),
     ])
 }
 
 fn dirty_update(store: &Store, key: u32, aborted: u32, by: u32, over: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(aborted));
-    let summary = format!("a transaction built on key {key} with {element}, which had failed");
+    let summary = format!("a transaction appended to key {key} after {element}, whose transaction failed");
     Finding::new("dirty-update", summary).steps(vec![
         format!("failed: {}", told(store, by)),
-        format!("built on it: {}", told(store, over)),
+        format!("later append: {}", told(store, over)),
     ])
 }

@@ -164,7 +164,8 @@ impl RwRegister {
                     } else if expected != Some(version) {
                         let key = self.store.keys.value(step.key);
                         let summary = format!(
-                            "a transaction's read of key {key} does not fit what it read or wrote before"
+                            "a transaction's read of key {key} contradicts its earlier reads and \
+                             writes"
                         );
                         let steps = vec![self.told(number)];
                         report.mention(Finding::new("internal", summary).steps(steps));
@@ -191,12 +192,12 @@ impl RwRegister {
         let failed = self.store.rows[writer as usize].outcome == Outcome::Fail;
         let (anomaly, what) = match (failed, writer == number) {
             (true, _) => ("G1a", "whose transaction failed"),
-            (false, true) => ("future-read", "which it writes only later"),
-            (false, false) if !last => ("G1b", "which its transaction then replaced"),
+            (false, true) => ("future-read", "which the same transaction writes later"),
+            (false, false) if !last => ("G1b", "which its transaction later overwrote"),
             (false, false) => return,
         };
         let (key, value) = (self.store.keys.value(key), self.store.values.value(value));
-        let summary = format!("a read of key {key} shows {value}, {what}");
+        let summary = format!("a read of key {key} returned {value}, {what}");
         let steps = vec![self.told(writer), self.told(number)];
         report.mention(Finding::new(anomaly, summary).steps(steps));
     }
@@ -225,11 +226,11 @@ impl RwRegister {
         match (count, self.closed) {
             (0, _) => {}
             (_, true) => {
-                let summary = format!("{count} reads show what nobody wrote");
+                let summary = format!("{count} reads returned values that were never written");
                 report.mention(Finding::new("garbage-read", summary));
             }
             (_, false) => report.remarks.push(format!(
-                "{count} reads show what no transaction of the history wrote"
+                "{count} reads returned values that no transaction in the history wrote"
             )),
         }
     }
@@ -276,7 +277,7 @@ impl RwRegister {
                 };
                 let key = self.store.keys.value(key);
                 let summary =
-                    format!("versions of key {key} each had to precede the others: {values}");
+                    format!("the version order of key {key} is cyclic: {values}");
                 report.mention(Finding::new(format!("cyclic-versions{suffix}"), summary));
             }
             if !report.findings.is_empty() {
@@ -341,8 +342,8 @@ impl RwRegister {
             return Ok(());
         }
         let remark = format!(
-            "the order of writes is inferred; what it leaves open was not tried, since that is \
-             done for up to {EXACT_MAX_TRANSACTIONS} transactions"
+            "the write order was inferred; the remaining orders were not searched, because the \
+             search is limited to {EXACT_MAX_TRANSACTIONS} transactions"
         );
         if self.store.rows.len() > EXACT_MAX_TRANSACTIONS {
             report.remarks.push(remark);
@@ -360,8 +361,8 @@ impl RwRegister {
                     Ground::Session => "-process",
                     Ground::Realtime => "-realtime",
                 };
-                let summary = "whatever order the writes of each key are given, the \
-                               transactions have no order";
+                let summary = "the transactions have no serial order under any order of each \
+                               key's writes";
                 report.mention(Finding::new(format!("no-serial-order{suffix}"), summary));
             }
         }
@@ -380,7 +381,7 @@ impl Checker for RwRegister {
             if self.store.values.value(value) == &Value::Nil {
                 return Err(Misfit::new(
                     operation,
-                    "nil is written: it means nothing yet",
+                    "cannot write nil: it denotes the initial state",
                 ));
             }
             let version = self.version(step.key, value);
@@ -390,7 +391,7 @@ impl Checker for RwRegister {
                     self.store.keys.value(step.key),
                     self.store.values.value(value),
                 );
-                let what = format!("{value} is written to key {key} twice: values are unique");
+                let what = format!("{value} is written to key {key} twice: values must be unique");
                 return Err(Misfit::new(operation, what));
             }
             version.writer = number;

@@ -55,7 +55,7 @@ fn same(asked: &Value, answered: &Value) -> bool {
 /// Checks that a completion has the same steps as its invocation and includes the read results.
 fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
     if operation.key.is_some() {
-        let what = "steps name their keys; a `key` beside them is for --independent alone";
+        let what = "steps contain their own keys; a separate `key` field requires --independent";
         return Err(Misfit::new(operation, what));
     }
     if operation.outcome != Outcome::Ok {
@@ -67,7 +67,7 @@ fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
             .is_some_and(is_read)
     };
     if operation.answered.is_nil() && parts.iter().any(is_step_read) {
-        let what = "it was completed without a value, so what it read is not known";
+        let what = "the completion has no value, so the read results are unknown";
         return Err(Misfit::new(operation, what));
     }
     let asked = operation.asked.as_list().unwrap_or(parts);
@@ -77,7 +77,7 @@ fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
     }
     let (asked, answered) = (operation.asked.shortened(), operation.answered.shortened());
     let what =
-        format!("it was invoked with `{asked}` and completed with other steps, `{answered}`");
+        format!("it was invoked with `{asked}` but completed with different steps, `{answered}`");
     Err(Misfit::new(operation, what))
 }
 
@@ -106,7 +106,7 @@ impl Store {
     ) -> Result<u32, Misfit> {
         let Some(parts) = operation.known().as_list() else {
             let what = format!(
-                "a transaction is a list of steps, not `{}`",
+                "a transaction must be a list of steps, not `{}`",
                 operation.known().shortened()
             );
             return Err(Misfit::new(operation, what));
@@ -142,7 +142,7 @@ impl Store {
     ) -> Result<Step, Misfit> {
         let wrong = || {
             let part = part.shortened();
-            let what = format!("`{part}` is no step: wanted [r KEY VALUE] or [{write} KEY VALUE]");
+            let what = format!("invalid step `{part}`: expected [r KEY VALUE] or [{write} KEY VALUE]");
             Misfit::new(operation, what)
         };
         let Some([name, key, value]) = part.as_list() else {

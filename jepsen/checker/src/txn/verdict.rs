@@ -30,11 +30,11 @@ pub(super) fn decide(report: &mut Report, asked: &'static str, partial: bool) {
     if broken.clone().any(|model| lattice::includes(asked, model)) {
         report.verdict = Verdict::Invalid;
     } else if partial {
-        let because = "there are cycles, and they were not searched to the end for the kinds \
-                       that would decide";
+        let because = "cycles exist, but the search for the kinds that decide the verdict was \
+                       incomplete";
         *report = report.clone().not_known(because);
     } else if !report.ruled_out.is_empty() {
-        let remark = format!("none of what was found rules out {asked}");
+        let remark = format!("none of the anomalies found rules out {asked}");
         report.remarks.push(remark);
     }
 }
@@ -42,11 +42,11 @@ pub(super) fn decide(report: &mut Report, asked: &'static str, partial: bool) {
 fn finding(name: &str, cycle: &Cycle, store: &Store, words: &Words) -> Finding {
     let count = cycle.len();
     let kind = match name.split_once('-').map_or(name, |(base, _)| base) {
-        "G0" => "writes that overwrite each other in a circle",
-        "G1c" => "a circle of writes and of reads of them",
-        "G" if name.starts_with("G-single") => "a circle with one read of what was overwritten",
-        "G" => "a circle in which no two reads of what was overwritten follow each other",
-        _ => "a circle with reads of what was overwritten",
+        "G0" => "a cycle of write-write dependencies",
+        "G1c" => "a cycle of write-write and write-read dependencies",
+        "G" if name.starts_with("G-single") => "a cycle with one read-write dependency",
+        "G" => "a cycle with non-adjacent read-write dependencies",
+        _ => "a cycle with read-write dependencies",
     };
     let summary = format!("{kind}: {count} transactions, each of which must precede the next");
     let mut steps: Vec<String> = Vec::new();
@@ -79,11 +79,11 @@ fn because(store: &Store, from: u32, to: u32, kind: Kind, words: &Words) -> Stri
     };
     let ground = match kind.ground {
         Ground::Values => "",
-        Ground::Session => "the process did the first before the second",
-        Ground::Realtime => "the first had ended before the second began",
+        Ground::Session => "one process ran the first before the second",
+        Ground::Realtime => "the first completed before the second started",
     };
     match (what.is_empty(), ground.is_empty()) {
-        (false, false) => format!("{what}, where {ground} of its kind"),
+        (false, false) => format!("{what} (version order inferred from accesses where {ground})"),
         (false, true) => what,
         (true, _) => ground.to_owned(),
     }

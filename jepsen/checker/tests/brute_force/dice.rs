@@ -1,10 +1,10 @@
-//! Chance from a seed: xorshift, enough for small histories.
+//! A seeded xorshift RNG, which is good enough for small histories.
 
-/// A source of chance.
+/// A pseudorandom number generator.
 pub struct Dice(u64);
 
 impl Dice {
-    /// The chance of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         let mut dice = Self((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         for _ in 0..8 {
@@ -13,7 +13,7 @@ impl Dice {
         dice
     }
 
-    /// A number below another.
+    /// Returns a random number less than `below`.
     pub fn roll(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -21,12 +21,12 @@ impl Dice {
         (self.0 >> 11) % below
     }
 
-    /// Whether something of so many percent happens.
+    /// Returns true with a probability of `percent` percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.roll(100) < percent
     }
 
-    /// An index of a slice that is not empty.
+    /// Returns a random index into a non-empty slice.
     pub fn index<T>(&mut self, of: &[T]) -> usize {
         self.roll(of.len() as u64) as usize
     }

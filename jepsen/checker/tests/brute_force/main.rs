@@ -1,8 +1,8 @@
-//! Small random histories, checked by our checkers and by trying everything: registers in all
-//! linearizations, transactions in all serial orders. They must never disagree.
+//! Compares the checkers with exhaustive search on small random histories: all linearizations for
+//! registers, and all serial orders for transactions. The two must always agree.
 //!
-//! `QUORATE_BRUTE_FORCE_HISTORIES` sets how many of each kind; a failure names its seed, and
-//! `QUORATE_BRUTE_FORCE_SEED` runs that one alone.
+//! `QUORATE_BRUTE_FORCE_HISTORIES` sets the number of histories of each kind. A failure prints its seed,
+//! and `QUORATE_BRUTE_FORCE_SEED` runs only that seed.
 
 mod dice;
 mod recording;
@@ -11,7 +11,7 @@ mod transactions;
 
 use std::ops::Range;
 
-/// Histories of each kind, where nothing else is said.
+/// Default number of histories of each kind.
 const HISTORIES: u64 = 10_000;
 
 /// The seeds to run.

@@ -1,4 +1,4 @@
-//! Random schedules: who invokes and completes when, and where in between the effect lies.
+//! Random schedules: when each process invokes and completes an operation, and when it takes effect.
 
 use quorate_jepsen::history::{Event, Kind, Name, Operation, Outcome, Pairing, Process};
 use quorate_jepsen::value::Value;
@@ -8,11 +8,11 @@ use crate::dice::Dice;
 /// One operation of a schedule.
 #[derive(Clone, Debug)]
 pub struct Slot {
-    /// Who.
+    /// The process that runs the operation.
     pub process: i64,
     /// Position of the invocation.
     pub invoked: u64,
-    /// Position of the completion; none if it never came.
+    /// Position of the completion; `None` if the operation never completes.
     pub completed: Option<u64>,
     /// When it takes effect, if it does: a point between those positions.
     pub effect: u64,
@@ -21,7 +21,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Where the effect lies at the latest.
+    /// The latest position at which the operation can take effect.
     pub fn returned(&self) -> u64 {
         match (self.outcome, self.completed) {
             (Outcome::Ok, Some(position)) => position,
@@ -30,7 +30,7 @@ impl Slot {
     }
 }
 
-/// A schedule of so many operations of up to three clients.
+/// Generates a schedule of `count` operations by up to three concurrent clients.
 pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
     let mut slots: Vec<Slot> = Vec::new();
     let mut open: Vec<usize> = Vec::new();
@@ -55,7 +55,7 @@ pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
                 8..22 => Outcome::Unknown,
                 _ => Outcome::Ok,
             };
-            // A client that does not know goes on as another one, or never hears at all.
+            // After an unknown outcome, the client continues under a new ID. It may never log a completion.
             match slot.outcome {
                 Outcome::Unknown => {
                     free.push(next_process);
@@ -75,7 +75,7 @@ pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
     slots
 }
 
-/// The operations of a schedule: per slot a function, what it asks and what it answers.
+/// Builds a schedule's operations from each slot's function, input and output.
 pub fn operations(slots: &[Slot], what: &[(&str, Value, Value)]) -> Vec<Operation> {
     let mut events = Vec::new();
     for (slot, (f, asked, answered)) in slots.iter().zip(what) {
@@ -103,7 +103,7 @@ pub fn operations(slots: &[Slot], what: &[(&str, Value, Value)]) -> Vec<Operatio
             key: None,
             value,
         };
-        operations.extend(pairing.event(event).expect("schedules are histories"));
+        operations.extend(pairing.event(event).expect("a schedule is a valid history"));
     }
     operations.extend(pairing.finish());
     operations

@@ -1,4 +1,4 @@
-//! Registers against all linearizations.
+//! Compares the register checker with an exhaustive search of all linearizations.
 
 use quorate_jepsen::history::Outcome;
 use quorate_jepsen::value::Value;
@@ -7,7 +7,7 @@ use quorate_jepsen::{Budget, Model, Options, Verdict, check};
 use crate::dice::Dice;
 use crate::recording::{Slot, operations, schedule};
 
-/// What a call does; reads say what they saw.
+/// A register call. A read holds the value that it returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Call {
     Read(Option<i64>),
@@ -23,7 +23,7 @@ fn step(state: Option<i64>, call: Call) -> Option<Option<i64>> {
     }
 }
 
-/// Calls as a real register would have answered them, now and then with a wrong read.
+/// Generates calls with the results of a correct register, except for an occasional wrong read.
 fn play(dice: &mut Dice, slots: &mut [Slot], unique: bool) -> Vec<Call> {
     let values = 3;
     let mut calls: Vec<Call> = (0..slots.len())
@@ -52,7 +52,7 @@ fn play(dice: &mut Dice, slots: &mut [Slot], unique: bool) -> Vec<Call> {
         }
         match step(state, calls[slot]) {
             Some(next) => state = next,
-            // A client that never hears does not learn that it failed.
+            // A client that gets no response does not learn that the call failed.
             None if matches!(calls[slot], Call::Cas(..)) && slots[slot].completed.is_some() => {
                 slots[slot].outcome = Outcome::Fail;
             }
@@ -81,7 +81,7 @@ fn is_linearizable(
         if !open(done, slot) || blocked {
             return false;
         }
-        // What nobody heard of a read says nothing.
+        // A read without a result constrains nothing.
         let unheard = matches!(calls[slot], Call::Read(_)) && !must(slot);
         let Some(next) = (if unheard {
             None
@@ -121,7 +121,7 @@ fn agree(seed: u64, unique: bool) -> bool {
     let told = operations.clone().into_iter().map(Ok);
     let mut budget = Budget::unbounded();
     let report = check(told, Model::CasRegister, &Options::default(), &mut budget)
-        .expect("a register's history");
+        .expect("a valid register history");
     let expected = is_linearizable(&slots, &calls, &mut vec![false; slots.len()], None);
     assert_eq!(
         report.verdict == Verdict::Valid,

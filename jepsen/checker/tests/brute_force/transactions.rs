@@ -1,4 +1,4 @@
-//! Transactions against all serial orders.
+//! Compares the transaction checkers with an exhaustive search of all serial orders.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::recording::{Slot, operations, schedule};
 
 const KEYS: u64 = 3;
 
-/// A step: what a read saw is the list of all values that the key had, in order; a register shows
-/// the last of them.
+/// A transaction step. A read holds all values that the key has had, in order; a register read returns only
+/// the last one.
 #[derive(Clone, Debug)]
 enum Step {
     Read(u64, Vec<i64>),
@@ -21,7 +21,7 @@ enum Step {
 
 type State = BTreeMap<u64, Vec<i64>>;
 
-/// What a transaction is held to, besides some serial order.
+/// The ordering constraint that the serial order must also satisfy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     Any,
@@ -52,7 +52,7 @@ fn apply(state: &mut State, steps: &[Step]) {
     }
 }
 
-/// Fills in what a snapshot shows, and what the transaction itself wrote by then.
+/// Fills in the read results from a snapshot and the transaction's own earlier writes.
 fn fill(state: &State, steps: &mut [Step]) {
     let mut own = state.clone();
     for step in steps {
@@ -63,8 +63,8 @@ fn fill(state: &State, steps: &mut [Step]) {
     }
 }
 
-/// A store that commits in the order of the effects. Reads come from a snapshot of some commits
-/// ago, mostly the last; now and then single reads come from anywhere.
+/// Simulates a store that commits in the order of the effects. Reads use a recent snapshot, usually the
+/// latest. Occasionally a single read uses an arbitrary snapshot.
 fn play(dice: &mut Dice, slots: &[Slot], transactions: &mut [Vec<Step>]) {
     let mut order: Vec<usize> = (0..slots.len()).collect();
     order.sort_by_key(|slot| slots[*slot].effect);
@@ -88,7 +88,7 @@ fn play(dice: &mut Dice, slots: &[Slot], transactions: &mut [Vec<Step>]) {
     }
 }
 
-/// Lets one read see what the key was at another time.
+/// Makes one read return the key's value from another point in time.
 fn disturb(dice: &mut Dice, history: &[State], transactions: &mut [Vec<Step>]) {
     let transaction = dice.index(transactions);
     let at = dice.index(history);
@@ -216,7 +216,7 @@ fn agree(seed: u64, lists: bool) -> bool {
         };
         let told = operations.clone().into_iter().map(Ok);
         let report = check(told, model, &options, &mut Budget::unbounded())
-            .expect("a history of transactions");
+            .expect("a valid transaction history");
         let game = Game {
             slots: &slots,
             transactions: &transactions,
