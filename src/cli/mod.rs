@@ -32,6 +32,7 @@ mod flag;
 mod get;
 mod global;
 mod guard;
+mod help;
 mod history;
 mod index;
 mod input;
@@ -77,7 +78,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
 pub use error::CliError;
@@ -257,7 +258,12 @@ pub fn main() -> ExitCode {
         return ended;
     }
     // On a usage error, clap prints the message and exits with code 2.
-    let cli = Cli::try_parse().unwrap_or_else(|error| usage::with_tip(error).exit());
+    let mut command = help::with_help_and_version(Cli::command());
+    let cli = (command.try_get_matches_from_mut(std::env::args_os()))
+        .and_then(|mut matches| {
+            Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+        })
+        .unwrap_or_else(|error| usage::with_tip(error).exit());
     match run(cli) {
         Ok(()) => Exit::Done.into(),
         Err(error) => {
