@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, [root])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
-    // Reflection shows clients the public surface only.
+    // Reflection exposes only the public API.
     let public = protox::compile(&files[..6], [root])?;
     std::fs::write(
         out.join("quorate_v1.bin"),
@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("rpcs.rs"), rpcs_source(&rpcs))?;
     tonic_prost_build::configure()
         .bytes(".")
-        // In their order, so that a message has one encoding: runs are replayed and compared.
+        // Ordered maps give each message a deterministic encoding, so runs can be replayed and compared.
         .btree_map(".")
         .boxed(".quorate.internal.v1.Envelope.body.forward")
         .boxed(".quorate.internal.v1.Envelope.body.forward_response")
@@ -74,32 +74,32 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// An enum of all calls of all services: whoever matches on it has to name each of them.
+/// Generates an enum of all RPCs of all services, so that a `match` on it must handle each one.
 fn rpcs_source(rpcs: &[(String, String, bool)]) -> String {
     let lines = |line: fn(&(String, String, bool)) -> String| -> String {
         rpcs.iter().map(line).collect::<Vec<_>>().join("\n")
     };
     format!(
-        "/// A call of a service that clients may ask, ours or etcd's.
+        "/// A client-facing RPC of Quorate's or etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rpc {{
 {}
 }}
 
 impl Rpc {{
-    /// All of them.
+    /// All RPCs.
     pub const ALL: &'static [Rpc] = &[
 {}
     ];
 
-    /// Its path, `/package.Service/Method`.
+    /// The RPC's path, `/package.Service/Method`.
     pub const fn path(self) -> &'static str {{
         match self {{
 {}
         }}
     }}
 
-    /// The call of a path.
+    /// Looks up an RPC by its path.
     pub fn of_path(path: &str) -> Option<Rpc> {{
         Some(match path {{
 {}
@@ -107,7 +107,7 @@ impl Rpc {{
         }})
     }}
 
-    /// Whether it answers with a stream.
+    /// Whether the RPC is server-streaming.
     pub const fn answers_with_stream(self) -> bool {{
         match self {{
 {}

@@ -45,7 +45,7 @@ pub fn from_wire(change: Option<&v1::Change>) -> Result<Update, FieldError> {
 
 fn update_at(change: Option<&v1::Change>, depth: usize) -> Result<Update, FieldError> {
     let Some(change) = change.and_then(|change| change.change.as_ref()) else {
-        let wanted = "say one of put, put_latest, delete, increment, add, remove, fields";
+        let wanted = "expected one of put, put_latest, delete, increment, add, remove, fields";
         return Err(FieldError::new("change", wanted));
     };
     Ok(match change {

@@ -20,5 +20,5 @@ pub mod etcd {
 /// Encoded descriptors of etcd's v3 API, for reflection and for JSON.
 pub const ETCD_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_v3.bin"));
 
-/// Encoded descriptors of the public surface (`quorate.v1`), for server reflection.
+/// Encoded descriptors of the public API (`quorate.v1`), for server reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/quorate_v1.bin"));

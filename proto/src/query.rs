@@ -25,7 +25,7 @@ pub fn term_from_wire(wire: Option<v1::Term>) -> Result<Option<Term>, FieldError
         Some(term::Term::Number(digits)) => Term::number(&digits).map(Some).ok_or_else(|| {
             FieldError::new(
                 "terms",
-                "a number is written as in JSON, such as -12 or 0.5",
+                "expected a number in JSON syntax, such as -12 or 0.5",
             )
         }),
     }
