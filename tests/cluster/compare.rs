@@ -99,8 +99,8 @@ async fn a_comparison_that_cannot_be_done_is_refused_before_anything_starts() {
     for (arguments, wanted) in [
         (&["--nodes=2"][..], "--nodes 2"),
         (&["--replication=4", "--nodes=3"], "--replication 4"),
-        (&["--cut=thirds"], "known are halves and leader"),
-        (&["--target=etcd"], "relays cannot be put between them"),
+        (&["--cut=thirds"], "valid values are halves and leader"),
+        (&["--target=etcd"], "proxies cannot be placed between members"),
         (&["--rate=0"], "--rate 0"),
     ] {
         let ran = compare(&dir, arguments).await;
@@ -135,7 +135,7 @@ async fn a_comparison_that_is_interrupted_keeps_its_samples() {
     assert_eq!(results["outcome"], "open", "{results}");
     assert!(results["cut"]["proof"].is_null(), "{results}");
     let report = std::fs::read_to_string(dir.join("report.html")).unwrap();
-    assert!(report.contains("it was interrupted"), "{report}");
+    assert!(report.contains("the run was interrupted"), "{report}");
 }
 
 #[tokio::test]

@@ -115,28 +115,28 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
     for (arguments, wanted) in [
         (
             &["--workload=register", "--level=eventual:one"][..],
-            "register cannot be had at eventual",
+            "register does not support level eventual",
         ),
         (&["--nemesis=gremlin"], "unknown nemesis `gremlin`"),
         (&["--workload=set,gremlin"], "invalid value 'gremlin'"),
-        (&["--nemesis=majority-ring", "--nodes=3"], "takes 4 nodes"),
+        (&["--nemesis=majority-ring", "--nodes=3"], "needs at least 4 nodes"),
         (
             &["--workload=mixed", "--mode=strong"],
-            "cannot be had in mode strong",
+            "does not support mode strong",
         ),
         (&["--nodes=0"], "--nodes 0"),
-        (&["--nemesis=loss"], "loss cannot be had on proxy"),
+        (&["--nemesis=loss"], "loss is not supported on proxy"),
         (
             &["--workload=siblings", "--nemesis=bit-flip"],
-            "may be on the one disk that bit-flip damages",
+            "may exist only on the disk that bit-flip corrupts",
         ),
         (
             &["--node=x", "--client=x", "--nemesis=kill-leader"],
-            "kill-leader cannot be had with a store that is not Quorate",
+            "kill-leader is not supported with a store that is not Quorate",
         ),
         (
             &["--node=x", "--client=x", "--workload=bank"],
-            "bank cannot be had with a store that is not Quorate",
+            "bank is not supported with a store that is not Quorate",
         ),
     ] {
         let ran = run(&dir, arguments).await;
@@ -193,7 +193,7 @@ async fn what_was_acknowledged_survives_power_cuts_of_all() {
     let results = results(&dir);
     let faults = results["faults"].as_array().unwrap();
     let proofs = faults.iter().filter_map(|fault| fault["proof"].as_str());
-    let dropped = proofs.filter(|proof| proof.contains("bytes unsynced"));
+    let dropped = proofs.filter(|proof| proof.contains("unsynced bytes"));
     assert!(dropped.count() > 0, "{results}");
 }
 

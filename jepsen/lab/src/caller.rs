@@ -128,7 +128,7 @@ impl Caller {
             seen: HashMap::new(),
             token: SESSION_BEGIN,
             lives: 0,
-            stride: i64::try_from(stride).expect("callers are few"),
+            stride: i64::try_from(stride).expect("the caller count fits in an i64"),
             home: number % ways.endpoints.len(),
             clients: vec![None; ways.endpoints.len()],
             ways,
@@ -138,7 +138,7 @@ impl Caller {
 
     /// The caller's current process ID.
     pub(crate) fn process(&self) -> i64 {
-        i64::try_from(self.number).expect("callers are few") + self.lives * self.stride
+        i64::try_from(self.number).expect("the caller count fits in an i64") + self.lives * self.stride
     }
 
     /// Returns a client for the home node or, with probability `strays_percent`, for a random node.
@@ -156,7 +156,7 @@ impl Caller {
             return client.clone();
         }
         let client = self.ways.client(place);
-        let client = client.expect("the same options made the first client of the run");
+        let client = client.expect("these options already worked for the run's first client");
         self.clients[place] = Some(client.clone());
         client
     }
@@ -164,7 +164,7 @@ impl Caller {
     /// Creates a client with its own connections that starts at the home node and fails over to the others.
     pub(crate) fn roaming_client(&self) -> Client {
         let client = self.ways.client_from(self.home);
-        client.expect("the same options made the first client of the run")
+        client.expect("these options already worked for the run's first client")
     }
 
     /// The endpoint of the caller's home node.

@@ -35,7 +35,7 @@ pub(crate) async fn make(
         let made = made.await.map_err(|error| LabError::file(program, error))?;
         if !made.status.success() {
             let problem = String::from_utf8_lossy(&made.stderr).trim().to_owned();
-            let what = format!("no certificates could be made: {problem}");
+            let what = format!("failed to create certificates: {problem}");
             return Err(LabError::refused(what, "use another --dir"));
         }
     }

@@ -599,10 +599,10 @@ impl Cluster {
     pub(crate) async fn serves(&self, id: usize, longest: Duration) -> Result<Duration, String> {
         let begin = Instant::now();
         let endpoint = [self.endpoint(id)];
-        let mut problem = "it was not asked".to_owned();
+        let mut problem = "no request was sent".to_owned();
         while begin.elapsed() < longest {
             if !self.node(id).await.is_running() {
-                return Err("its process has ended by itself".to_owned());
+                return Err("its process exited unexpectedly".to_owned());
             }
             let asked = match &self.foreign {
                 None => self.ask_node(id, &endpoint).await,

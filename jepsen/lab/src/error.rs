@@ -8,7 +8,7 @@ use thiserror::Error;
 
 /// An error in the lab itself. Misbehavior of the store under test is a verdict, not an error.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum LabError {
     /// The plan is invalid or unsupported; nothing was started.
     #[error("{what}")]
@@ -55,7 +55,7 @@ pub enum LabError {
     },
     /// A node that has lost its data was not replaced.
     #[error(
-        "node {node} has lost its data, and is not replaced after {waited_seconds} s: {problem}"
+        "node {node} lost its data and was not replaced within {waited_seconds} s: {problem}"
     )]
     NotReplaced {
         node: usize,
@@ -65,10 +65,10 @@ pub enum LabError {
         problem: String,
     },
     /// Preparing the keyspace failed.
-    #[error("cannot prepare the workload")]
+    #[error("failed to prepare the workload")]
     Prepare(#[source] ClientError),
     /// The recorded history cannot be checked.
-    #[error("the history cannot be checked: {0}")]
+    #[error("failed to check the history: {0}")]
     Check(String),
 }
 

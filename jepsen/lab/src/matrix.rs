@@ -65,7 +65,7 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let wrong = |what: String| {
             let hint =
-                "wanted: WORKLOADS NEMESES LEVELS MODES, lists with commas, `-` for the usual";
+                "expected WORKLOADS NEMESES LEVELS MODES as comma-separated lists, or `-` for the default";
             LabError::refused(format!("line {}: {what}", number + 1), hint)
         };
         match words.as_slice() {
@@ -78,12 +78,12 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
                 let cells = product([workloads, nemeses, levels, modes]).map_err(wrong)?;
                 matrix.cells.extend(cells);
             }
-            _ => return Err(wrong(format!("{} words", words.len()))),
+            _ => return Err(wrong(format!("unexpected number of fields: {}", words.len()))),
         }
     }
     if matrix.cells.is_empty() || matrix.cells.len() > CELLS_MAX {
         let what = format!(
-            "{} runs; from 1 to {CELLS_MAX} make a matrix",
+            "the matrix has {} runs, but must have 1 to {CELLS_MAX}",
             matrix.cells.len()
         );
         return Err(LabError::refused(what, ""));

@@ -66,7 +66,7 @@ impl Node {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .map_err(self.failed("cannot be started"))?;
+            .map_err(self.failed("failed to start"))?;
         let stdin = child.stdin.take();
         self.running = Some(Running { child, stdin });
         self.paused = false;
@@ -100,7 +100,7 @@ impl Node {
         let Some(pid) = pid.and_then(Pid::from_raw) else {
             return Ok(false);
         };
-        kill_process(pid, signal).map_err(|error| self.failed("takes no signal")(error.into()))?;
+        kill_process(pid, signal).map_err(|error| self.failed("failed to send a signal")(error.into()))?;
         Ok(true)
     }
 
@@ -109,7 +109,7 @@ impl Node {
         let id = self.process_id();
         if let Some(mut running) = self.running.take() {
             let killed = running.child.kill().await;
-            killed.map_err(self.failed("cannot be killed"))?;
+            killed.map_err(self.failed("failed to kill the process"))?;
         }
         self.paused = false;
         Ok(id)

@@ -27,8 +27,8 @@ type Count = fn(&Counts) -> u64;
 
 /// The call outcomes and their colours, stacked from the bottom up.
 const KINDS: [(&str, &str, Count); 4] = [
-    ("done", "#4a90d9", |counts| counts.ok),
-    ("condition did not hold", "#b9c6d3", |counts| counts.refused),
+    ("succeeded", "#4a90d9", |counts| counts.ok),
+    ("condition failed", "#b9c6d3", |counts| counts.refused),
     ("not served", "#d9822b", |counts| counts.failed),
     ("unknown", "#b3261e", |counts| counts.unknown),
 ];
@@ -51,7 +51,7 @@ pub(crate) fn html(results: &Results) -> String {
         command = escaped(&results.plan.command()),
     );
     for doubt in results.doubts() {
-        let _ = write!(page, "<p>It does not count: {}</p>", escaped(&doubt));
+        let _ = write!(page, "<p>Inconclusive: {}</p>", escaped(&doubt));
     }
     for problem in results
         .recovery
@@ -156,12 +156,12 @@ fn axes(svg: &mut String, most: f64, whole: Duration) {
 
 fn faults(faults: &[Fault]) -> String {
     let mut table =
-        "<h2>Faults</h2><table><tr><th>from<th>to<th>nemesis<th>what<th>known by".to_owned();
+        "<h2>Faults</h2><table><tr><th>from<th>to<th>nemesis<th>fault<th>evidence".to_owned();
     for fault in faults {
         let proof = fault
             .proof
             .as_deref()
-            .unwrap_or("not known to have happened");
+            .unwrap_or("not confirmed");
         let _ = write!(
             table,
             "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{}",

@@ -90,19 +90,19 @@ impl Plan {
         within("--nodes", options.nodes, 1, NODES_MAX)?;
         within("--clients", options.clients, 1, CLIENTS_MAX)?;
         if options.time.is_zero() || options.time > TIME_MAX {
-            let what = format!("--time {:?} is not within {TIME_MAX:?}", options.time);
+            let what = format!("--time {:?} must be above 0 and at most {TIME_MAX:?}", options.time);
             return Err(LabError::refused(what, ""));
         }
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= 100_000.0) {
-            let what = format!("--rate {} is no rate", options.rate_per_second);
-            return Err(LabError::refused(what, "above 0, at most 100000"));
+            let what = format!("--rate {} is out of range", options.rate_per_second);
+            return Err(LabError::refused(what, "use a rate above 0 and at most 100000"));
         }
         for nemesis in &options.nemeses {
             nemesis.check(options.nodes)?;
         }
         if options.nemeses.contains(&Nemesis::Upgrade) != options.before.is_some() {
-            let what = "the nemesis upgrade and --upgrade-from go together";
-            let hint = "--nemesis upgrade --upgrade-from PROGRAM, the one of the release before";
+            let what = "the nemesis upgrade and --upgrade-from must be used together";
+            let hint = "use --nemesis upgrade --upgrade-from PROGRAM with the previous release's binary";
             return Err(LabError::refused(what, hint));
         }
         check_copies(&options)?;
@@ -198,12 +198,12 @@ impl Plan {
 fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
     if options.nemeses.contains(&Nemesis::IsolateRegion) && !options.regions {
         return Err(LabError::refused(
-            "the nemesis isolate-region takes regions",
+            "the nemesis isolate-region needs regions",
             "add --regions",
         ));
     }
     if options.regions && (options.nodes < 3 || options.hosts == Some(HostsKind::Netns)) {
-        let what = "--regions takes three nodes or more, on hosts that can delay";
+        let what = "--regions needs at least three nodes, on hosts that support delays";
         return Err(LabError::refused(what, "try --nodes 6 --hosts proxy"));
     }
     Ok(())
@@ -224,7 +224,7 @@ fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
             continue;
         };
         if has(Nemesis::BitFlip) && matches!(copies, Copies::One | Copies::Count(1)) {
-            let what = format!("a write at {level} may be on the one disk that bit-flip damages");
+            let what = format!("a write at {level} may exist only on the disk that bit-flip corrupts");
             return Err(LabError::refused(what, "try --level eventual:quorum"));
         }
         let cuts = has(Nemesis::PowerCut) || has(Nemesis::PowerCutAll);
@@ -235,7 +235,7 @@ fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
     }
     let replication = options.replication.map_or(options.nodes, usize::from);
     if has(Nemesis::BitFlip) && replication < 3 {
-        let what = format!("bit-flip takes 3 replicas of each range, not {replication}");
+        let what = format!("bit-flip needs at least 3 replicas per range, got {replication}");
         return Err(LabError::refused(what, ""));
     }
     Ok(())
@@ -245,6 +245,6 @@ fn within(flag: &str, number: usize, least: usize, most: usize) -> Result<(), La
     if (least..=most).contains(&number) {
         return Ok(());
     }
-    let what = format!("{flag} {number} is not from {least} to {most}");
+    let what = format!("{flag} {number} must be from {least} to {most}");
     Err(LabError::refused(what, ""))
 }

@@ -27,7 +27,7 @@ impl Random {
 
     /// A random number below `bound`, which must not be 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound as u64).expect("it is below a usize")
+        usize::try_from(self.next() % bound as u64).expect("the value is below `bound`")
     }
 
     /// Returns true with a probability of `share` percent.

@@ -164,7 +164,7 @@ impl Recorder {
 
     fn tape(&self) -> MutexGuard<'_, Tape> {
         let tape = self.tape.lock();
-        tape.expect("nobody panics while recording")
+        tape.expect("lock is not poisoned")
     }
 
     /// All counts so far.

@@ -43,7 +43,7 @@ impl Recovery {
             Some(format!("node {node} does not serve again: {problem}"))
         });
         let differ = self.same.as_ref().and_then(|same| same.as_ref().err());
-        let differ = differ.map(|problem| format!("replicas do not come to rest: {problem}"));
+        let differ = differ.map(|problem| format!("replicas did not converge: {problem}"));
         silent.chain(differ).collect()
     }
 
@@ -72,7 +72,7 @@ pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
     let serves = futures::future::join_all(serving).await;
     let same = match (mode, serves.iter().any(|(_, serves)| serves.is_err())) {
         (None, _) => None,
-        (Some(_), true) => Some(Err("not looked at, since nodes are missing".to_owned())),
+        (Some(_), true) => Some(Err("not checked because some nodes are down".to_owned())),
         (Some(mode), false) => Some(same(cluster, mode, begin).await),
     };
     Recovery { serves, same }
@@ -94,7 +94,7 @@ async fn same(cluster: &Cluster, mode: Mode, begin: Instant) -> Result<Duration,
             // Pause once, so that receivers can process the data before replicas are first compared.
             Ok(false) => {
                 is_delivered = true;
-                "what was sent has only just arrived".to_owned()
+                "in-flight data has only just arrived".to_owned()
             }
             Err(problem) => problem,
         };
@@ -118,7 +118,7 @@ async fn delivered(cluster: &Cluster) -> Result<(), String> {
     let bytes = cluster.hosts().on_their_way().await;
     match bytes.map_err(|error| error.to_string())? {
         0 => Ok(()),
-        bytes => Err(format!("{bytes} bytes are on their way between nodes")),
+        bytes => Err(format!("{bytes} bytes are in flight between nodes")),
     }
 }
 
@@ -146,9 +146,9 @@ async fn look(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), 
 /// Checks that no stand-in holds a hint. Even equal replicas may all lack a hinted write.
 fn nothing_kept(nodes: &[NodeStatus]) -> Result<(), String> {
     nodes.iter().try_for_each(|node| match node.hints {
-        _ if !node.reachable => Err(format!("node {} does not answer", node.id)),
+        _ if !node.reachable => Err(format!("node {} does not respond", node.id)),
         0 => Ok(()),
-        hints => Err(format!("node {} keeps {hints} hints", node.id)),
+        hints => Err(format!("node {} still has {hints} hints", node.id)),
     })
 }
 
@@ -159,16 +159,16 @@ fn at_rest(range: &RangeStatus, mode: Mode) -> Result<(), String> {
         return problem("no replicas".to_owned());
     };
     if let Some(away) = range.replicas.iter().find(|one| one.role == "unreachable") {
-        return problem(format!("node {} is not reached", away.node));
+        return problem(format!("node {} is unreachable", away.node));
     }
     if mode != Mode::Eventual && first.hash.is_empty() {
-        return problem(format!("node {} tells no hash", first.node));
+        return problem(format!("node {} reported no hash", first.node));
     }
     for other in others {
         if mode != Mode::Eventual && first.hash_applied != other.hash_applied {
             let (a, b) = (first.hash_applied, other.hash_applied);
             return problem(format!(
-                "nodes {} and {} are at {a} and {b}",
+                "nodes {} and {} are at log indexes {a} and {b}",
                 first.node, other.node
             ));
         }
@@ -187,12 +187,12 @@ fn eventual_at_rest(replicas: &[ReplicaStatus]) -> Result<(), String> {
         };
         let node = replica.node;
         if !eventual.filled {
-            return Err(format!("node {node} is not filled"));
+            return Err(format!("node {node} is still being filled"));
         }
         if eventual.overlay_rows > 0 {
             let rows = eventual.overlay_rows;
             return Err(format!(
-                "node {node} has {rows} keys that the log has not decided"
+                "node {node} has {rows} uncommitted keys"
             ));
         }
         match first {
@@ -244,6 +244,6 @@ mod tests {
         };
         assert_eq!(nothing_kept(&[node(1, 0), node(2, 0)]), Ok(()));
         let kept = nothing_kept(&[node(1, 0), node(2, 3)]);
-        assert_eq!(kept, Err("node 2 keeps 3 hints".to_owned()));
+        assert_eq!(kept, Err("node 2 still has 3 hints".to_owned()));
     }
 }

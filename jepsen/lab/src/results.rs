@@ -72,13 +72,13 @@ impl Results {
     pub fn doubts(&self) -> Vec<String> {
         let mut doubts = Vec::new();
         if self.interrupted {
-            doubts.push("it was interrupted".to_owned());
+            doubts.push("the run was interrupted".to_owned());
         }
         for nemesis in &self.plan.options.nemeses {
             let proven = |fault: &&Fault| fault.nemesis == *nemesis && fault.proof.is_some();
             if self.faults.iter().filter(proven).count() == 0 {
                 let name = nemesis.name();
-                doubts.push(format!("no fault of {name} is known to have happened"));
+                doubts.push(format!("no {name} fault was confirmed"));
             }
         }
         let (served, least) = (
@@ -87,7 +87,7 @@ impl Results {
         );
         if served < f64::from(least) {
             doubts.push(format!(
-                "{served:.0} % of calls were answered, not {least} %"
+                "{served:.0} % of calls got a response; the minimum is {least} %"
             ));
         }
         doubts
@@ -200,22 +200,22 @@ impl Results {
         if let Some(recovery) = &self.recovery {
             text += &match (&recovery.same, recovery.is_whole()) {
                 (Some(Ok(after)), true) => {
-                    format!("recovery: replicas the same after {after:.1?}\n")
+                    format!("recovery: replicas converged after {after:.1?}\n")
                 }
                 (None, true) => {
-                    "recovery: all nodes serve; replicas were not looked at\n".to_owned()
+                    "recovery: all nodes serve; replicas were not checked\n".to_owned()
                 }
                 _ => format!("recovery: {}\n", recovery.problems().join("; ")),
             };
         }
         for breach in &self.breaches {
-            text += &format!("wrong: {breach}\n");
+            text += &format!("violation: {breach}\n");
         }
         for doubt in self.doubts() {
-            text += &format!("does not count: {doubt}\n");
+            text += &format!("inconclusive: {doubt}\n");
         }
         text += &self.judgement.report.to_text(self.judgement.model.name());
-        text += &format!("again: {}\n", self.plan.command());
+        text += &format!("reproduce: {}\n", self.plan.command());
         text
     }
 }

@@ -160,7 +160,7 @@ async fn work(
         };
         last_reads(plan, &ways, &recorder, &*workload).await;
     }
-    let mut faults = std::mem::take(&mut *scene.faults.lock().expect("no fault panics"));
+    let mut faults = std::mem::take(&mut *scene.faults.lock().expect("lock is not poisoned"));
     faults.sort_by_key(|fault| fault.begin);
     Ok(Worked {
         recorder,
@@ -279,8 +279,8 @@ async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload
 pub(crate) fn fresh_folder(dir: &Path, record: &str) -> Result<(), LabError> {
     let is_used = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_used(dir) && !dir.join(record).exists() {
-        let what = format!("{} holds other things than such a run", dir.display());
-        return Err(LabError::refused(what, "name an empty folder with --dir"));
+        let what = format!("{} is not empty and is not the output of an earlier run", dir.display());
+        return Err(LabError::refused(what, "pass an empty directory to --dir"));
     }
     fs::create_dir_all(dir).map_err(|error| LabError::file(dir, error))?;
     for name in [record, RESULTS, REPORT] {

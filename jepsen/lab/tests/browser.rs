@@ -1,8 +1,8 @@
-//! The report of a comparison in a real browser: Chromium draws it, says nothing of errors, and what
-//! it drew has the colours that the pictures are made of, in light and in dark.
+//! Renders a comparison report in Chromium, and checks that there are no console errors and that the
+//! screenshot has the colours of the charts, in both the light and the dark theme.
 //!
-//! The report is made of recorded results, so no cluster runs here. Without Chromium the tests are
-//! skipped, and say so (`chromium`).
+//! The report uses recorded results, so no cluster is needed. Without Chromium, the tests print a
+//! notice and are skipped (see `chromium`).
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
@@ -20,32 +20,32 @@ use tempfile::TempDir;
 
 use chromium::chromium;
 
-/// As `quorate jepsen compare` wrote it.
+/// Results recorded by `quorate jepsen compare`.
 const RECORDED: &str = include_str!("recorded/compare.json");
-/// A browser that takes longer hangs.
+/// The timeout after which the browser is considered hung.
 const BROWSER_MAX: Duration = Duration::from_secs(60);
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// The page as it is tall.
+/// The window size in pixels, tall enough for the whole page.
 const WINDOW: (usize, usize) = (1160, 5200);
-/// The page's own colours: served, refused. Light, then dark.
+/// The RGB colours of served and rejected calls, in the light and the dark theme.
 const DONE: [&str; 2] = ["0,114,178", "74,168,232"];
 const REFUSED: [&str; 2] = ["230,159,0", "240,178,60"];
 
-/// What a browser said, on its two ways out.
+/// The browser's standard output and standard error.
 struct Said {
     out: String,
     log: String,
 }
 
 impl Said {
-    /// What the page's console has of errors, and of what was to be loaded and could not be.
+    /// The page's console messages, such as script errors and failed loads.
     fn complaints(&self) -> Vec<&str> {
         let lines = self.log.lines();
         lines.filter(|line| line.contains(":CONSOLE")).collect()
     }
 }
 
-/// Has a page drawn by a browser of its own.
+/// Renders a page in a new browser process with a fresh profile.
 fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> Said {
     let profile = TempDir::new().unwrap();
     let log = profile.path().join("log");
@@ -84,12 +84,12 @@ fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> Said {
         out: read(&out),
         log: read(&log),
     };
-    let status = ended.unwrap_or_else(|| panic!("the browser hangs: {}", said.log));
+    let status = ended.unwrap_or_else(|| panic!("the browser timed out: {}", said.log));
     assert!(status.success(), "{status}: {}", said.log);
     said
 }
 
-/// Takes a picture of a page.
+/// Takes a screenshot of a page.
 fn photograph(chromium: &Path, folder: &Path, page: &str, arguments: &[&str]) -> (Vec<u8>, Said) {
     let (path, picture) = (folder.join("page.html"), folder.join("page.png"));
     std::fs::write(&path, page).unwrap();
@@ -102,7 +102,7 @@ fn photograph(chromium: &Path, folder: &Path, page: &str, arguments: &[&str]) ->
     (std::fs::read(picture).unwrap(), said)
 }
 
-/// How often each colour is there, by a page that looks at the picture: no decoder is needed here.
+/// Counts the pixels of each colour. A helper page decodes the PNG, so the test needs no decoder.
 fn colours(chromium: &Path, folder: &Path, png: &[u8]) -> Vec<(String, usize)> {
     let mut page = "<!doctype html><meta charset=\"utf-8\"><pre id=\"told\"></pre><script>\
         const image=new Image();image.onload=()=>{const canvas=document.createElement('canvas');\
@@ -156,7 +156,7 @@ fn a_browser_draws_the_report_without_a_complaint() {
         let total: usize = colours.iter().map(|(_, count)| count).sum();
         assert_eq!(total, WINDOW.0 * WINDOW.1);
         assert!(colours.len() > 50, "{} colours", colours.len());
-        // The pictures are there: what was served, and what was not.
+        // The charts were drawn, with both served and rejected calls.
         for colour in [DONE[place], REFUSED[place]] {
             let count = colours
                 .iter()
@@ -167,7 +167,7 @@ fn a_browser_draws_the_report_without_a_complaint() {
     }
 }
 
-/// What is looked for would be seen.
+/// Negative control: the checks detect a script error and a blank page.
 #[test]
 fn a_page_with_an_error_is_noticed() {
     let Some(chromium) = chromium("the report") else {

@@ -249,7 +249,7 @@ fn failed(error: &HttpError) -> Answer {
     let (came_to, problem) = match error {
         HttpError::Status { body, .. } => {
             let body: Json = serde_json::from_str(body).unwrap_or_default();
-            let message = body["message"].as_str().unwrap_or("an error without words");
+            let message = body["message"].as_str().unwrap_or("error without a message");
             let silent = message.contains("timed out") || message.contains("deadline");
             (
                 if silent { End::Silent } else { End::Refused },
@@ -279,8 +279,8 @@ impl Target for Etcd {
 
     fn remarks(&self) -> Vec<String> {
         vec![
-            "A member on each node. Through the JSON gateway on its client port, which adds a hop within \
-             the member: latencies are not those of its gRPC clients."
+            "One member per node. Requests use the JSON gateway on the client port, which adds a hop inside \
+             the member, so latencies differ from those of gRPC clients."
                 .to_owned(),
         ]
     }

@@ -15,16 +15,16 @@ const ANSWER_MAX_BYTES: usize = 16 << 20;
 
 /// A failed HTTP request.
 #[derive(Debug, ThisError)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub(super) enum HttpError {
     /// The connection was refused or broke, or the peer does not speak HTTP.
-    #[error("no answer")]
+    #[error("no response")]
     Silent(#[source] Error),
     /// The response body is too long or truncated.
-    #[error("the answer cannot be read: {0}")]
+    #[error("failed to read the response: {0}")]
     Body(String),
     /// The request cannot be built.
-    #[error("no such request")]
+    #[error("invalid request")]
     Request(#[source] hyper::http::Error),
     /// The response has a status other than 200.
     #[error("status {status}: {body}")]

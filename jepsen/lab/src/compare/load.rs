@@ -101,7 +101,7 @@ impl Load {
 
     /// Returns all completed calls in order of their start, or the error if writing the file failed.
     pub(crate) fn take_samples(&self) -> Result<Vec<Sample>, io::Error> {
-        let mut tape = self.tape.lock().expect("nobody panics while recording");
+        let mut tape = self.tape.lock().expect("lock is not poisoned");
         if let Some(error) = tape.failed.take() {
             return Err(error);
         }
@@ -127,7 +127,7 @@ impl Load {
             problem: answer.problem,
         };
         let tape = self.tape.lock();
-        tape.expect("nobody panics while recording").write(sample);
+        tape.expect("lock is not poisoned").write(sample);
     }
 }
 

@@ -20,8 +20,8 @@ const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration
 const RATE_MAX: f64 = 20_000.0;
 /// The name of etcd's binary in PATH.
 const ETCD: &str = "etcd";
-const ETCD_HINT: &str = "name the program with --etcd-binary FILE or ETCD=FILE, or have it in PATH: \
-     your system's package (on Debian etcd-server), a release of etcd, or \
+const ETCD_HINT: &str = "pass --etcd-binary FILE, set ETCD=FILE, or put etcd in PATH; get it from your \
+    system's package (etcd-server on Debian), an etcd release, or \
      `tests/side-by-side/run etcd`, which builds one from Go modules";
 
 /// The store under test.
@@ -56,7 +56,7 @@ fn named<T: Copy>(text: &str, known: [(&str, T); 2]) -> Result<T, String> {
     let names = known.map(|(name, _)| name).join(" and ");
     found
         .map(|(_, kind)| *kind)
-        .ok_or(format!("known are {names}"))
+        .ok_or(format!("valid values are {names}"))
 }
 
 impl TargetKind {
@@ -187,10 +187,10 @@ impl ComparePlan {
     pub async fn new(options: CompareOptions) -> Result<Self, LabError> {
         let nodes = options.nodes;
         if !(3..=NODES_MAX).contains(&nodes) {
-            let what = format!("--nodes {nodes} is not from 3 to {NODES_MAX}");
+            let what = format!("--nodes {nodes} must be from 3 to {NODES_MAX}");
             return Err(LabError::refused(
                 what,
-                "a cut takes two sides, and one of them a majority",
+                "a partition needs two sides, one of them with a majority",
             ));
         }
         let phases = [
@@ -208,23 +208,23 @@ impl ComparePlan {
             TIMEOUT_RANGE.1,
         )?;
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= RATE_MAX) {
-            let what = format!("--rate {} is no rate", options.rate_per_second);
+            let what = format!("--rate {} is out of range", options.rate_per_second);
             return Err(LabError::refused(
                 what,
-                format!("above 0, at most {RATE_MAX}"),
+                format!("use a rate above 0 and at most {RATE_MAX}"),
             ));
         }
-        let all = u8::try_from(nodes).expect("a run has a few nodes");
+        let all = u8::try_from(nodes).expect("the node count is small");
         let replication = match (options.target, options.replication) {
             (TargetKind::Etcd, Some(asked)) if asked != all => {
                 let what = format!("etcd has a replica on each of its {nodes} nodes, not {asked}");
-                return Err(LabError::refused(what, "leave --replication away"));
+                return Err(LabError::refused(what, "omit --replication"));
             }
             (TargetKind::Etcd, _) => all,
             (TargetKind::Quorate, asked) => asked.unwrap_or(3),
         };
         if !(3..=all).contains(&replication) {
-            let what = format!("--replication {replication} is not from 3 to {nodes}");
+            let what = format!("--replication {replication} must be from 3 to {nodes}");
             return Err(LabError::refused(what, ""));
         }
         let beside = options.beside.iter().map(|path| earlier(path));
@@ -278,7 +278,7 @@ fn within(flag: &str, time: Duration, least: Duration, most: Duration) -> Result
         return Ok(());
     }
     let [time, least, most] = [time, least, most].map(format_duration);
-    let what = format!("{flag} {time} is not from {least} to {most}");
+    let what = format!("{flag} {time} must be from {least} to {most}");
     Err(LabError::refused(what, ""))
 }
 
@@ -286,8 +286,8 @@ fn within(flag: &str, time: Duration, least: Duration, most: Duration) -> Result
 fn earlier(path: &Path) -> Result<Comparison, LabError> {
     let text = std::fs::read_to_string(path).map_err(|error| LabError::file(path, error))?;
     Comparison::parse(&text).map_err(|problem| {
-        let what = format!("{} is no comparison's results: {problem}", path.display());
-        LabError::refused(what, "name the results.json of an earlier one")
+        let what = format!("{} is not a comparison results file: {problem}", path.display());
+        LabError::refused(what, "pass the results.json of an earlier comparison")
     })
 }
 
@@ -296,8 +296,8 @@ fn etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
         HostsKind::Netns => Ok(()),
         HostsKind::Proxy => {
             // With one proxy per pair, each peer would need a different address for the same member.
-            let what = "members of etcd are known by one address each, so relays cannot be put between them";
-            let hint = "it takes --hosts netns: Linux, root, `ip` (iproute2) and `nft` (nftables)";
+            let what = "each etcd member has a single address, so proxies cannot be placed between members";
+            let hint = "use --hosts netns, which needs Linux, root, `ip` (iproute2) and `nft` (nftables)";
             Err(LabError::refused(what, hint))
         }
     }
@@ -310,13 +310,13 @@ fn etcd_program(named: Option<&Path>) -> Result<PathBuf, LabError> {
         if path.is_file() {
             return Ok(path);
         }
-        let what = format!("there is no program {}", path.display());
+        let what = format!("etcd binary not found: {}", path.display());
         return Err(LabError::refused(what, ETCD_HINT));
     }
     let folders = std::env::var_os("PATH").unwrap_or_default();
     let mut programs = std::env::split_paths(&folders).map(|folder| folder.join(ETCD));
     let found = programs.find(|path| path.is_file());
-    found.ok_or_else(|| LabError::refused("no etcd was found", ETCD_HINT))
+    found.ok_or_else(|| LabError::refused("etcd was not found in PATH", ETCD_HINT))
 }
 
 #[cfg(test)]
@@ -367,7 +367,7 @@ mod tests {
         assert!(said.contains("--replication 6"), "{said}");
         let said = refused(|options| options.beside = vec![PathBuf::from("Cargo.toml")]).await;
         assert!(
-            said.contains("Cargo.toml is no comparison's results"),
+            said.contains("Cargo.toml is not a comparison results file"),
             "{said}"
         );
         let said = refused(|options| options.target = TargetKind::Etcd).await;

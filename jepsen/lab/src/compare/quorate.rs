@@ -95,7 +95,7 @@ impl Quorate {
                 let reads = READS.map(|(level, promise)| Probe::read(level, promise));
                 let writes = WRITES.map(|(level, shows)| Probe::write(level, shows));
                 let probes: Vec<Probe> = reads.into_iter().chain(writes).collect();
-                let ladder = |probe: &Probe| probe.level.parse().expect("levels are written above");
+                let ladder = |probe: &Probe| probe.level.parse().expect("the built-in levels are valid");
                 Ok(Self {
                     ladders: probes.iter().map(ladder).collect(),
                     probes,
@@ -182,7 +182,7 @@ impl Quorate {
 
     fn free_sessions(&self, side: Side) -> std::sync::MutexGuard<'_, Vec<Bytes>> {
         let free = self.sessions[side.place()].lock();
-        free.expect("nobody panics while taking a session")
+        free.expect("lock is not poisoned")
     }
 
     fn take_session(&self, side: Side) -> Bytes {
@@ -233,12 +233,12 @@ impl Target for Quorate {
         let primaries = self.replication;
         vec![
             format!(
-                "One range with {primaries} primaries. Levels of the log ask a majority of these; eventual ones \
-                 take any node, unless they are strict: then primaries alone count."
+                "One range with {primaries} primaries. Strong levels need a majority of them. Eventual \
+                 levels can use any node, except strict ones, which count only primaries."
             ),
-            "Strong levels do not show an eventual write before the log has absorbed it, which takes a \
-             leader that can be reached: so they are behind eventual writes of the other side for as \
-             long as it is cut. They are never behind strong ones, where they promise that."
+            "Strong levels see an eventual write only after the log has absorbed it, which needs a reachable \
+             leader. They therefore miss the other side's eventual writes during the partition. Their \
+             guarantees with respect to strong writes still apply."
                 .to_owned(),
         ]
     }
@@ -254,7 +254,7 @@ impl Target for Quorate {
         let ranges = ranges.map_err(LabError::Prepare)?;
         let range = ranges.first();
         let replicas = range.into_iter().flat_map(|range| &range.replicas);
-        let number = |node: u64| usize::try_from(node).expect("a run has a few nodes");
+        let number = |node: u64| usize::try_from(node).expect("the node count is small");
         Ok(Standing {
             nodes: self.cluster.ids(),
             primaries: replicas.map(|replica| number(replica.node)).collect(),

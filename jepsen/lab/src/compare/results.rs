@@ -217,7 +217,7 @@ impl Comparison {
 
     /// The contents of `results.json`.
     pub fn to_json(&self) -> serde_json::Value {
-        serde_json::to_value(self).expect("all of it are plain values with texts as names")
+        serde_json::to_value(self).expect("results are plain data with string keys")
     }
 
     /// Parses the contents of `results.json`.
@@ -229,7 +229,7 @@ impl Comparison {
         let comparison: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         match comparison.format {
             FORMAT => Ok(comparison),
-            other => Err(format!("its form is {other}, and {FORMAT} is read here")),
+            other => Err(format!("unsupported format version {other}, expected {FORMAT}")),
         }
     }
 }

@@ -291,7 +291,7 @@ fn cut_told(worked: &Worked) -> CutTold {
         sides: Side::BOTH.map(|side| worked.sides.nodes(side).to_vec()),
         primaries: worked.standing.primaries.clone(),
         leader: worked.standing.leader,
-        proof: (worked.held > 0).then(|| format!("{} held up", worked.held)),
+        proof: (worked.held > 0).then(|| format!("{} packets or chunks blocked", worked.held)),
     }
 }
 
@@ -299,11 +299,11 @@ fn cut_told(worked: &Worked) -> CutTold {
 fn breaches(run: &Run<'_>, ledger: &LedgerTold, worked: &Worked) -> Vec<String> {
     let mut breaches = Vec::new();
     if ledger.lost > 0 {
-        breaches.push(format!("{} acknowledged writes are lost", ledger.lost));
+        breaches.push(format!("{} acknowledged writes were lost", ledger.lost));
     }
     if ledger.from_nowhere > 0 {
         let count = ledger.from_nowhere;
-        breaches.push(format!("{count} values were read that nobody wrote"));
+        breaches.push(format!("{count} values were read that were never written"));
     }
     breaches.extend(run.broken_promises());
     if let Some(Err(problems)) = &worked.recovered {
@@ -316,15 +316,15 @@ fn breaches(run: &Run<'_>, ledger: &LedgerTold, worked: &Worked) -> Vec<String> 
 fn doubts(worked: &Worked) -> Vec<String> {
     let mut doubts = Vec::new();
     match &worked.recovered {
-        None => doubts.push("it was interrupted".to_owned()),
+        None => doubts.push("the run was interrupted".to_owned()),
         Some(_) if worked.held == 0 => {
-            doubts.push("the cut is not known to have happened".to_owned());
+            doubts.push("the partition was not confirmed".to_owned());
         }
         Some(_) => {}
     }
     if let Some(first) = worked.unread.first() {
         let count = worked.unread.len();
-        doubts.push(format!("{count} of the last reads failed, first {first}"));
+        doubts.push(format!("{count} final reads failed, starting with {first}"));
     }
     doubts
 }

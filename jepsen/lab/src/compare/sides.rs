@@ -84,13 +84,13 @@ pub(crate) fn choose(
     let deciding = primaries.iter().filter(|node| majority.contains(node));
     if 2 * deciding.count() <= primaries.len() {
         let what = format!(
-            "cut in halves, neither side of {} nodes with {} replicas has a majority",
+            "splitting {} nodes with {} replicas into halves leaves no side with a majority",
             standing.nodes.len(),
             primaries.len()
         );
         return Err(LabError::refused(
             what,
-            "take an odd number, as in --nodes 5",
+            "use an odd number of nodes, such as --nodes 5",
         ));
     }
     Ok(Sides { majority, minority })

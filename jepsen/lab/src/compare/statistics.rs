@@ -242,7 +242,7 @@ impl Run<'_> {
             if let Some(oldest) = old.iter().max() {
                 let (count, level) = (old.len(), &probe.level);
                 broken.push(format!(
-                    "{count} reads at {level} were too old, by up to {oldest:.1?}"
+                    "{count} reads at {level} were too stale, by up to {oldest:.1?}"
                 ));
             }
         }
@@ -430,7 +430,7 @@ mod tests {
         assert_eq!(course.behind_ms[0][3], Some(390.0));
         assert_eq!(
             broken,
-            ["1 reads at linearizable were too old, by up to 390.0ms"]
+            ["1 reads at linearizable were too stale, by up to 390.0ms"]
         );
     }
 

@@ -24,11 +24,12 @@ pub const HEADS: [&str; 14] = [
 
 /// What the columns mean.
 pub const LEGEND: &str = "\
-BEFORE, CUT: calls that were served, of those that began then, or were under way when it was cut; P50, P99: of these
-in the cut. SILENCE: the longest stretch of it in which none was served. AFTER CUT, AFTER HEAL: time to the first call
-that began after it and was served. BEHIND: age of the oldest read, and VERSIONS that it missed, of strong writes / of
-eventual ones, where a store has both. Of both sides together: LOST: acknowledged writes that a last read does not
-account for; CONFLICTS: keys that hold several values in the end, of those that both sides wrote.";
+BEFORE, CUT: share of calls served before and during the partition (calls in flight at its start count as
+during). P50, P99: their latency during the partition. SILENCE: the longest period of the partition with no
+call served. AFTER CUT, AFTER HEAL: time until a call started after that event was served. BEHIND, VERSIONS:
+maximum read staleness in time and in missed writes, relative to strong / eventual writes if the store has
+both. LOST: acknowledged writes that a final read does not account for. CONFLICTS: keys written by both
+sides that ended with several values. LOST and CONFLICTS cover both sides.";
 
 const NONE: &str = "-";
 
@@ -74,7 +75,7 @@ impl Comparison {
             nodes.collect::<Vec<_>>().join(" ")
         };
         let mut text = format!(
-            "{}: {} on {} nodes ({}), {} replicas, seed {}\ncut: {} | {} for {}, leader {}; {}\n",
+            "{}: {} on {} nodes ({}), {} replicas, seed {}\npartition: {} | {} for {}, leader {}; {}\n",
             self.outcome,
             setup.target,
             setup.nodes,
@@ -86,10 +87,10 @@ impl Comparison {
             time(cut.end_ms - cut.begin_ms),
             cut.leader
                 .map_or("unknown".to_owned(), |leader| leader.to_string()),
-            cut.proof.as_deref().unwrap_or("not known to have happened"),
+            cut.proof.as_deref().unwrap_or("not confirmed"),
         );
         text += &format!(
-            "writes: {} acknowledged, {} lost; {} keys read {} times in the end; {} keys in conflict\n",
+            "writes: {} acknowledged, {} lost; {} keys checked by {} final reads; {} keys in conflict\n",
             ledger.acknowledged, ledger.lost, ledger.keys, ledger.last_reads, ledger.conflicts,
         );
         for (what, bytes) in &self.repair.bytes {
@@ -97,7 +98,7 @@ impl Comparison {
         }
         if let Some(ms) = self.recovered_ms {
             text += &format!(
-                "all nodes served and held the same {} after the last call\n",
+                "all nodes were serving and had converged {} after the last call\n",
                 time(ms)
             );
         }
@@ -105,9 +106,9 @@ impl Comparison {
             text += &format!("broken: {breach}\n");
         }
         for doubt in &self.doubts {
-            text += &format!("does not count: {doubt}\n");
+            text += &format!("inconclusive: {doubt}\n");
         }
-        text + &format!("again: {}", setup.command)
+        text + &format!("reproduce: {}", setup.command)
     }
 }
 
@@ -154,7 +155,7 @@ pub(crate) fn words(phase: &Phase) -> String {
         words += &format!(", {} refused", phase.refused);
     }
     if phase.silent > 0 {
-        words += &format!(", {} without an answer", phase.silent);
+        words += &format!(", {} without a response", phase.silent);
     }
     words
 }

@@ -49,8 +49,8 @@ impl Program {
             .spawn()
             .map_err(|error| failed(error.to_string()))?;
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-        let stdin = stdin.expect("standard input was asked for as a pipe");
-        let stdout = stdout.expect("standard output was asked for as a pipe");
+        let stdin = stdin.expect("stdin is piped");
+        let stdout = stdout.expect("stdout is piped");
         Ok(Self {
             _child: child,
             stdin,
@@ -77,12 +77,12 @@ impl Program {
         let asked = tokio::time::timeout(patience, ask).await;
         self.has_answered = true;
         match asked {
-            Err(_) => lost("the client does not answer".to_owned()),
-            Ok(Err(error)) => lost(format!("the client: {error}")),
-            Ok(Ok(None)) => lost("the client has ended".to_owned()),
+            Err(_) => lost("the client timed out".to_owned()),
+            Ok(Err(error)) => lost(format!("client I/O error: {error}")),
+            Ok(Ok(None)) => lost("the client exited".to_owned()),
             Ok(Ok(Some(line))) => match answer(&line) {
                 Some(answer) => (answer, true),
-                None => lost(format!("the client says {line:?}")),
+                None => lost(format!("invalid client response {line:?}")),
             },
         }
     }

@@ -131,14 +131,14 @@ impl HostsKind {
     pub const fn about(self) -> &'static str {
         match self {
             Self::Netns => {
-                "namespaces: Linux, root, `ip` and `nft`; cuts both ways or one way, per pair, \
-                 packets are dropped silently; loses packets at random, limits bandwidth, \
-                 resets connections; does not delay"
+                "network namespaces: need Linux, root, `ip` and `nft`; support one-way and two-way \
+                 partitions per node pair (packets are dropped silently), random packet loss, bandwidth \
+                 limits and connection resets, but not delays"
             }
             Self::Proxy => {
-                "relays on loopback: any system, no root; cuts both ways or one way, per pair, \
-                 streams stall and new connections hang; delays, limits bandwidth, resets \
-                 connections; sees streams, and so loses no packets"
+                "TCP proxies on loopback: any system, no root; support one-way and two-way partitions per \
+                 node pair (streams stall and new connections hang), delays, bandwidth limits and connection \
+                 resets, but not packet loss"
             }
         }
     }
@@ -161,7 +161,7 @@ impl HostsKind {
         let hint = others.map(|kind| format!("--hosts {}: {}", kind.name(), kind.about()));
         Err(LabError::refused(
             format!(
-                "the nemesis {what} cannot be had on {name} ({})",
+                "the nemesis {what} is not supported on {name} ({})",
                 self.about()
             ),
             hint.unwrap_or_default(),
@@ -177,7 +177,7 @@ impl HostsKind {
                 match preflight().await {
                     Ok(()) => Ok(Self::Netns),
                     Err(missing) => Err(LabError::refused(
-                        format!("--hosts netns cannot be had here: {missing}"),
+                        format!("--hosts netns is not available: {missing}"),
                         "try --hosts proxy",
                     )),
                 }
@@ -206,7 +206,7 @@ impl std::str::FromStr for HostsKind {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|kind| kind.name() == text);
-        found.ok_or_else(|| "known are netns and proxy".to_owned())
+        found.ok_or_else(|| "valid values are netns and proxy".to_owned())
     }
 }
 
@@ -227,17 +227,17 @@ mod tests {
         check(
             HostsKind::Netns,
             Nemesis::Delay,
-            "delay cannot be had on netns",
+            "delay is not supported on netns",
         )
         .await;
         check(
             HostsKind::Proxy,
             Nemesis::Loss,
-            "loss cannot be had on proxy",
+            "loss is not supported on proxy",
         )
         .await;
         let chosen = HostsKind::choose(None, &[Nemesis::Delay]).await.unwrap();
-        assert_eq!(chosen, HostsKind::Proxy, "the kind that can");
+        assert_eq!(chosen, HostsKind::Proxy, "only proxies support delays");
         let both = [Nemesis::Delay, Nemesis::Loss];
         assert!(HostsKind::choose(None, &both).await.is_err());
     }

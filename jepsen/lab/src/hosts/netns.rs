@@ -75,11 +75,11 @@ pub async fn preflight() -> Result<(), String> {
         return Err("this system is not Linux".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
-        return Err("it takes root".to_owned());
+        return Err("root privileges are required".to_owned());
     }
     for (program, argument, package) in [("ip", "-V", "iproute2"), ("nft", "-v", "nftables")] {
         if run(program, &[argument], "").await.is_err() {
-            return Err(format!("there is no `{program}` (package {package})"));
+            return Err(format!("`{program}` was not found (package {package})"));
         }
     }
     let _one_at_a_time = OPENING.lock().await;
@@ -98,7 +98,7 @@ pub async fn preflight() -> Result<(), String> {
 }
 
 fn told(what: &str, error: &LabError) -> String {
-    format!("this kernel refuses {what}: {error}")
+    format!("the kernel does not allow {what}: {error}")
 }
 
 fn base_rules() -> String {
@@ -199,7 +199,7 @@ impl Netns {
     }
 
     fn node_address(&self, node: usize) -> Ipv4Addr {
-        self.address(u8::try_from(node).expect("a run has a few nodes"))
+        self.address(u8::try_from(node).expect("the node count is small"))
     }
 
     /// Counts the packets that matched the rules of a chain in a node's namespace.
@@ -413,14 +413,14 @@ async fn free_network(mark: u32) -> Result<[u8; 3], LabError> {
     let taken = ip(&["-4", "-o", "addr", "show"]).await?;
     let candidates = (0..NETWORKS_TRIED_MAX).map(|step| {
         let number = mark.wrapping_add(step.wrapping_mul(7919));
-        let third = u8::try_from(number % 256).expect("it is a remainder");
-        let second = u8::try_from(64 + number / 256 % 128).expect("it is a remainder");
+        let third = u8::try_from(number % 256).expect("the value is below 256");
+        let second = u8::try_from(64 + number / 256 % 128).expect("the value is below 256");
         [10, second, third]
     });
     let free = |[a, b, c]: &[u8; 3]| !taken.contains(&format!(" {a}.{b}.{c}."));
     let mut candidates = candidates.filter(free);
     candidates.next().ok_or_else(|| {
-        let what = "all networks that were tried are in use on this machine";
+        let what = "all candidate subnets are in use on this machine";
         LabError::refused(what, "try --hosts proxy")
     })
 }

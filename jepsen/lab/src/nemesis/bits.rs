@@ -45,13 +45,13 @@ impl Actor {
         let served = cluster.serves(victim, SAYS_MAX).await;
         let exit = cluster.exit_of(victim).await;
         let (said, breach) = match (&served, exit) {
-            (Ok(_), _) => ("it serves".to_owned(), None),
-            (Err(_), Some(DATA_LOSS)) => ("it says data loss".to_owned(), None),
+            (Ok(_), _) => ("the node is serving".to_owned(), None),
+            (Err(_), Some(DATA_LOSS)) => ("the node reported data loss".to_owned(), None),
             (Err(_), Some(code)) => {
-                let breach = format!("node {victim} with flipped bits ended with exit {code}");
-                (format!("it ended with exit {code}"), Some(breach))
+                let breach = format!("node {victim} exited with code {code} after bit flips");
+                (format!("the node exited with code {code}"), Some(breach))
             }
-            (Err(problem), None) => (format!("it does not serve yet: {problem}"), None),
+            (Err(problem), None) => (format!("the node is not serving yet: {problem}"), None),
         };
         cluster.replace_lost().await?;
         let proof = (!flipped.is_empty()).then(|| format!("{}: {said}", flipped.join(", ")));
@@ -74,11 +74,11 @@ fn flip(dir: &Path, random: &mut Random) -> Option<String> {
         };
         let from = random.below(last + 1);
         let written = bytes[from..].iter().position(|byte| *byte != 0);
-        let at = from + written.expect("the last byte that was written is one");
+        let at = from + written.expect("the byte at `last` is nonzero");
         bytes[at] ^= 1 << random.below(8);
         fs::write(path, bytes).ok()?;
         let name = path.strip_prefix(dir).unwrap_or(path);
-        return Some(format!("a bit at {at} of {}", name.display()));
+        return Some(format!("a bit at offset {at} of {}", name.display()));
     }
     None
 }
@@ -118,6 +118,6 @@ mod tests {
         let changed = before.iter().zip(&after).filter(|(a, b)| a != b);
         let changed: Vec<_> = changed.map(|(a, b)| (a ^ b).count_ones()).collect();
         assert_eq!(changed, [1]);
-        assert_eq!(before[..500], after[..500], "where nobody has written");
+        assert_eq!(before[..500], after[..500], "unwritten bytes are unchanged");
     }
 }

@@ -62,7 +62,7 @@ impl Actor {
             cluster.start_node(*id).await?;
         }
         let proven = killed == struck.len() && lost.iter().any(|bytes| *bytes > 0);
-        let proof = proven.then(|| format!("killed with {lost:?} bytes unsynced, which are gone"));
+        let proof = proven.then(|| format!("killed and lost {lost:?} unsynced bytes"));
         self.end(begin, what, proof);
         Ok(())
     }
@@ -86,7 +86,7 @@ impl Actor {
         for id in &struck {
             cluster.disk(*id).order("")?;
         }
-        let proof = (count > 0).then(|| format!("{count} syncs took longer"));
+        let proof = (count > 0).then(|| format!("{count} syncs were delayed"));
         self.end(begin, what, proof);
         Ok(())
     }
@@ -135,15 +135,15 @@ impl Actor {
         cluster.start_node(id).await?;
         let proof = (strikes > 0).then(|| match ended {
             Some(code) => {
-                format!("{strikes} calls of the disk failed, and it ended with exit {code}")
+                format!("{strikes} disk operations failed, and the node exited with code {code}")
             }
-            None => format!("{strikes} calls of the disk failed"),
+            None => format!("{strikes} disk operations failed"),
         });
         // A full disk may have rejected only optional writes, such as preallocation. A failed sync is
         // always fatal.
         let is_late = first_strike.is_some_and(|at| at.elapsed() > ENDS_MAX);
         let breach = (how == Failing::Sync && runs_on && is_late)
-            .then(|| format!("node {id} runs on although its syncs failed"));
+            .then(|| format!("node {id} kept running although its syncs failed"));
         self.end_with(begin, what, proof, breach);
         Ok(())
     }

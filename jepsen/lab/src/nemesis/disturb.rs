@@ -277,7 +277,7 @@ impl Actor {
             still += usize::from(node.stands_still() || !cfg!(target_os = "linux"));
             node.resume()?;
         }
-        let proof = format!("{still} of {} stood still", struck.len());
+        let proof = format!("{still} of {} were paused", struck.len());
         self.end(begin, what, (still == struck.len()).then_some(proof));
         Ok(())
     }
@@ -295,7 +295,7 @@ impl Actor {
                 break;
             }
         }
-        let proof = (again > 0).then(|| format!("{again} nodes run as other processes"));
+        let proof = (again > 0).then(|| format!("{again} nodes were restarted"));
         self.end(begin, "all nodes in turn".to_owned(), proof);
         Ok(())
     }
@@ -326,7 +326,7 @@ impl Actor {
         for id in &struck {
             cluster.set_clock(*id, 0)?;
         }
-        let proof = format!("others saw their clocks {seen_ms} ms off");
+        let proof = format!("peers observed a clock offset of {seen_ms} ms");
         self.end(
             begin,
             what,
@@ -343,7 +343,7 @@ impl Actor {
         let handed = self.scene.cluster.hand_over(leader).await;
         let proof = handed.filter(|(_, handed)| *handed > 0);
         let proof = proof.map(|(led, handed)| {
-            format!("node {leader} led {led} ranges, and {handed} of them no more")
+            format!("node {leader} led {led} ranges and transferred {handed} of them")
         });
         self.end(begin, what, proof);
         Ok(())
@@ -405,11 +405,11 @@ impl Actor {
         };
         let faults = self.scene.faults.lock();
         faults
-            .expect("nobody panics while adding to a list")
+            .expect("lock is not poisoned")
             .push(fault);
     }
 }
 
 fn held_proof(held: u64) -> Option<String> {
-    (held > 0).then(|| format!("{held} held up"))
+    (held > 0).then(|| format!("{held} packets or chunks blocked"))
 }

@@ -34,7 +34,7 @@ impl Actor {
             jitter: Duration::from_millis(self.random.below(ms) as u64),
             ..Strain::default()
         };
-        self.strain_links(strain, &format!("{ms} ms late")).await
+        self.strain_links(strain, &format!("{ms} ms delay")).await
     }
 
     pub(super) async fn narrow_links(&mut self) -> Result<(), LabError> {
@@ -52,7 +52,7 @@ impl Actor {
             loss_percent: u8::try_from(percent).expect("it is a percentage"),
             ..Strain::default()
         };
-        self.strain_links(strain, &format!("{percent} % lost"))
+        self.strain_links(strain, &format!("{percent} % loss"))
             .await
     }
 
@@ -66,14 +66,14 @@ impl Actor {
         let ways = towards.filter(|(from, to)| from != to);
         let ways = ways.map(|(from, to)| Cut { from, to });
         match self.random.below(3) {
-            0 => (ways.collect(), "all ways".to_owned()),
+            0 => (ways.collect(), "all links".to_owned()),
             1 => {
                 let of = ways.filter(|way| way.from == node || way.to == node);
-                (of.collect(), format!("ways of node {node}"))
+                (of.collect(), format!("links of node {node}"))
             }
             _ => {
                 let towards = ways.filter(|way| way.to == node);
-                (towards.collect(), format!("ways to node {node}"))
+                (towards.collect(), format!("links to node {node}"))
             }
         }
     }
@@ -88,7 +88,7 @@ impl Actor {
         self.waited(CUT).await;
         let count = cluster.hosts().strained().await?.saturating_sub(before);
         cluster.strain(self.number, Strains::new()).await?;
-        let proof = (count > 0).then(|| format!("{count} packets or pieces were struck"));
+        let proof = (count > 0).then(|| format!("{count} packets or chunks were affected"));
         self.end(begin, what, proof);
         Ok(())
     }

@@ -269,7 +269,7 @@ impl Nemesis {
             return Ok(());
         }
         let what = format!(
-            "the nemesis {} takes {least} nodes, not {nodes}",
+            "the nemesis {} needs at least {least} nodes, got {nodes}",
             self.name()
         );
         Err(LabError::refused(what, ""))
@@ -283,7 +283,7 @@ impl FromStr for Nemesis {
         let found = Self::ALL.into_iter().find(|nemesis| nemesis.name() == text);
         found.ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|nemesis| nemesis.name()).collect();
-            format!("known are none, {}", names.join(", "))
+            format!("valid values are none, {}", names.join(", "))
         })
     }
 }

@@ -82,7 +82,7 @@ pub(super) fn bridge(nodes: Vec<usize>, random: &mut Random) -> Partition {
     Partition {
         cuts: between(one, other),
         what: format!(
-            "{} | {} with {} between",
+            "{} | {} bridged by {}",
             words(one),
             words(other),
             words(middle)
@@ -97,12 +97,12 @@ pub(super) fn one_way(nodes: Vec<usize>, random: &mut Random) -> Partition {
     if random.percent(50) {
         Partition {
             cuts: others.map(|to| Cut { from: node, to }).collect(),
-            what: format!("{node} is not heard"),
+            what: format!("{node} cannot send"),
         }
     } else {
         Partition {
             cuts: others.map(|from| Cut { from, to: node }).collect(),
-            what: format!("{node} does not hear"),
+            what: format!("{node} cannot receive"),
         }
     }
 }

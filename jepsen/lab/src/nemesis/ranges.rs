@@ -26,8 +26,8 @@ enum Change {
 impl std::fmt::Display for Change {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (what, key) = match self {
-            Change::Split(key) => ("a range is cut at", key),
-            Change::Merge(key) => ("two ranges are joined at", key),
+            Change::Split(key) => ("range split at", key),
+            Change::Merge(key) => ("range merge at", key),
         };
         write!(out, "{what} {}", String::from_utf8_lossy(key))
     }

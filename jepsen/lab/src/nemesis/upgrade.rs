@@ -28,19 +28,19 @@ impl Actor {
         let is_due = old.is_empty() && !cluster.versions().one_went_back();
         let goes_back = is_due || (!new.is_empty() && self.random.below(BACK_EVERY) == 0);
         if old.is_empty() && !goes_back {
-            let begin = self.begin("the upgrade is finished");
+            let begin = self.begin("finish the upgrade");
             let finished = finish(&cluster).await;
             let proof = finished.as_ref().ok().cloned();
-            let what = "the upgrade is finished".to_owned();
+            let what = "finish the upgrade".to_owned();
             self.end_with(begin, what, proof, finished.err());
             return Ok(());
         }
         let old: Vec<usize> = old.into_iter().collect();
         let id = *self.random.pick(if goes_back { &new } else { &old });
         let to = if goes_back {
-            "the program from before"
+            "the old binary"
         } else {
-            "the new program"
+            "the new binary"
         };
         let what = format!("node {id} runs {to}");
         let begin = self.begin(&what);
@@ -82,7 +82,7 @@ pub(crate) async fn finish(cluster: &Cluster) -> Result<String, String> {
                 return Ok(format!("the cluster is at version {version}"));
             }
             Err(error) if begin.elapsed() > FINISH_MAX => {
-                return Err(format!("the upgrade is not finished: {error}"));
+                return Err(format!("failed to finish the upgrade: {error}"));
             }
             // The other nodes may not have heard from a restarted node yet.
             Err(_) => tokio::time::sleep(LOOK_PAUSE).await,

@@ -44,12 +44,12 @@ struct Last {
 
 impl Expiring {
     fn key(caller: &mut Caller) -> i64 {
-        let at = i64::try_from(caller.random.below(KEYS)).expect("keys are few");
+        let at = i64::try_from(caller.random.below(KEYS)).expect("the key count is small");
         caller.process() * KEYS_APART + at
     }
 
     fn note(&self, key: i64, change: impl FnOnce(&mut Last)) -> Last {
-        let mut last = self.last.lock().expect("nobody panics while counting");
+        let mut last = self.last.lock().expect("lock is not poisoned");
         let last = last.entry(key).or_default();
         change(last);
         *last

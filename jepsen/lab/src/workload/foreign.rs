@@ -49,7 +49,7 @@ impl Foreign {
                     Err(error) => return Came::Failed(error.to_string()),
                 }
             }
-            let running = program.as_mut().expect("it was started if it did not run");
+            let running = program.as_mut().expect("the client was started above");
             let (answer, is_of_use) = running.call(f, key, &value).await;
             if !is_of_use {
                 *program = None;

@@ -75,7 +75,7 @@ impl Index {
     }
 
     fn accuse(&self, breach: String) {
-        let mut breaches = self.breaches.lock().expect("nobody panics while noting");
+        let mut breaches = self.breaches.lock().expect("lock is not poisoned");
         if breaches.len() < BREACHES_MAX {
             breaches.push(breach);
         }
@@ -124,7 +124,7 @@ impl Index {
                 return Ok(Told::Done(json!(values), ()));
             }
             if values.len() > 1 {
-                self.accuse(format!("the index has key {key} under all of {values:?}"));
+                self.accuse(format!("the index has key {key} under several values: {values:?}"));
             }
             Ok(Told::Done(json!(values.first()), ()))
         });
@@ -133,7 +133,7 @@ impl Index {
 
     /// Compares the whole index with a scan of the same snapshot.
     async fn compare(&self, client: &Client, level: &str) -> Result<(), ClientError> {
-        let mut read = reading(level.parse().expect("it is a level"));
+        let mut read = reading(level.parse().expect("the built-in levels are valid"));
         let mut options = QueryOptions::new(INDEX, Vec::new());
         options.scan.read = read.clone();
         let first = client.query(options.clone()).await?;
@@ -160,7 +160,7 @@ impl Index {
             let (missed, extra) = (lacking(&scanned, &indexed), lacking(&indexed, &scanned));
             let at = first.at;
             self.accuse(format!(
-                "at {level}, revision {at}, the index lacks {missed:?} and has {extra:?} too many"
+                "at {level}, revision {at}, the index lacks {missed:?} and has extra entries {extra:?}"
             ));
         }
         Ok(())
@@ -178,7 +178,7 @@ impl Index {
             let mut options = QueryOptions::equal(INDEX, Term::text(dead.to_string()));
             options.scan.read = reading(for_reads(QUORUM));
             if !client.query(options).await?.rows.is_empty() {
-                self.accuse(format!("the index names {dead}, which was replaced"));
+                self.accuse(format!("the index still lists the replaced value {dead}"));
             }
         }
         Ok(())
@@ -231,7 +231,7 @@ impl Workload for Index {
     }
 
     fn breaches(&self) -> Vec<String> {
-        let breaches = self.breaches.lock().expect("nobody panics while noting");
+        let breaches = self.breaches.lock().expect("lock is not poisoned");
         breaches.clone()
     }
 

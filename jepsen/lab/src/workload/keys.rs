@@ -30,14 +30,14 @@ impl Keys {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         let generation = call / (self.at_once * self.calls_each);
         let key = generation * self.at_once + random.next() % self.at_once;
-        i64::try_from(key).expect("a run has fewer calls")
+        i64::try_from(key).expect("the key number fits in an i64")
     }
 
     /// All keys that may have been used so far.
     pub(super) fn used(&self) -> Vec<i64> {
         let calls = self.calls.load(Ordering::Relaxed);
         let generations = calls.div_ceil(self.at_once * self.calls_each);
-        let end = i64::try_from(generations * self.at_once).expect("a run has fewer calls");
+        let end = i64::try_from(generations * self.at_once).expect("the key number fits in an i64");
         (0..end).collect()
     }
 
@@ -54,7 +54,7 @@ pub(super) struct Versions(Mutex<BTreeMap<i64, i64>>);
 impl Versions {
     /// Returns the key's next version.
     pub(super) fn next(&self, key: i64) -> i64 {
-        let mut last = self.0.lock().expect("nobody panics while counting");
+        let mut last = self.0.lock().expect("lock is not poisoned");
         let last = last.entry(key).or_default();
         *last += 1;
         *last
@@ -62,7 +62,7 @@ impl Versions {
 
     /// Returns a random key that has a version.
     pub(super) fn any(&self, random: &mut Random) -> Option<i64> {
-        let last = self.0.lock().expect("nobody panics while counting");
+        let last = self.0.lock().expect("lock is not poisoned");
         let keys: Vec<i64> = last.keys().copied().collect();
         (!keys.is_empty()).then(|| *random.pick(&keys))
     }

@@ -44,7 +44,7 @@ impl Ladders {
 
     fn breach(&self, what: String) {
         let breaches = self.breaches.lock();
-        let mut breaches = breaches.expect("nobody panics while adding to a list");
+        let mut breaches = breaches.expect("lock is not poisoned");
         if breaches.len() < BREACHES_MAX {
             breaches.push(what);
         }
@@ -52,7 +52,7 @@ impl Ladders {
 
     fn is_strong(&self, key: i64) -> bool {
         let strong = self.strong.lock();
-        strong.expect("nobody panics while looking").contains(&key)
+        strong.expect("lock is not poisoned").contains(&key)
     }
 
     async fn write(&self, caller: &mut Caller) {
@@ -76,20 +76,20 @@ impl Ladders {
             return;
         };
         if let Err(wrong) = honest(&ladder, &Said::of(&written.receipt), self.replication) {
-            self.breach(format!("the receipt of the write of {key}: {wrong}"));
+            self.breach(format!("invalid receipt for the write of {key}: {wrong}"));
         }
         let is_strong = written.receipt.level == Some(Level::Linearizable);
         // A write has a revision if and only if it went through the log.
         if is_strong != (written.revision != Revision::default()) {
             let (level, revision) = (written.receipt.level, written.revision);
             self.breach(format!(
-                "the write of {key} at {level:?} is revision {revision}"
+                "the write of {key} at {level:?} has unexpected revision {revision}"
             ));
         }
         if is_strong {
             let strong = self.strong.lock();
             strong
-                .expect("nobody panics while adding to a set")
+                .expect("lock is not poisoned")
                 .insert(key);
         }
     }
@@ -99,7 +99,7 @@ impl Ladders {
         let client = caller.client(50);
         let newest = self.newest.load(Ordering::Relaxed);
         let back = caller.random.below(RECENT_KEYS);
-        let key = newest - i64::try_from(back).expect("it is small");
+        let key = newest - i64::try_from(back).expect("the offset is below RECENT_KEYS");
         let was_strong = self.is_strong(key);
         let ladder = ladder(READ);
         let options = ReadOptions {
@@ -110,19 +110,19 @@ impl Ladders {
             return;
         };
         if let Err(wrong) = honest(&ladder, &Said::of(&got.receipt), self.replication) {
-            self.breach(format!("the receipt of a read of {key}: {wrong}"));
+            self.breach(format!("invalid receipt for a read of {key}: {wrong}"));
         }
         let values = numbers(&got);
         let is_missing = was_strong && got.receipt.level == Some(Level::Linearizable);
         if (is_missing && values.is_empty()) || values.iter().any(|value| *value != key) {
             let level = got.receipt.level;
-            self.breach(format!("a read of {key} at {level:?} shows {values:?}"));
+            self.breach(format!("a read of {key} at {level:?} returned {values:?}"));
         }
     }
 }
 
 fn ladder(text: &str) -> Ladder {
-    text.parse().expect("the ladders here are written as such")
+    text.parse().expect("the built-in ladders are valid")
 }
 
 /// A receipt's claims about a ladder.
@@ -157,7 +157,7 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
         return Err(format!("rung {place} is {wanted}, not {level:?}"));
     }
     if place > 0 && !said.says_why {
-        return Err(format!("rung {place}, and no word of those above"));
+        return Err(format!("rung {place} was used, but no earlier failure is reported"));
     }
     let took_part = said.took_part;
     let needed = match rung.level {
@@ -171,7 +171,7 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
     };
     if took_part < needed {
         return Err(format!(
-            "{took_part} took part, and {} takes {needed}",
+            "{took_part} nodes took part, but {} needs {needed}",
             rung.level
         ));
     }
@@ -219,7 +219,7 @@ impl Workload for Ladders {
     fn breaches(&self) -> Vec<String> {
         let breaches = self.breaches.lock();
         breaches
-            .expect("nobody panics while adding to a list")
+            .expect("lock is not poisoned")
             .clone()
     }
 
@@ -248,7 +248,7 @@ mod tests {
         let check = |said: Said| honest(&ladder, &said, 3);
         assert_eq!(check(said(0, Level::Linearizable, 0)), Ok(()));
         assert_eq!(check(said(1, quorum, 2)), Ok(()));
-        assert!(check(said(1, quorum, 1)).is_err(), "one is no quorum");
+        assert!(check(said(1, quorum, 1)).is_err(), "one node is not a quorum");
         assert!(check(said(0, quorum, 3)).is_err(), "another rung's level");
         assert!(check(said(7, quorum, 3)).is_err(), "no such rung");
         let silent = Said {

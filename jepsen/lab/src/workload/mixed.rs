@@ -81,7 +81,7 @@ impl Workload for Mixed {
             65..93 => {
                 let value = Some(self.keys.value());
                 let ladder = if caller.random.percent(LADDERS_PERCENT) {
-                    LADDER.parse().expect("it is written as a ladder")
+                    LADDER.parse().expect("the built-in ladder is valid")
                 } else {
                     Ladder::from(level)
                 };

@@ -196,7 +196,7 @@ impl WorkloadKind {
             | Self::Expiring => "linearizable",
             Self::Bounded => "bounded:AGE",
             Self::Set | Self::Counter | Self::Index => "linearizable or eventual:W",
-            Self::Sessions | Self::SessionsControl => "session, or eventual:W beside it",
+            Self::Sessions | Self::SessionsControl => "session, or eventual:W to mix with it",
             Self::Siblings => "eventual:W",
             Self::Mixed
             | Self::Fence
@@ -207,7 +207,7 @@ impl WorkloadKind {
             | Self::LeaseLock
             | Self::LeaseLockControl
             | Self::Watch
-            | Self::WatchControl => "its own levels only",
+            | Self::WatchControl => "no --level (the workload chooses its own)",
         }
     }
 
@@ -308,19 +308,19 @@ impl WorkloadKind {
             return self.check_foreign(options);
         }
         if let Some(level) = level.filter(|level| !self.knows(level)) {
-            let what = format!("the workload {} cannot be had at {level}", self.name());
+            let what = format!("the workload {} does not support level {level}", self.name());
             return Err(LabError::refused(
                 what,
-                format!("wanted: {}", self.levels()),
+                format!("supported: {}", self.levels()),
             ));
         }
         let modes = self.modes(level);
         if let Some(mode) = options.mode.filter(|mode| !modes.contains(mode)) {
-            let what = format!("the workload {} cannot be had in mode {mode}", self.name());
+            let what = format!("the workload {} does not support mode {mode}", self.name());
             let modes: Vec<String> = modes.iter().map(Mode::to_string).collect();
             return Err(LabError::refused(
                 what,
-                format!("wanted: {}", modes.join(", ")),
+                format!("supported: {}", modes.join(", ")),
             ));
         }
         Ok(())
@@ -333,19 +333,19 @@ impl WorkloadKind {
             Err(LabError::refused(what, hint))
         };
         if self != Self::Register {
-            let what = format!("the workload {} cannot be had", self.name());
-            return refused(&what, "wanted: register");
+            let what = format!("the workload {} is not supported", self.name());
+            return refused(&what, "supported: register");
         }
         if options.level.is_some() || options.mode.is_some() || options.replication.is_some() {
-            return refused("there are no --level, --mode and --replication", "");
+            return refused("--level, --mode and --replication are not supported", "");
         }
         let known = options.nemeses.iter().find(|one| !one.is_for_any_store());
         match known {
             Some(nemesis) => {
-                let what = format!("the nemesis {} cannot be had", nemesis.name());
+                let what = format!("the nemesis {} is not supported", nemesis.name());
                 refused(
                     &what,
-                    "it takes what only Quorate tells, or takes as orders",
+                    "it needs Quorate's status or control interfaces",
                 )
             }
             None => Ok(()),
@@ -356,7 +356,7 @@ impl WorkloadKind {
     pub(crate) fn keyspace(self, options: &PlanOptions) -> Result<KeyspaceOptions, LabError> {
         let level = level_of(options)?;
         let eventual = level.is_some_and(|level| level.is_eventual());
-        let nodes = u8::try_from(options.nodes).expect("a run has a few nodes");
+        let nodes = u8::try_from(options.nodes).expect("the node count is small");
         // Nodes that are not primaries are needed to exercise stand-ins and forwarding.
         let replication = options.replication.unwrap_or(nodes.min(3));
         let defaults = KeyspaceOptions::default();
@@ -369,10 +369,10 @@ impl WorkloadKind {
         };
         let mode = options.mode.unwrap_or(usual);
         if divides && mode == Mode::Eventual {
-            let what = "nemesis split does not go with keyspaces of mode eventual";
+            let what = "the nemesis split does not support eventual keyspaces";
             return Err(LabError::refused(
                 what,
-                "`--mode mixed` or `--mode strong`, where the workload has it",
+                "use `--mode mixed` or `--mode strong`, if the workload supports it",
             ));
         }
         Ok(KeyspaceOptions {
@@ -488,7 +488,7 @@ impl FromStr for WorkloadKind {
         let found = Self::ALL.into_iter().find(|kind| kind.name() == text);
         found.ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|kind| kind.name()).collect();
-            format!("known are {}", names.join(", "))
+            format!("valid values are {}", names.join(", "))
         })
     }
 }
@@ -499,8 +499,8 @@ fn level_of(options: &PlanOptions) -> Result<Option<Level>, LabError> {
         None => Ok(None),
         Some([rung]) => Ok(Some(rung.level)),
         Some(_) => {
-            let what = "a ladder is no level that a workload can be held to";
-            Err(LabError::refused(what, "name one level"))
+            let what = "a workload cannot be checked against a ladder";
+            Err(LabError::refused(what, "specify a single level"))
         }
     }
 }

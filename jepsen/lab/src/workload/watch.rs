@@ -211,22 +211,22 @@ impl Watch {
     }
 
     fn breach(&self, what: String) {
-        let mut breaches = self.breaches.lock().expect("nobody panics while adding");
+        let mut breaches = self.breaches.lock().expect("lock is not poisoned");
         breaches.push(what);
     }
 
     fn lend(&self, number: usize) -> Option<Watcher> {
-        let mut watchers = self.watchers.lock().expect("nobody panics while lending");
+        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.remove(&number)
     }
 
     fn lend_any(&self) -> Option<Watcher> {
-        let mut watchers = self.watchers.lock().expect("nobody panics while lending");
+        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.pop_first().map(|(_, watcher)| watcher)
     }
 
     fn give_back(&self, watcher: Watcher) {
-        let mut watchers = self.watchers.lock().expect("nobody panics while lending");
+        let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.insert(watcher.number, watcher);
     }
 
@@ -247,7 +247,7 @@ impl Watch {
                 Err(error) if error.is_retryable() => false,
                 Err(error) => {
                     let what = problem(&error);
-                    self.breach(format!("a watch was not taken up again: {what}"));
+                    self.breach(format!("failed to resume a watch: {what}"));
                     false
                 }
             };
@@ -294,7 +294,7 @@ impl Watch {
             })
             .await;
         if let Some(error) = error {
-            self.breach(format!("a watch ended by itself: {}", problem(&error)));
+            self.breach(format!("a watch ended unexpectedly: {}", problem(&error)));
         }
     }
 
@@ -317,7 +317,7 @@ impl Watch {
                             told.extend(events.iter().map(|event| self.shown(event)))
                         }
                         Some(Err(error)) => late = Some(problem(&error)),
-                        None => late = Some(format!("not within {LAST_MAX:?}")),
+                        None => late = Some(format!("timed out after {LAST_MAX:?}")),
                     }
                 }
                 Ok(Told::Done(
@@ -328,9 +328,9 @@ impl Watch {
             .await;
         if let Some(why) = late {
             let (number, complete) = (watcher.number, watcher.complete);
-            let what = "has come to revision";
+            let what = "is stuck at revision";
             self.breach(format!(
-                "watcher {number} {what} {complete}, and not further: {why}"
+                "watcher {number} {what} {complete}: {why}"
             ));
         }
     }
@@ -380,7 +380,7 @@ impl Workload for Watch {
     }
 
     fn breaches(&self) -> Vec<String> {
-        let breaches = self.breaches.lock().expect("nobody panics while adding");
+        let breaches = self.breaches.lock().expect("lock is not poisoned");
         breaches.clone()
     }
 

@@ -1,15 +1,15 @@
-//! The browser that looks at pages in tests, if there is one. QUORATE_CHROMIUM names the program, and makes it
-//! an error if it is not there.
+//! Finds a browser to render pages in tests. If QUORATE_CHROMIUM is set, it is the path of the binary, which
+//! must exist.
 
 use std::path::PathBuf;
 
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// The browser; without one the test is skipped, and says so.
+/// Returns the browser's path. If there is none, prints that the test is skipped.
 pub fn chromium(page: &str) -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("QUORATE_CHROMIUM") {
         let named = PathBuf::from(named);
-        assert!(named.is_file(), "there is no {}", named.display());
+        assert!(named.is_file(), "{} does not exist", named.display());
         return Some(named);
     }
     let folders = std::env::var_os("PATH").unwrap_or_default();
@@ -20,7 +20,7 @@ pub fn chromium(page: &str) -> Option<PathBuf> {
     });
     let found = programs.into_iter().find(|path| path.is_file());
     if found.is_none() {
-        eprintln!("SKIPPED: no Chromium, so no browser looks at {page} (Debian: chromium)");
+        eprintln!("SKIPPED: Chromium not found, cannot render {page} (Debian: chromium)");
     }
     found
 }

@@ -36,12 +36,12 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
     let height = bottom + 4.0;
     let width = LEFT + WIDTH + 110.0;
     let mut svg = format!(
-        "<p class=\"soft\">The longest stretch of the cut in which no call was served (on a logarithmic scale: \
-         each line is ten times the one before), and the time from the heal to the first call that \
-         was.</p><div class=\"key\"><span>{major}majority\u{2019}s side</span><span>{minor}minority\u{2019}s \
-         side</span><span>{mark}first served after the heal</span></div><div class=\"scroll\">\
+        "<p class=\"soft\">The longest period during the partition in which no call was served, and the time \
+         from the heal to the first served call. The scale is logarithmic: each grid line is ten times the \
+         previous one.</p><div class=\"key\"><span>{major}majority side</span><span>{minor}minority \
+             side</span><span>{mark}first served after the heal</span></div><div class=\"scroll\">\
          <svg width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" role=\"img\" \
-         aria-label=\"longest silence by level and side\">",
+         aria-label=\"longest outage by level and side\">",
         major = swatch("<rect y=\"2\" width=\"22\" height=\"10\" rx=\"2\" class=\"done\"/>"),
         minor = swatch("<rect y=\"2\" width=\"22\" height=\"10\" rx=\"2\" class=\"refused\"/>"),
         mark = swatch(&diamond(11.0, 7.0)),
@@ -101,7 +101,7 @@ fn bar(svg: &mut String, part: &Part, side: Side, y: f64, scale: &Up) {
     // Writing to a string does not fail.
     let _ = write!(
         svg,
-        "<g><title>{} side: silent for {silence}; {healed}</title><rect x=\"{LEFT}\" y=\"{y:.1}\" \
+        "<g><title>{} side: unavailable for {silence}; {healed}</title><rect x=\"{LEFT}\" y=\"{y:.1}\" \
          width=\"{width:.1}\" height=\"{BAR}\" rx=\"2\" class=\"{class}\"/>",
         side.name()
     );

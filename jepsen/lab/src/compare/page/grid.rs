@@ -13,7 +13,7 @@ const CELL: (f64, f64) = (126.0, 36.0);
 /// The gap between phases.
 const GAP: f64 = 14.0;
 const TOP: f64 = 52.0;
-const PHASES: [&str; 3] = ["before", "cut apart", "healed"];
+const PHASES: [&str; 3] = ["before", "partitioned", "healed"];
 /// The opacity from which a cell needs light text.
 const STRONG: f64 = 0.55;
 
@@ -26,8 +26,10 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
     let height = bottom + 6.0;
     let width = left_of(PHASES.len() - 1, 1) + CELL.0 + 4.0;
     let mut svg = format!(
-        "<p class=\"soft\">Calls that were served, of all that began then (those under way when it was cut count \
-         as cut, those that waited for the heal as not served); below, the median of their latency.</p><div class=\"scroll\"><svg width=\"{width}\" height=\"{height}\" \
+        "<p class=\"soft\">The share of calls served, by the phase in which they started, with the median \
+         latency below. Calls in flight when the partition started count towards the partition. Calls that \
+         waited for the heal count as not served.</p><div class=\"scroll\"><svg width=\"{width}\" \
+         height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" role=\"img\" aria-label=\"availability by level and side\">"
     );
     for (number, phase) in PHASES.iter().enumerate() {

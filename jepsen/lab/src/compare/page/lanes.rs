@@ -87,26 +87,25 @@ impl Lanes<'_> {
         if ladders {
             keys.push((swatch("lower"), "served on a lower rung"));
         }
-        keys.push((swatch("refused"), "refused: the store says so"));
-        keys.push((hatched.to_owned(), "no answer in time"));
-        keys.push((swatch("band"), "latency, from the median to the slowest"));
+        keys.push((swatch("refused"), "rejected by the store"));
+        keys.push((hatched.to_owned(), "timed out"));
+        keys.push((swatch("band"), "latency, median to maximum"));
         let strong = if self.has_eventual {
-            "age, against strong writes"
+            "staleness relative to strong writes"
         } else {
-            "age of what was read"
+            "read staleness"
         };
         keys.push((line("strong"), strong));
         if self.has_eventual {
-            keys.push((line("late"), "age, against eventual writes"));
+            keys.push((line("late"), "staleness relative to eventual writes"));
         }
-        keys.push((swatch("shade"), "cut apart"));
+        keys.push((swatch("shade"), "partitioned"));
         let keys = keys.into_iter();
         let keys = keys.map(|(picture, means)| format!("<span>{picture}{means}</span>"));
         format!(
-            "<p class=\"soft\">Half a second a column. Above, what came of the calls; in the middle, how \
-             long those took that were served (both scales are logarithmic); of reads, below, the age of \
-             the oldest: how long ago what it misses had been acknowledged, on whichever \
-             side.</p><div class=\"key\">{}</div>",
+            "<p class=\"soft\">Each column is half a second. Top: call outcomes. Middle: latency of served \
+             calls. Bottom, for reads: maximum staleness, the time since a missed write was acknowledged on \
+             either side. Latency and staleness use logarithmic scales.</p><div class=\"key\">{}</div>",
             keys.collect::<String>()
         )
     }
@@ -127,7 +126,7 @@ impl Lanes<'_> {
             // Writing to a string does not fail.
             let _ = write!(
                 svg,
-                "<text x=\"{middle}\" y=\"14\" text-anchor=\"middle\" class=\"head\">the {name}\u{2019}s side</text>"
+                "<text x=\"{middle}\" y=\"14\" text-anchor=\"middle\" class=\"head\">{name} side</text>"
             );
             self.axis(&mut svg, panel, 32.0);
         }
@@ -268,7 +267,7 @@ impl Lanes<'_> {
 fn title(row: &Row, side: Side, part: &Part) -> String {
     let [before, cut, after] = part.phases.each_ref().map(words);
     format!(
-        "{} {} on the {}'s side\nbefore: {before}\ncut apart: {cut}\nhealed: {after}",
+        "{} {} on the {} side\nbefore: {before}\npartitioned: {cut}\nhealed: {after}",
         row.act,
         row.level,
         side.name()

@@ -30,11 +30,12 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\">\
          <meta name=\"color-scheme\" content=\"light dark\">\
-         <link rel=\"icon\" href=\"data:,\"><title>{target} through a cut: {outcome}</title>\
-         <style>{STYLE}</style></head><body><header><h1>{target} through a cut <b class=\"badge \
-         {outcome}\">{outcome}</b></h1><p class=\"lead\">The same clients on both sides of one cut, at \
-         every level at once: {nodes} nodes, {replication} replicas, cut apart for {seconds}. \
-         {rate:.0} calls a second in all; a call has {timeout} and one attempt.</p></header>",
+         <link rel=\"icon\" href=\"data:,\"><title>{target} under a partition: {outcome}</title>\
+         <style>{STYLE}</style></head><body><header><h1>{target} under a partition <b class=\"badge \
+         {outcome}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
+             partition, at every consistency level: {nodes} nodes, {replication} replicas, partitioned for \
+             {seconds}. {rate:.0} calls per second in total, each with one attempt and a timeout of \
+             {timeout}.</p></header>",
         nodes = setup.nodes,
         replication = setup.replication,
         rate = setup.rate_per_second,
@@ -48,7 +49,7 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         };
         for (what, texts) in [
             ("Broken", &store.breaches),
-            ("It does not count", &store.doubts),
+            ("Inconclusive", &store.doubts),
         ] {
             for text in texts {
                 // Writing to a string does not fail.
@@ -69,23 +70,23 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         stores.iter().map(named).collect()
     };
     page += "<main>";
-    page += &section("nodes", "Who is where", &of_each(nodes::picture));
-    page += &section("said", "What happened", &of_each(summary::told));
+    page += &section("nodes", "Topology", &of_each(nodes::picture));
+    page += &section("said", "Summary", &of_each(summary::told));
     page += &section(
         "grid",
-        "Available, by level and side",
+        "Availability by level and side",
         &grid::picture(&stores),
     );
     page += &section(
         "darkness",
-        "How long it was dark",
+        "Downtime",
         &downtime_chart::picture(&stores),
     );
-    page += &section("lanes", "Call by call", &of_each(lanes::picture));
-    page += &section("numbers", "In numbers", &of_each(numbers::tables));
+    page += &section("lanes", "Timeline", &of_each(lanes::picture));
+    page += &section("numbers", "Statistics", &of_each(numbers::tables));
     page += &section(
         "reading",
-        "How it was measured",
+        "Methodology",
         &summary::measured(&stores),
     );
     page + "</main></body></html>\n"

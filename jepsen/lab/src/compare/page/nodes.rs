@@ -35,7 +35,7 @@ pub(super) fn picture(comparison: &Comparison) -> String {
         .collect();
     let mut svg = format!(
         "<div class=\"scroll\"><svg width=\"{WIDTH}\" height=\"{HEIGHT}\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
-         role=\"img\" aria-label=\"nodes on both sides of the cut\">"
+         role=\"img\" aria-label=\"nodes on both sides of the partition\">"
     );
     for (number, (_, side, (x1, y1))) in places.iter().enumerate() {
         for (_, other, (x2, y2)) in &places[number + 1..] {
@@ -76,7 +76,7 @@ pub(super) fn picture(comparison: &Comparison) -> String {
         let name = side.name();
         let _ = write!(
             svg,
-            "<text x=\"{x}\" y=\"184\" text-anchor=\"middle\" class=\"soft\">the {name}\u{2019}s side</text>"
+            "<text x=\"{x}\" y=\"184\" text-anchor=\"middle\" class=\"soft\">{name} side</text>"
         );
     }
     svg += "</svg></div><div class=\"key\">";
@@ -84,11 +84,11 @@ pub(super) fn picture(comparison: &Comparison) -> String {
             holds a replica</span>";
     if cut.primaries.len() < comparison.setup.nodes {
         svg += "<span><svg width=\"16\" height=\"16\"><circle cx=\"8\" cy=\"8\" r=\"6.5\" \
-                class=\"outsider\"/></svg>holds none, takes requests, and stands in</span>";
+                class=\"outsider\"/></svg>no replica; routes requests, acts as a stand-in</span>";
     }
     svg += "<span><svg width=\"18\" height=\"18\"><circle cx=\"9\" cy=\"9\" r=\"7\" class=\"crown\"/></svg>\
-            led when it was cut</span>";
+            leader when the partition started</span>";
     svg += "<span><svg width=\"26\" height=\"10\"><line x1=\"0\" y1=\"5\" x2=\"26\" y2=\"5\" \
-            class=\"gone\"/></svg>not heard during the cut</span></div>";
+            class=\"gone\"/></svg>link blocked by the partition</span></div>";
     svg
 }

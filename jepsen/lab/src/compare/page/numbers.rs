@@ -9,7 +9,7 @@ use super::super::sample::Side;
 use super::super::table::{percent, time};
 
 /// The heading of a text column, which is left-aligned.
-const SAID: &str = "said";
+const SAID: &str = "errors";
 
 fn time_or_dash(ms: Option<f64>) -> String {
     ms.map_or("\u{2013}".to_owned(), time)
@@ -71,8 +71,9 @@ fn calls(comparison: &Comparison) -> String {
         }
     }
     table(
-        "Calls that were served, and the median and the 99th percentile of their latency; how long none was \
-         served in the cut; how long it took from the cut, and from the heal, until one was.",
+        "The share of calls served, with median and p99 latency; the longest outage (silence) during the \
+         partition (cut); and the time to the first served call after the partition started and after it \
+         healed.",
         &[
             "level",
             "side",
@@ -131,10 +132,10 @@ fn ages(comparison: &Comparison) -> String {
     heads.extend(columns);
     let note = if has_eventual {
         heads.extend(columns);
-        "How far reads were behind what had been acknowledged, over the whole run: first behind strong \
-         writes, then behind eventual ones."
+        "Read staleness over the whole run: first relative to acknowledged strong writes, then to \
+         acknowledged eventual writes."
     } else {
-        "How far reads were behind what had been acknowledged, over the whole run."
+        "Read staleness relative to acknowledged writes, over the whole run."
     };
     table(note, &heads, &rows)
 }
@@ -182,13 +183,13 @@ fn writes(comparison: &Comparison) -> String {
         );
     }
     table(
-        "Writes that were acknowledged, and what the last reads say of them.",
+        "Acknowledged writes, verified by the final reads.",
         &[
             "level",
             "sides",
             "acknowledged",
             "lost",
-            "keys of both sides",
+            "contended keys",
             "in conflict",
         ],
         &rows,
@@ -222,7 +223,7 @@ fn problems(comparison: &Comparison) -> String {
         return String::new();
     }
     table(
-        "What the store said where a call was not served.",
+        "Errors of calls that were not served.",
         &["level", "side", SAID],
         &rows,
     )

@@ -57,10 +57,10 @@ pub(in crate::compare) fn html(figures: &ByRegion) -> String {
         escaped(&figures.summary()),
         section(
             "latency",
-            "How long it takes, by level and region",
+            "Latency by level and region",
             &picture(figures)
         ),
-        section("numbers", "In numbers", &table),
+        section("numbers", "Statistics", &table),
     )
 }
 
@@ -133,11 +133,11 @@ fn heads(height: f64) -> String {
         NAMES_WIDTH + 300.0,
         14.0,
         "soft",
-        "%: calls served during the cut",
+        "%: calls served during the partition",
     );
     for (region, name) in REGIONS.iter().enumerate() {
         let role = if region == HOME {
-            ": leads, and is cut off"
+            ": has leaders, gets isolated"
         } else {
             ""
         };

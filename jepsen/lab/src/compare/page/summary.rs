@@ -75,28 +75,28 @@ fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String>
     });
     let between: Vec<String> = between.collect();
     let (what, all) = match act {
-        Act::Read => ("reads", "all levels of reads"),
-        Act::Write => ("writes", "all levels of writes"),
+        Act::Read => ("reads", "all read levels"),
+        Act::Write => ("writes", "all write levels"),
     };
     let name = side.name();
     if always.len() == of_act().count() {
         return Some(format!(
-            "On the {name}\u{2019}s side {all} went on through the whole cut."
+            "On the {name} side, {all} stayed available throughout the partition."
         ));
     }
     let mut parts = Vec::new();
     if !always.is_empty() {
-        parts.push(format!("went on: {}", list(&always)));
+        parts.push(format!("available: {}", list(&always)));
     }
     if !between.is_empty() {
-        parts.push(format!("partly: {}", list(&between)));
+        parts.push(format!("partly available: {}", list(&between)));
     }
     if !never.is_empty() {
-        parts.push(format!("away: {}", list(&never)));
+        parts.push(format!("unavailable: {}", list(&never)));
     }
     let parts = (!parts.is_empty()).then(|| parts.join("; "))?;
     Some(format!(
-        "On the {name}\u{2019}s side, {what} \u{2013} {parts}."
+        "On the {name} side, {what} \u{2013} {parts}."
     ))
 }
 
@@ -117,12 +117,12 @@ fn election(comparison: &Comparison) -> Option<String> {
     let leader = comparison.cut.leader?;
     let first = part(linearizable_write(comparison)?, Side::Majority).first_after_cut_ms;
     let after = match first {
-        Some(ms) => format!("served its first strong write {} after it", time(ms)),
+        Some(ms) => format!("served its first strong write after {}", time(ms)),
         None => "served no strong write until the heal".to_owned(),
     };
     let led = comparison.cut.sides[Side::Minority.place()].contains(&leader);
     Some(if led {
-        format!("The cut took the leader away from the majority, which {after}.")
+        format!("The partition separated the leader from the majority, which {after}.")
     } else {
         format!("The leader stayed with the majority, which {after}.")
     })
@@ -132,13 +132,13 @@ fn recovery(comparison: &Comparison) -> Option<String> {
     let row = linearizable_write(comparison)?;
     let heal = part(row, Side::Minority).first_after_heal_ms?;
     let mut text = format!(
-        "After the heal the minority\u{2019}s side served its first strong write within {}.",
+        "After the heal, the minority side served its first strong write within {}.",
         time(heal)
     );
     if let Some(ms) = comparison.recovered_ms {
         let _ = write!(
             text,
-            " {} after the last call all nodes served by themselves and held the same.",
+            " {} after the last call all nodes were serving and had converged.",
             time(ms)
         );
     }
@@ -155,7 +155,7 @@ fn oldest(comparison: &Comparison) -> Option<String> {
     });
     let (row, side, behind) = oldest.max_by(|a, b| a.2.max_ms.total_cmp(&b.2.max_ms))?;
     Some(format!(
-        "The oldest read was {} behind, by {} writes: {}, on the {}\u{2019}s side.",
+        "The stalest read was {} behind, by {} writes: {}, on the {} side.",
         time(behind.max_ms),
         behind.max_versions,
         level(row),
@@ -166,14 +166,14 @@ fn oldest(comparison: &Comparison) -> Option<String> {
 fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
     let ledger = &comparison.ledger;
     let lost = match ledger.lost {
-        0 => "none is lost".to_owned(),
-        lost => format!("<b>{lost} are lost</b>"),
+        0 => "none were lost".to_owned(),
+        lost => format!("<b>{lost} were lost</b>"),
     };
     let mut said = vec![(
         ledger.lost > 0,
         format!(
-            "{} writes were acknowledged, and {lost}: {} keys were read {} times in the end, at both \
-             sides, and each acknowledged write is there, or was replaced by one that had seen it.",
+            "{} writes were acknowledged, and {lost}. Final reads ({} keys, {} reads) on both sides checked \
+             that each acknowledged write is present or was replaced by a write that had seen it.",
             ledger.acknowledged, ledger.keys, ledger.last_reads
         ),
     )];
@@ -186,8 +186,8 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
         said.push((
             false,
             format!(
-                "Of {contended} keys that both sides wrote, {} came to conflicts: in these both values stand \
-                 beside each other, and wait for somebody who has seen both.",
+                "Of {contended} keys that both sides wrote, {} had conflicts. Their values are kept as \
+                 siblings until a write that has seen both replaces them.",
                 ledger.conflicts
             ),
         ));
@@ -205,7 +205,7 @@ fn repair(comparison: &Comparison) -> Option<String> {
         .map(|(what, bytes)| format!("{what} {}", amount(*bytes)));
     let parts: Vec<String> = parts.collect();
     Some(format!(
-        "To come together again the nodes moved {} beside the log: {}.",
+        "To converge, the nodes transferred {} outside the Raft log: {}.",
         amount(comparison.repair.total_bytes()),
         list(&parts)
     ))
@@ -220,13 +220,14 @@ fn amount(bytes: u64) -> String {
 }
 
 pub(super) fn measured(stores: &[&Comparison]) -> String {
-    let mut html = "<p>Each level has its own stream of calls on each side, at a steady rate: a call that is due is \
-         made whether those before it were answered or not, in turn to the nodes of its side. Clients are \
-         never cut off from nodes; nodes are, from each other. Nothing is tried twice.</p><p>A read is behind by \
-         the acknowledged writes that it surely missed: acknowledged before it began, and begun after whatever \
-         it found had ended. Its age is how long ago the first of them had been acknowledged. A write is lost if \
-         a last read neither shows it nor shows one that may have replaced it; across the cut nobody replaces \
-         what he cannot have heard of.</p>"
+    let mut html = "<p>Each level has its own stream of calls on each side. The load is open-loop: calls \
+        start at a fixed rate, whether or not earlier ones have completed, and rotate over the nodes of \
+        their side. The partition separates nodes from each other, never clients from nodes. Calls are not \
+        retried.</p><p>A read is stale by the acknowledged writes that it definitely missed: those that were \
+        acknowledged before the read started, and that started after the writes it returned had completed. \
+        Its age is the time since the first of them was acknowledged. A write is lost if a final read \
+        returns neither it nor a write that may have replaced it. A write cannot replace one that the \
+        partition hid from it.</p>"
         .to_owned();
     for store in stores {
         let setup = &store.setup;
@@ -235,12 +236,12 @@ pub(super) fn measured(stores: &[&Comparison]) -> String {
         // Writing to a string does not fail.
         let _ = write!(
             html,
-            "<p><b>{target}.</b> {remarks} Hosts: {hosts}; the cut: {proof}. It took {took}. The same \
-             again:</p><pre>{command}</pre>",
+            "<p><b>{target}.</b> {remarks} Hosts: {hosts}; partition: {proof}. The run took {took}. To \
+             reproduce:</p><pre>{command}</pre>",
             target = escaped(&setup.target),
             remarks = remarks.join(" "),
             hosts = setup.hosts,
-            proof = proof.unwrap_or("not known to have happened"),
+            proof = proof.unwrap_or("not confirmed"),
             took = time(setup.took_ms as f64),
             command = escaped(&setup.command),
         );

@@ -116,7 +116,7 @@ fn the_page_needs_nothing_else_and_escapes_what_is_not_its_own() {
     for outside in ["http://", "https://", "<script", "@import", "src="] {
         assert!(!page.contains(outside), "{outside}");
     }
-    assert!(page.contains("a &lt;store&gt; through a cut"), "{page}");
+    assert!(page.contains("a &lt;store&gt; under a partition"), "{page}");
     assert!(page.contains("&lt;no&gt; majority \u{00d7}3"), "{page}");
     assert!(page.contains("care &amp; joy"), "{page}");
 }
@@ -180,20 +180,20 @@ fn sentences_say_what_the_numbers_say() {
     let said = |comparison: &Comparison| section(&html(comparison, &[]), "said").to_owned();
     let text = said(&comparison);
     assert!(
-        text.contains("writes \u{2013} away: <code>linearizable</code>."),
+        text.contains("writes \u{2013} unavailable: <code>linearizable</code>."),
         "{text}"
     );
     assert!(
-        text.contains("took the leader away from the majority"),
+        text.contains("separated the leader from the majority"),
         "{text}"
     );
-    assert!(text.contains("none is lost"), "{text}");
+    assert!(text.contains("none were lost"), "{text}");
     assert!(text.contains("1.9 s behind, by 7 writes"), "{text}");
     assert!(text.contains("2 KiB"), "{text}");
     comparison.ledger.lost = 4;
     comparison.cut.leader = Some(1);
     let text = said(&comparison);
-    assert!(text.contains("<b>4 are lost</b>"), "{text}");
+    assert!(text.contains("<b>4 were lost</b>"), "{text}");
     assert!(text.contains("stayed with the majority"), "{text}");
 }
 
@@ -220,6 +220,6 @@ fn results_are_read_as_they_were_written() {
     let text = comparison.to_json().to_string();
     assert_eq!(Comparison::parse(&text), Ok(comparison));
     let other = text.replace("\"format\":1", "\"format\":9");
-    assert!(Comparison::parse(&other).unwrap_err().contains("form is 9"));
+    assert!(Comparison::parse(&other).unwrap_err().contains("format version 9"));
     assert!(Comparison::parse("{").is_err());
 }

@@ -176,7 +176,7 @@ impl Callers {
 }
 
 async fn perform(client: &Client, probe: Probe, key: String) -> Result<u32, ClientError> {
-    let ladder: Option<Ladder> = Some(probe.level.parse().expect("levels are written above"));
+    let ladder: Option<Ladder> = Some(probe.level.parse().expect("the built-in levels are valid"));
     if probe.is_write {
         let options = WriteOptions {
             ladder,

@@ -29,9 +29,10 @@ pub const REGION_HEADS: [&str; 11] = [
 
 /// What the columns mean.
 pub const REGION_LEGEND: &str = "\
-Round trips: eu to us 20 ms, us to asia 80 ms, eu to asia 150 ms. The leaders are in eu, which is cut off. NO OCEANS,
-OCEANS, CUT: median of the calls that were served, and their P99. SERVED: their share in the cut. GOES ON: from the cut
-to the end of the first call that began after it and was served.";
+Round trips: eu to us 20 ms, us to asia 80 ms, eu to asia 150 ms. The leaders are in eu, which gets
+isolated. NO OCEANS, OCEANS, CUT: median and P99 latency of served calls without inter-region latency, with
+it, and during the partition. SERVED: share of calls served during the partition. GOES ON: time from the
+start of the partition until a call started after it was served.";
 
 /// The statistics of one phase.
 #[derive(Clone, Debug, Serialize)]
@@ -165,13 +166,13 @@ impl ByRegion {
     /// The verdict on one line, followed by one line per problem.
     pub fn summary(&self) -> String {
         let went_on = match self.goes_on_ms() {
-            Some(ms) => format!("the others served every level after {}", time(ms)),
-            None => "some level was not served in the others".to_owned(),
+            Some(ms) => format!("the other regions served every level after {}", time(ms)),
+            None => "the other regions did not serve every level".to_owned(),
         };
         let (outcome, home) = (self.outcome().name(), REGIONS[HOME]);
         let (lost, acknowledged) = (self.lost, self.acknowledged);
         let first = format!(
-            "{outcome}: without {home}, {went_on}; {lost} of {acknowledged} acknowledged writes are lost"
+            "{outcome}: without {home}, {went_on}; {lost} of {acknowledged} acknowledged writes were lost"
         );
         [&[first], &self.problems[..]].concat().join("\n")
     }

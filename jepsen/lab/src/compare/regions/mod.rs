@@ -92,7 +92,7 @@ pub async fn compare_regions(
     let cluster = Cluster::start_in_regions(NODES, dir, &plan.program).await?;
     let worked = tokio::select! {
         worked = work(&plan, &cluster, tell) => worked,
-        () = stop => Err(LabError::refused("it was stopped before its end", "")),
+        () = stop => Err(LabError::refused("the run was interrupted", "")),
     };
     cluster.close().await;
     let (calls, problems, lost) = worked?;
