@@ -4,6 +4,18 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks. Not here: reads (`read`).
 
+pub(crate) mod batching;
+pub(crate) mod copy_stats;
+pub(crate) mod dedup;
+pub(crate) mod estimates;
+pub(crate) mod latency;
+pub(crate) mod read;
+pub(crate) mod removal;
+pub(crate) mod replicate;
+pub(crate) mod scan;
+pub mod staleness;
+pub(crate) mod witness;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +28,15 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
-use crate::dedup::{Begun, Remembered};
+use crate::coordinator::dedup::{Begun, Remembered};
 use crate::error::EventualError;
-use crate::log_entry::Step;
+use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Holders, Reach, Spread, Tally};
-use crate::read::{ReadRequest, Wanted};
-use crate::removal::Removal;
+use crate::coordinator::read::{ReadRequest, Wanted};
+use crate::coordinator::removal::Removal;
 use crate::replica::{Replica, Stamp, Written};
-use crate::replicate::{Progress, Replication, Stored, Waiter};
+use crate::coordinator::replicate::{Progress, Replication, Stored, Waiter};
 use crate::seam::RangePlacement;
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is

@@ -9,7 +9,7 @@ use quorate_types::{Effect, NodeId, RangeId};
 use thiserror::Error;
 
 use crate::quorum::TooMany;
-use crate::rows::range_of_plane;
+use crate::replica::rows::range_of_plane;
 use crate::seam::PeerFailure;
 
 /// The message of every error with the reason `REQUEST_ID_REUSED`.

@@ -20,7 +20,7 @@ use tokio::task::AbortHandle;
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::{Opening, Replica, Share};
-use crate::rows::range_of_plane;
+use crate::replica::rows::range_of_plane;
 use crate::seam::{Ending, RangePlacement};
 
 /// How often to check for ranges that have ended or moved away. Deliberately out of step with other periodic

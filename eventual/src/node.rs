@@ -2,7 +2,7 @@
 //! tasks.
 
 use crate::EventualSeams;
-use crate::repair::PeerClock;
+use crate::anti_entropy::repair::PeerClock;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -28,22 +28,22 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::batching::Lanes;
+use crate::coordinator::batching::Lanes;
 use crate::chunks::Transfers;
-use crate::copy_stats::CopyStats;
-use crate::dedup::Names;
+use crate::coordinator::copy_stats::CopyStats;
+use crate::coordinator::dedup::Names;
 use crate::error::EventualError;
-use crate::estimates::Estimates;
-use crate::fence::{COLLECT_AT_ONCE_KEYS_MAX, Fences};
-use crate::latency::Latencies;
-use crate::log_entry::Step;
-use crate::moved::Moved;
-use crate::repair::AllCompared;
+use crate::coordinator::estimates::Estimates;
+use crate::mixed::fence::{COLLECT_AT_ONCE_KEYS_MAX, Fences};
+use crate::coordinator::latency::Latencies;
+use crate::replica::log_entry::Step;
+use crate::anti_entropy::moved::Moved;
+use crate::anti_entropy::repair::AllCompared;
 use crate::replica::{Replica, Synced, VisibleSubscriber, hints_step};
 use crate::report::Counts;
-use crate::rows::STARTS_GROUP;
+use crate::replica::rows::STARTS_GROUP;
 use crate::seam::{CommittedState, Peers, Placements, RangePlacement};
-use crate::witness::Witness;
+use crate::coordinator::witness::Witness;
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const STARTS_A_DISK: u32 = 1 << 24;
@@ -246,12 +246,12 @@ impl EventualNode {
         let mut tasks = inner.tasks.lock();
         tasks.push(tend.abort_handle());
         tasks.push(crate::held::start(&inner));
-        tasks.push(crate::absorb::start(&inner));
+        tasks.push(crate::mixed::absorb::start(&inner));
         if inner.options.hand_over {
-            tasks.push(crate::hinted_handoff::start(&inner));
+            tasks.push(crate::anti_entropy::hinted_handoff::start(&inner));
         }
         if inner.options.repair {
-            tasks.push(crate::repair::start(&inner));
+            tasks.push(crate::anti_entropy::repair::start(&inner));
         }
         drop(tasks);
         Ok(EventualNode { inner })
@@ -485,7 +485,7 @@ impl Inner {
                 take_join(&replica, join).await
             }
             Request::Page(page) if primary => {
-                Ok(Response::PageOf(crate::scan::page_of(&replica, &page)?))
+                Ok(Response::PageOf(crate::coordinator::scan::page_of(&replica, &page)?))
             }
             Request::RepairNow(_) => {
                 let repaired = self.repair_now(range).await?;
@@ -503,16 +503,16 @@ impl Inner {
             Request::Collect(collect) => self.collect_here(range, &collect),
             Request::TreeRoot(root) => {
                 let index = replica.index();
-                let response = crate::repair::serve_root(&replica, &root, left)?;
+                let response = crate::anti_entropy::repair::serve_root(&replica, &root, left)?;
                 let equal = matches!(&response, Response::TreeSums(sums) if sums.equal);
                 self.note_compared((range, from), equal.then_some(index));
                 respond_after_sync(&replica, response).await
             }
             Request::TreeLeaves(leaves) => {
-                respond_after_sync(&replica, crate::repair::serve_leaves(&replica, &leaves)?).await
+                respond_after_sync(&replica, crate::anti_entropy::repair::serve_leaves(&replica, &leaves)?).await
             }
             Request::TreeKeys(keys) => {
-                respond_after_sync(&replica, crate::repair::serve_keys(&replica, &keys)?).await
+                respond_after_sync(&replica, crate::anti_entropy::repair::serve_keys(&replica, &keys)?).await
             }
             Request::ClockMerge(merge) => {
                 let clock = Clock::decode(&merge.clock)?;
@@ -691,7 +691,7 @@ impl Inner {
         };
         let (done, surplus) = replica.with_hints(|hints| {
             (
-                hints.done(primaries, needed, crate::hinted_handoff::BATCH_HINTS_MAX),
+                hints.done(primaries, needed, crate::anti_entropy::hinted_handoff::BATCH_HINTS_MAX),
                 hints.surplus(primaries, self.options.courtesy_max_bytes),
             )
         });

@@ -20,13 +20,17 @@ use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
 
 use crate::error::EventualError;
-use crate::hints::Hints;
-use crate::log_entry::{Hint, Step, fragments};
-use crate::rows::Rows;
+use crate::replica::hints::Hints;
+use crate::replica::log_entry::{Hint, Step, fragments};
+use crate::replica::rows::Rows;
 use crate::seam::CommittedState;
-use crate::tree::{HashTree, Sum, hash_of};
+use crate::replica::tree::{HashTree, Sum, hash_of};
 
 mod absorb_queue;
+pub mod hints;
+pub(crate) mod log_entry;
+pub(crate) mod rows;
+pub mod tree;
 mod broken;
 mod closed;
 mod count;

@@ -11,8 +11,8 @@ use quorate_types::{NodeId, RangeId, Timestamp};
 
 use crate::error::EventualError;
 use crate::node::EventualNode;
-use crate::repair::Repaired;
-use crate::tree::Sum;
+use crate::anti_entropy::repair::Repaired;
+use crate::replica::tree::Sum;
 
 /// The state of a node's replica of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use quorate_types::causal::{Clock, Record, overlay};
 use super::overlay::MERGE_ROWS_MAX;
 use super::{Replica, State, Synced};
 use crate::error::EventualError;
-use crate::log_entry::Step;
-use crate::rows::Rows;
+use crate::replica::log_entry::Step;
+use crate::replica::rows::Rows;
 
 impl Replica {
     /// If `joins` is set, joins the committed state into every row. Returns the keys of all rows, and the

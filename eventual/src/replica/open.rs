@@ -16,11 +16,11 @@ use super::overlay::Overlay;
 use super::visible::Visible;
 use super::{META_CLOCK, META_FILLED, Replica, State, record_hash};
 use crate::error::EventualError;
-use crate::hints::Hints;
-use crate::log_entry::{Hint, Reassembly, Step};
-use crate::rows::{Rows, plane_id};
+use crate::replica::hints::Hints;
+use crate::replica::log_entry::{Hint, Reassembly, Step};
+use crate::replica::rows::{Rows, plane_id};
 use crate::seam::CommittedState;
-use crate::tree::HashTree;
+use crate::replica::tree::HashTree;
 
 /// Bytes of WAL entries read per batch during replay.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;

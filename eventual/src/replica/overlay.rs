@@ -16,9 +16,9 @@ use super::drain::Drain;
 use super::stillness::Stillness;
 use super::{Replica, State, Synced, record_hash};
 use crate::error::EventualError;
-use crate::log_entry::Step;
-use crate::rows::Rows;
-use crate::tree::Sum;
+use crate::replica::log_entry::Step;
+use crate::replica::rows::Rows;
+use crate::replica::tree::Sum;
 
 /// Bytes of the states that one entry absorbs; the key that crosses it is the last.
 const ABSORB_BYTES_MAX: usize = 512 << 10;

@@ -13,7 +13,7 @@ use quorate_types::causal::{Dots, KeyState};
 
 use super::Replica;
 use crate::error::EventualError;
-use crate::rows::Rows;
+use crate::replica::rows::Rows;
 
 /// A page of keys with their states in the view.
 #[derive(Default)]

@@ -9,10 +9,10 @@ use quorate_types::causal::{Clock, Delta, Dot, Dots, KeyState, Record};
 
 use super::{RecordsPage, Replica, State, record_hash};
 use crate::error::EventualError;
-use crate::hints::Hints;
-use crate::log_entry::Hint;
-use crate::rows::Rows;
-use crate::tree::{HashTree, Sum, hash_of};
+use crate::replica::hints::Hints;
+use crate::replica::log_entry::Hint;
+use crate::replica::rows::Rows;
+use crate::replica::tree::{HashTree, Sum, hash_of};
 
 /// Most rows read at once, possibly while writers wait.
 const PAGE_ROWS_MAX: usize = 512;

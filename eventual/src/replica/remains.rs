@@ -10,7 +10,7 @@ use quorate_types::{Actor, RangeId};
 
 use super::{Opening, Replica};
 use crate::error::EventualError;
-use crate::rows::{Rows, plane_id};
+use crate::replica::rows::{Rows, plane_id};
 use crate::seam::{CommittedState, NoLogs};
 
 /// One node's data for one range, as a primary or as a stand-in.

@@ -9,8 +9,8 @@ use quorate_types::causal::{Dot, Record};
 
 use super::{Replica, Synced};
 use crate::error::EventualError;
-use crate::log_entry::{Hint, Step};
-use crate::rows::Rows;
+use crate::replica::log_entry::{Hint, Step};
+use crate::replica::rows::Rows;
 
 /// A replica's whole state when its range ended.
 pub(crate) struct Estate {

@@ -10,8 +10,8 @@ use quorate_types::causal::{Clock, Record, effective_expiries, expire, expire_wh
 
 use super::{META_CLOCK, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
 use crate::error::EventualError;
-use crate::log_entry::Step;
-use crate::rows::Rows;
+use crate::replica::log_entry::Step;
+use crate::replica::rows::Rows;
 
 /// A record that keeps expired amounts for the rest of their counter is checked again after at most
 /// this long: that rest may never expire, and may be deleted.

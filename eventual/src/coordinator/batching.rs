@@ -16,7 +16,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::node::Inner;
-use crate::replicate::Replication;
+use crate::coordinator::replicate::Replication;
 use crate::seam::PeerFailure;
 
 /// A node that has not stored a write within this time is treated as unreachable.

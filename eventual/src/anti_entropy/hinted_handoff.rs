@@ -12,7 +12,7 @@ use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
 
 use crate::error::EventualError;
-use crate::log_entry::Step;
+use crate::replica::log_entry::Step;
 use crate::node::Inner;
 use crate::replica::Replica;
 

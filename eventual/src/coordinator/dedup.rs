@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
-use crate::removal::Removal;
+use crate::coordinator::removal::Removal;
 
 /// Most writes that a coordinator remembers for retries.
 const REMEMBERED_WRITES_MAX: usize = 65_536;
@@ -115,7 +115,7 @@ mod tests {
     use quorate_types::ClientId;
     use quorate_types::causal::Actor;
 
-    use crate::dedup::*;
+    use crate::coordinator::dedup::*;
 
     #[test]
     fn a_forgotten_name_raises_the_floor() {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::node::Inner;
 use crate::quorum::Holders;
-use crate::staleness::{from_latencies, with_unacknowledged};
+use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
 
 /// How long an estimate is cached. Computing one costs about as much as twenty reads.
 const AGE_MAX: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Estimates {
 
 impl Inner {
     /// Estimates the time after which 99.9 % of reads of `reads` replicas through this node see a write that
-    /// was acknowledged with one copy. `None` as in [`crate::staleness::visible_after`]. Unreachable
+    /// was acknowledged with one copy. `None` as in [`crate::coordinator::staleness::visible_after`]. Unreachable
     /// primaries and unacknowledged copies are checked on every call; only the part that depends on latencies
     /// is cached.
     pub(crate) fn visible_after(

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
-use crate::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
+use crate::coordinator::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
 use crate::replica::{Replica, ViewPage};
 
 /// Timeout for fetching a page from a primary.

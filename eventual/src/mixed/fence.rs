@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
-use crate::propose::{Unmet, differs};
+use crate::mixed::propose::{Unmet, differs};
 use crate::replica::Replica;
 use crate::seam::Proposal;
 

@@ -26,11 +26,11 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::log_entry::Step;
+use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner, settle_all};
 use crate::replica::Replica;
 use crate::seam::PeerFailure;
-use crate::tree::{FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of};
+use crate::replica::tree::{FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of};
 
 /// Most branches requested in one message.
 const BRANCHES_MAX: usize = 32;

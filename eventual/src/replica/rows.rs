@@ -18,7 +18,7 @@ use quorate_types::causal::{Actor, Dot};
 use quorate_types::key::{EVENTUAL_RECORD as RECORD, EVENTUAL_ROWS as PLANE};
 use quorate_types::{RangeId, Timestamp, prefix_end};
 
-use crate::tree::leaf_of;
+use crate::replica::tree::leaf_of;
 
 const LEAF: u8 = 1;
 const HINT: u8 = 2;

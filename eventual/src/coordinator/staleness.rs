@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_types::{NodeId, RangeId};
 
-pub use crate::copy_stats::Unacknowledged;
+pub use crate::coordinator::copy_stats::Unacknowledged;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::Holders;
@@ -175,7 +175,7 @@ impl Draw {
 
 #[cfg(test)]
 mod tests {
-    use crate::staleness::*;
+    use crate::coordinator::staleness::*;
 
     const ME: NodeId = NodeId(1);
 

@@ -21,7 +21,7 @@ use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::log_entry::Step;
+use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire, missing_of_hints};
 use crate::quorum::Tally;
 use crate::replica::Replica;

@@ -403,7 +403,7 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
-    use crate::log_entry::*;
+    use crate::replica::log_entry::*;
 
     #[test]
     fn a_step_is_reassembled_from_its_fragments_and_an_incomplete_one_is_skipped() {

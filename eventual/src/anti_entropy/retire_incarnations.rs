@@ -30,8 +30,8 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::log_entry::Step;
-use crate::merging::hinted;
+use crate::replica::log_entry::Step;
+use crate::mixed::merging::hinted;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
 use crate::seam::{PeerFailure, Proposal, RangePlacement};
@@ -240,7 +240,7 @@ impl Inner {
         } else {
             self.count_together(replica, merge)?
         };
-        let hinted = replica.with_hints(crate::hints::Hints::lowest).into_iter();
+        let hinted = replica.with_hints(crate::replica::hints::Hints::lowest).into_iter();
         let hinted = hinted.map(|dot| starts_held::Hinted {
             disk: dot.actor.disk,
             start: dot.actor.start,

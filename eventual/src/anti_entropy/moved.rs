@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use quorate_types::{NodeId, RangeId};
 
 use crate::error::EventualError;
-use crate::log_entry::Step;
+use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner};
-use crate::repair::PeerState;
+use crate::anti_entropy::repair::PeerState;
 use crate::replica::Replica;
 use crate::seam::RangePlacement;
 
@@ -245,7 +245,7 @@ impl Inner {
 
     /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
     async fn drop_data(&self, range: RangeId) {
-        let id = crate::rows::plane_id(range);
+        let id = crate::replica::rows::plane_id(range);
         self.log.remove_group(id, Box::new(|_| {}));
         if let Err(error) = self.engine.drop_range_apart(id).await {
             tracing::error!(%range, %error, "failed to delete dropped range from the engine");

@@ -15,7 +15,7 @@ use quorate_types::{RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::absorb_parts::Items;
+use crate::mixed::absorb_parts::Items;
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::{Replica, Trimming};

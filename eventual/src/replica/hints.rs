@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_types::NodeId;
 use quorate_types::causal::Dot;
 
-use crate::log_entry::Hint;
+use crate::replica::log_entry::Hint;
 
 /// The index entry of a stored hint.
 #[derive(Clone, Debug)]
