@@ -3,6 +3,21 @@
 //! It is one value in the meta range, replaced as a whole by compare-and-set on its epoch. Every
 //! node works from a cached copy. No I/O.
 
+pub mod access;
+pub mod eviction;
+pub mod indexes;
+pub mod kept_history;
+pub mod links;
+pub mod merges;
+pub mod moves;
+pub mod placement;
+pub mod regions;
+pub mod replica_ids;
+pub mod restores;
+pub mod splits;
+pub mod together;
+pub mod version;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
@@ -14,13 +29,12 @@ use quorate_types::{
     encode_key,
 };
 
-use crate::access::view::AccessView;
-use crate::indexes::{self, IndexView};
-use crate::regions::{self, Geography};
-use crate::replica_ids::{incarnation_in, replica_in};
-use crate::restores::{self, Restore};
-use crate::splits::{self, Lineage};
-use crate::{links, moves};
+use crate::catalog::access::view::AccessView;
+use crate::catalog::indexes::IndexView;
+use crate::catalog::regions::Geography;
+use crate::catalog::replica_ids::{incarnation_in, replica_in};
+use crate::catalog::restores::Restore;
+use crate::catalog::splits::Lineage;
 
 /// The key of the meta range that holds the catalog.
 pub const CATALOG_KEY: &[u8] = b"\0\0\0\0catalog";

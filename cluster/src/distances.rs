@@ -110,7 +110,7 @@ impl Distances {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::regions::tests::catalog;
+    use crate::catalog::regions::tests::catalog;
 
     #[tokio::test(start_paused = true)]
     async fn all_work_for_other_regions_shares_one_bandwidth() {

@@ -129,7 +129,7 @@ impl Calls {
     }
 
     /// Like [`Calls::call`], addressed to one specific replica of the node: see
-    /// [`added_of`](crate::replica_ids::added_of).
+    /// [`added_of`](crate::catalog::replica_ids::added_of).
     pub async fn call_one(
         &self,
         (to, added): (NodeId, u32),

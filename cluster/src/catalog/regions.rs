@@ -9,9 +9,9 @@ use quorate_proto::{internal as wire, v1};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Api, Mode, NodeId, RangeId, Survive, format_duration};
 
+use crate::catalog::replica_ids::replica_in;
+use crate::catalog::version::{REGIONS_VERSION, all_know, rises_by_itself_to, version_of};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace_in};
-use crate::replica_ids::replica_in;
-use crate::version::{REGIONS_VERSION, all_know, rises_by_itself_to, version_of};
 
 /// A keyspace's placement policy for regions and zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -307,10 +307,10 @@ fn cannot_lease(keyspace: &KeyspaceView) -> Option<String> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::catalog::moves::with_move;
     use crate::catalog::tests::nodes;
+    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
-    use crate::moves::with_move;
-    use crate::version::with_version_raised;
     use quorate_types::{KeyspaceOptions, Partitioning};
 
     /// Nine nodes, three zones in each of eu, us and asia; 16 ranges in the keyspace `k`.

@@ -14,9 +14,9 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
 use quorate_types::{NodeId, RangeId};
 
+use crate::catalog::version::{ClusterVersion, all_know, version_of};
 use crate::catalog::{CatalogError, CatalogView, advance};
-use crate::version::{ClusterVersion, all_know, version_of};
-use crate::{merges, splits};
+use crate::catalog::{merges, splits};
 
 /// From this cluster version on, all nodes support replica moves.
 pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
@@ -267,10 +267,10 @@ pub fn with_draining(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::replica_ids::{added_of, node_of};
     use crate::catalog::tests::nodes as members;
+    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_node_removed, with_replica_replaced};
-    use crate::replica_ids::{added_of, node_of};
-    use crate::version::with_version_raised;
 
     const RANGE: RangeId = RangeId(2);
 

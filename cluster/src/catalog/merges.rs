@@ -23,9 +23,9 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
 use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
 
+use crate::catalog::splits::{can_change, is_settled, refused, remembered, stays};
+use crate::catalog::version::{ClusterVersion, all_know};
 use crate::catalog::{CatalogError, CatalogView, RangeView, advance};
-use crate::splits::{can_change, is_settled, refused, remembered, stays};
-use crate::version::{ClusterVersion, all_know};
 
 /// From this cluster version on, all nodes support merges.
 pub const MERGES_VERSION: ClusterVersion = ClusterVersion(5);
@@ -323,11 +323,11 @@ mod tests {
     use quorate_types::{KeyspaceOptions, Mode, encode_key};
 
     use super::*;
+    use crate::catalog::moves::{with_left, with_move, with_move_ended, with_move_taken};
+    use crate::catalog::splits::{with_heir_begun, with_split};
     use crate::catalog::tests::nodes;
+    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
-    use crate::moves::{with_left, with_move, with_move_ended, with_move_taken};
-    use crate::splits::{with_heir_begun, with_split};
-    use crate::version::with_version_raised;
 
     fn catalog() -> wire::Catalog {
         let base = first_catalog("c", nodes(4), &[]).unwrap();

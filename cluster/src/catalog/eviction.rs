@@ -3,8 +3,8 @@
 use quorate_proto::internal as wire;
 use quorate_types::Mode;
 
+use crate::catalog::version::{QUERIES_VERSION, all_know};
 use crate::catalog::{CatalogError, keyspace_in};
-use crate::version::{QUERIES_VERSION, all_know};
 
 /// Sets the eviction threshold, in bytes of keys and values, in a catalog that is being changed. 0
 /// disables eviction.

@@ -9,8 +9,8 @@ use super::keys::Keys;
 use super::secret::{NewToken, Session, hash};
 use super::view::{AccessView, Claim, Need, Refusal};
 use super::{Permission, ROLE_ROOT};
+use crate::catalog::version::{ACCESS_VERSION, with_version_raised};
 use crate::catalog::{CatalogError, first_catalog, tests::nodes};
-use crate::version::{ACCESS_VERSION, with_version_raised};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000);
 

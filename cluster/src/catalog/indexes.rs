@@ -13,8 +13,8 @@ use quorate_types::limits::INDEXES_MAX;
 use quorate_types::query::{Expression, Index, validate_index_name};
 use quorate_types::{Api, FieldError, KeyspaceId, KeyspaceOptions, Mode};
 
+use crate::catalog::version::{QUERIES_VERSION, all_know};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, advance, keyspace_in};
-use crate::version::{QUERIES_VERSION, all_know};
 
 /// An index ID is the epoch that created it, followed by a counter of this many bits.
 const ID_COUNT_BITS: u32 = 8;

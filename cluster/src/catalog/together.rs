@@ -7,8 +7,8 @@ use quorate_proto::internal as wire;
 use quorate_types::{KeyInterval, Partitioning, prefix_end};
 
 use crate::catalog::CatalogError;
-use crate::splits::{can_change, refused};
-use crate::version::{ClusterVersion, all_know};
+use crate::catalog::splits::{can_change, refused};
+use crate::catalog::version::{ClusterVersion, all_know};
 
 /// From this cluster version on, no node splits between colocated keys.
 const TOGETHER_VERSION: ClusterVersion = ClusterVersion(5);

@@ -7,8 +7,8 @@ use quorate_types::{Timestamp, validate_keyspace_name};
 
 use super::view::{AccessView, Claim, Need};
 use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT, validate_name};
+use crate::catalog::version::{ACCESS_VERSION, all_know};
 use crate::catalog::{CatalogError, advance};
-use crate::version::{ACCESS_VERSION, all_know};
 
 /// Maximum number of users per cluster.
 pub const USERS_MAX: usize = 5_000;

@@ -10,15 +10,15 @@ use quorate_types::{
     KeyspaceOptions, Partitioning, Revision, Splitting, position_of, user_interval,
 };
 
-use crate::access::change::add_author;
+use crate::catalog::access::change::add_author;
+use crate::catalog::eviction::set_eviction;
+use crate::catalog::indexes::{IndexView, add_index};
+use crate::catalog::splits::set_splitting;
+use crate::catalog::together::set_together;
+use crate::catalog::version::{RESTORES_VERSION, all_know};
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, advance, remove_keyspace, with_ranges,
 };
-use crate::eviction::set_eviction;
-use crate::indexes::{IndexView, add_index};
-use crate::splits::set_splitting;
-use crate::together::set_together;
-use crate::version::{RESTORES_VERSION, all_know};
 
 /// Prefix of the setting that holds a restore's end revision and origin. The keyspace ID follows.
 const SETTING: &str = "restore/";

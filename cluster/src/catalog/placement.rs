@@ -325,10 +325,10 @@ fn moves_of_drained(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::moves::{MOVES_VERSION, with_draining, with_move};
     use crate::catalog::tests::nodes;
+    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
-    use crate::moves::{MOVES_VERSION, with_draining, with_move};
-    use crate::version::with_version_raised;
     use quorate_proto::internal as wire;
     use quorate_types::{KeyspaceOptions, Partitioning};
 
@@ -444,8 +444,8 @@ mod tests {
 
     #[test]
     fn replicas_go_where_their_keyspace_wants_them_and_come_to_rest() {
-        use crate::regions::set_geography;
-        use crate::regions::tests::{by_region, catalog, wanting};
+        use crate::catalog::regions::set_geography;
+        use crate::catalog::regions::tests::{by_region, catalog, wanting};
         let mut base = catalog(3);
         for (survive, leaders, wanted) in [("zone", "us", [0, 3, 0]), ("region", "", [1, 1, 1])] {
             set_geography(&mut base, "k", &wanting(survive, leaders)).unwrap();

@@ -8,10 +8,10 @@ use quorate_proto::v1::Link;
 use quorate_proto::v1::link::Kind;
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
+use crate::catalog::version::{REGIONS_VERSION, all_know};
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, advance, keyspace_in, remove_keyspace, with_keyspace,
 };
-use crate::version::{REGIONS_VERSION, all_know};
 
 const NAME_MAX_BYTES: usize = 64;
 
@@ -129,8 +129,8 @@ pub(crate) fn before_drop(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::regions::tests::catalog;
     use crate::catalog::without_keyspace;
-    use crate::regions::tests::catalog;
 
     #[test]
     fn a_keyspace_has_one_link_and_takes_it_with_it() {

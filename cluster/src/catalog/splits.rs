@@ -18,10 +18,10 @@ use quorate_types::{
     Api, KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Splitting,
 };
 
+use crate::catalog::merges::{interval, parts_within};
+use crate::catalog::together::check_cut;
+use crate::catalog::version::{ClusterVersion, all_know};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, advance};
-use crate::merges::{interval, parts_within};
-use crate::together::check_cut;
-use crate::version::{ClusterVersion, all_know};
 
 /// From this cluster version on, all nodes support splits.
 pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
@@ -345,10 +345,10 @@ mod tests {
     use quorate_types::{NodeId, encode_key};
 
     use super::*;
+    use crate::catalog::moves::with_move;
     use crate::catalog::tests::nodes;
+    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace, with_options};
-    use crate::moves::with_move;
-    use crate::version::with_version_raised;
 
     fn options() -> KeyspaceOptions {
         KeyspaceOptions {

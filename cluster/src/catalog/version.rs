@@ -140,7 +140,7 @@ pub fn too_old_to_join(
     if version >= needed {
         return None;
     }
-    if needed >= crate::moves::MOVES_VERSION {
+    if needed >= catalog::moves::MOVES_VERSION {
         return Some(format!(
             "the change comes from a binary of version {version}; the cluster is at version {needed}"
         ));
