@@ -29,14 +29,14 @@ use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, T
 use tokio::time::Instant;
 
 use crate::coordinator::dedup::{Begun, Remembered};
-use crate::error::EventualError;
-use crate::replica::log_entry::Step;
-use crate::node::{EventualNode, Inner};
-use crate::quorum::{Holders, Reach, Spread, Tally};
 use crate::coordinator::read::{ReadRequest, Wanted};
 use crate::coordinator::removal::Removal;
-use crate::replica::{Replica, Stamp, Written};
 use crate::coordinator::replicate::{Progress, Replication, Stored, Waiter};
+use crate::error::EventualError;
+use crate::node::{EventualNode, Inner};
+use crate::quorum::{Holders, Reach, Spread, Tally};
+use crate::replica::log_entry::Step;
+use crate::replica::{Replica, Stamp, Written};
 use crate::seam::RangePlacement;
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is

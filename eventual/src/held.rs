@@ -17,10 +17,11 @@ use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 
+use crate::anti_entropy::repair::Repairer;
 use crate::error::EventualError;
 use crate::node::Inner;
-use crate::replica::{Opening, Replica, Share};
 use crate::replica::rows::range_of_plane;
+use crate::replica::{Opening, Replica, Share};
 use crate::seam::{Ending, RangePlacement};
 
 /// How often to check for ranges that have ended or moved away. Deliberately out of step with other periodic
@@ -290,7 +291,10 @@ impl Inner {
         }
         match self.committed_state.leader(range) {
             Some(leader) if leader == self.node => Ok(()),
-            Some(leader) => self.repair_with(&heir, leader).await.map(drop),
+            Some(leader) => Repairer::new(self)
+                .repair_with(&heir, leader)
+                .await
+                .map(drop),
             None => Err(EventualError::NoRange(range)),
         }
     }

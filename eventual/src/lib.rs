@@ -23,20 +23,20 @@ mod report;
 mod restore;
 mod seam;
 
-pub use coordinator::{SeenBefore, WriteDone, WriteRequest, WriteRung};
-pub use coordinator::staleness;
-pub use replica::{hints, tree};
-pub use error::{EventualError, REQUEST_ID_REUSED};
-pub use node::{Answer, EventualNode, EventualOptions, WeakEventualNode};
+pub use anti_entropy::repair::Repaired;
 pub use coordinator::read::{ReadDone, ReadRequest, Wanted};
 pub use coordinator::removal::Removal;
-pub use anti_entropy::repair::Repaired;
-pub use replica::{FoundVisible, Remains, VisiblePlace, VisibleSubscriber, VisibleWrite};
-pub use report::{BackgroundWork, RangeReport};
 pub use coordinator::scan::{ScanDone, ScanRequest};
+pub use coordinator::staleness;
+#[doc(hidden)]
+pub use coordinator::witness::Witness;
+pub use coordinator::{SeenBefore, WriteDone, WriteRequest, WriteRung};
+pub use error::{EventualError, REQUEST_ID_REUSED};
+pub use node::{Answer, EventualNode, EventualOptions, WeakEventualNode};
+pub use replica::{FoundVisible, Remains, VisiblePlace, VisibleSubscriber, VisibleWrite};
+pub use replica::{hints, tree};
+pub use report::{BackgroundWork, RangeReport};
 pub use seam::{
     CommittedState, Ending, EventualSeams, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
     Proposal, RangePlacement,
 };
-#[doc(hidden)]
-pub use coordinator::witness::Witness;

@@ -1,8 +1,6 @@
 //! One node's part of the eventual store: its replicas, its handlers for peer requests, and its background
 //! tasks.
 
-use crate::EventualSeams;
-use crate::anti_entropy::repair::PeerClock;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -14,7 +12,7 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, Fetched, Joined,
-    KeyState as WireState, Store, Stored, Stores, StoresTaken, eventual_request::Request,
+    KeyState as WireState, Store, Stores, StoresTaken, eventual_request::Request,
     eventual_response::Response, stores_taken::Refused,
 };
 use quorate_storage::disk::DiskMutex;
@@ -28,22 +26,25 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::coordinator::batching::Lanes;
+use crate::EventualSeams;
+use crate::anti_entropy::RepairHistory;
+use crate::anti_entropy::hinted_handoff::{self, HintedHandoff};
+use crate::anti_entropy::moved::Moved;
+use crate::anti_entropy::repair::{self, PeerClock, Repairer};
 use crate::chunks::Transfers;
+use crate::coordinator::batching::Lanes;
 use crate::coordinator::copy_stats::CopyStats;
 use crate::coordinator::dedup::Names;
-use crate::error::EventualError;
 use crate::coordinator::estimates::Estimates;
-use crate::mixed::fence::{COLLECT_AT_ONCE_KEYS_MAX, Fences};
 use crate::coordinator::latency::Latencies;
+use crate::coordinator::witness::Witness;
+use crate::error::EventualError;
+use crate::mixed::fence::{COLLECT_AT_ONCE_KEYS_MAX, Fences};
 use crate::replica::log_entry::Step;
-use crate::anti_entropy::moved::Moved;
-use crate::anti_entropy::repair::AllCompared;
+use crate::replica::rows::STARTS_GROUP;
 use crate::replica::{Replica, Synced, VisibleSubscriber, hints_step};
 use crate::report::Counts;
-use crate::replica::rows::STARTS_GROUP;
-use crate::seam::{CommittedState, Peers, Placements, RangePlacement};
-use crate::coordinator::witness::Witness;
+use crate::seam::{CommittedState, Peers, Placements};
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const STARTS_A_DISK: u32 = 1 << 24;
@@ -108,8 +109,6 @@ pub(crate) struct Inner {
     pub(crate) node: NodeId,
     start: u32,
     pub(crate) started: Timestamp,
-    /// The start time on the monotonic clock, for durations.
-    pub(crate) began: Instant,
     pub(crate) options: EventualOptions,
     pub(crate) log: NodeLog,
     pub(crate) engine: Engine,
@@ -128,7 +127,7 @@ pub(crate) struct Inner {
     pub(crate) fences: Fences,
     pub(crate) transfers: Transfers,
     pub(crate) read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
-    pub(crate) compared: Mutex<AllCompared>,
+    pub(crate) repair_history: RepairHistory,
     pub(crate) counts: Counts,
     pub(crate) old_copy: AtomicBool,
     /// Whether the hints of all replicas exceeded their limit at the last maintenance round.
@@ -210,7 +209,6 @@ impl EventualNode {
             node,
             start,
             started: peers.now(),
-            began: Instant::now(),
             options,
             log,
             engine,
@@ -228,7 +226,7 @@ impl EventualNode {
             fences: Fences::default(),
             transfers: Transfers::default(),
             read_repairs: Mutex::default(),
-            compared: Mutex::default(),
+            repair_history: RepairHistory::new(node, Instant::now()),
             counts: Counts::default(),
             old_copy: AtomicBool::new(false),
             were_hints_full: AtomicBool::new(false),
@@ -248,10 +246,10 @@ impl EventualNode {
         tasks.push(crate::held::start(&inner));
         tasks.push(crate::mixed::absorb::start(&inner));
         if inner.options.hand_over {
-            tasks.push(crate::anti_entropy::hinted_handoff::start(&inner));
+            tasks.push(hinted_handoff::start(&inner));
         }
         if inner.options.repair {
-            tasks.push(crate::anti_entropy::repair::start(&inner));
+            tasks.push(repair::start(&inner));
         }
         drop(tasks);
         Ok(EventualNode { inner })
@@ -477,18 +475,22 @@ impl Inner {
                     missing: Some(dots_to_wire(&missing)),
                 }))
             }
-            Request::HandOver(hand_over) => self.take_hand_over(&replica, primary, hand_over).await,
+            Request::HandOver(hand_over) => {
+                HintedHandoff::new(self)
+                    .take_hand_over(&replica, primary, hand_over)
+                    .await
+            }
             Request::Join(join) => {
                 if !primary && !left {
                     return Err(EventualError::NoRange(range));
                 }
                 take_join(&replica, join).await
             }
-            Request::Page(page) if primary => {
-                Ok(Response::PageOf(crate::coordinator::scan::page_of(&replica, &page)?))
-            }
+            Request::Page(page) if primary => Ok(Response::PageOf(
+                crate::coordinator::scan::page_of(&replica, &page)?,
+            )),
             Request::RepairNow(_) => {
-                let repaired = self.repair_now(range).await?;
+                let repaired = Repairer::new(self).repair_now(range).await?;
                 Ok(Response::RepairedNow(repaired))
             }
             Request::StartsAsked(asked) => {
@@ -503,16 +505,17 @@ impl Inner {
             Request::Collect(collect) => self.collect_here(range, &collect),
             Request::TreeRoot(root) => {
                 let index = replica.index();
-                let response = crate::anti_entropy::repair::serve_root(&replica, &root, left)?;
+                let response = repair::serve_root(&replica, &root, left)?;
                 let equal = matches!(&response, Response::TreeSums(sums) if sums.equal);
-                self.note_compared((range, from), equal.then_some(index));
+                self.repair_history
+                    .note_compared((range, from), equal.then_some(index));
                 respond_after_sync(&replica, response).await
             }
             Request::TreeLeaves(leaves) => {
-                respond_after_sync(&replica, crate::anti_entropy::repair::serve_leaves(&replica, &leaves)?).await
+                respond_after_sync(&replica, repair::serve_leaves(&replica, &leaves)?).await
             }
             Request::TreeKeys(keys) => {
-                respond_after_sync(&replica, crate::anti_entropy::repair::serve_keys(&replica, &keys)?).await
+                respond_after_sync(&replica, repair::serve_keys(&replica, &keys)?).await
             }
             Request::ClockMerge(merge) => {
                 let clock = Clock::decode(&merge.clock)?;
@@ -524,8 +527,8 @@ impl Inner {
                     epoch: merge.epoch,
                     asked: None,
                 };
-                self.merge_clock(&replica, peer).await?;
-                self.note_ended((range, from));
+                Repairer::new(self).merge_clock(&replica, peer).await?;
+                self.repair_history.note_ended((range, from));
                 let (_, committed) = self.committed_state.applied_and_durable(range);
                 Ok(Response::Joined(Joined {
                     primary: true,
@@ -597,22 +600,6 @@ impl Inner {
         answered.ok_or_else(|| EventualError::Log(Arc::new(LogError::Closed)))
     }
 
-    async fn take_hand_over(
-        &self,
-        replica: &Replica,
-        primary: bool,
-        hand_over: quorate_proto::internal::HandOver,
-    ) -> Result<Response, EventualError> {
-        if !primary {
-            return Err(EventualError::NoRange(replica.range));
-        }
-        // Another coordinator failed to replicate these writes.
-        self.copy_stats.lost(self.node);
-        let steps = Step::accept_each(hand_over.items.into_iter().map(|it| (it.key, it.delta)));
-        replica.do_steps(steps).await?;
-        Ok(Response::Stored(Stored { primary }))
-    }
-
     /// Runs one round of periodic maintenance.
     async fn tend(&self) {
         self.complete_all();
@@ -635,14 +622,15 @@ impl Inner {
                 tracing::error!(range = %replica.range, %error, "failed to remove expired values");
             }
             if let Ok(place) = self.place(replica.range) {
-                self.sweep_hints(&replica, &place);
+                HintedHandoff::new(self).sweep_hints(&replica, &place);
             }
         }
         let hint_bytes = self.hint_bytes();
         let is_full = hint_bytes > self.options.hints_max_bytes;
         self.were_hints_full.store(is_full, Ordering::Relaxed);
         metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);
-        metrics::gauge!("quorate_repair_lag_seconds").set(self.repair_lag().as_secs_f64());
+        metrics::gauge!("quorate_repair_lag_seconds")
+            .set(Repairer::new(self).repair_lag().as_secs_f64());
     }
 
     /// Finishes building a replica's Merkle tree.
@@ -679,30 +667,6 @@ impl Inner {
             tokio::task::yield_now().await;
         }
         Ok(())
-    }
-
-    /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
-    fn sweep_hints(&self, replica: &Replica, place: &RangePlacement) {
-        let primaries = &place.holders.primaries;
-        let needed = if is_planted(Bug::AnyPrimary) {
-            1
-        } else {
-            primaries.len()
-        };
-        let (done, surplus) = replica.with_hints(|hints| {
-            (
-                hints.done(primaries, needed, crate::anti_entropy::hinted_handoff::BATCH_HINTS_MAX),
-                hints.surplus(primaries, self.options.courtesy_max_bytes),
-            )
-        });
-        metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
-        for dots in [done, surplus] {
-            if !dots.is_empty()
-                && let Err(error) = replica.do_step(&Step::Forget { dots })
-            {
-                tracing::error!(range = %replica.range, %error, "failed to delete hints");
-            }
-        }
     }
 }
 

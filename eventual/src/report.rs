@@ -9,9 +9,9 @@ use std::time::Duration;
 use quorate_types::causal::{Clock, Record, settle};
 use quorate_types::{NodeId, RangeId, Timestamp};
 
+use crate::anti_entropy::repair::{Repaired, Repairer};
 use crate::error::EventualError;
 use crate::node::EventualNode;
-use crate::anti_entropy::repair::Repaired;
 use crate::replica::tree::Sum;
 
 /// The state of a node's replica of a range.
@@ -124,7 +124,7 @@ impl EventualNode {
     /// The longest time since a changed local replica last completed a repair with another primary. `mixed`
     /// ranges are excluded, because their log keeps them equal.
     pub fn repair_lag(&self) -> Duration {
-        self.inner.repair_lag()
+        Repairer::new(&self.inner).repair_lag()
     }
 
     /// Counters of this node's background work since it started.
@@ -144,7 +144,7 @@ impl EventualNode {
     /// [`EventualError`]; keys repaired before the error stay repaired.
     pub async fn repair(&self, range: RangeId, peer: NodeId) -> Result<Repaired, EventualError> {
         let replica = self.inner.replica(range)?;
-        self.inner.repair_with(&replica, peer).await
+        Repairer::new(&self.inner).repair_with(&replica, peer).await
     }
 
     /// Checks the invariants of this node's replica: every record is settled or due, is not empty, and

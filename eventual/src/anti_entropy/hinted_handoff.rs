@@ -6,18 +6,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_proto::internal::{
-    HandOver, eventual_request::Request, eventual_response::Response, hand_over,
+    HandOver, Stored, eventual_request::Request, eventual_response::Response, hand_over,
 };
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
 
+use crate::anti_entropy::pace;
 use crate::error::EventualError;
-use crate::replica::log_entry::Step;
 use crate::node::Inner;
 use crate::replica::Replica;
+use crate::replica::log_entry::Step;
+use crate::seam::RangePlacement;
 
 /// Most hints in one message.
-pub(crate) const BATCH_HINTS_MAX: usize = 256;
+const BATCH_HINTS_MAX: usize = 256;
 /// Bytes of hints in one message; the hint that crosses it is the last.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Pause between handoff rounds.
@@ -33,7 +36,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             tokio::time::sleep(HAND_OVER_INTERVAL).await;
             let Some(inner) = weak.upgrade() else { return };
             for replica in inner.all_replicas() {
-                let delivered = inner.hand_over(&replica).await;
+                let delivered = HintedHandoff::new(&inner).hand_over(&replica).await;
                 inner.record_task(Task::HintedHandoff, replica.range, &delivered);
                 if let Err(error) = delivered {
                     tracing::debug!(range = %replica.range, %error, "hinted handoff failed");
@@ -44,19 +47,28 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     task.abort_handle()
 }
 
-impl Inner {
+/// Delivers, receives and deletes one node's hints.
+pub(crate) struct HintedHandoff<'a> {
+    inner: &'a Inner,
+}
+
+impl<'a> HintedHandoff<'a> {
+    pub(crate) fn new(inner: &'a Inner) -> Self {
+        HintedHandoff { inner }
+    }
+
     /// Delivers a range's hints to the reachable primaries.
     async fn hand_over(&self, replica: &Arc<Replica>) -> Result<(), EventualError> {
         if replica.with_hints(|hints| hints.is_empty()) {
             return Ok(());
         }
-        let place = self.place(replica.range)?;
+        let place = self.inner.place(replica.range)?;
         // One failing primary must not block delivery to the others.
         let mut result = Ok(());
         for node in replica.with_hints(|hints| hints.targets(&place.holders.primaries)) {
-            if node == self.node {
+            if node == self.inner.node {
                 result = result.and(self.take_own(replica));
-            } else if self.peers.reachable(node) {
+            } else if self.inner.peers.reachable(node) {
                 result = result.and(self.hand_over_to(replica, node).await);
             }
         }
@@ -66,7 +78,7 @@ impl Inner {
     /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
     /// already applied the write; a stand-in that became a primary applies it now.
     fn take_own(&self, replica: &Replica) -> Result<(), EventualError> {
-        let dots = replica.with_hints(|hints| hints.wanted_by(self.node, BATCH_HINTS_MAX));
+        let dots = replica.with_hints(|hints| hints.wanted_by(self.inner.node, BATCH_HINTS_MAX));
         let mut writes = Vec::new();
         let mut bytes = 0;
         for dot in &dots {
@@ -81,7 +93,7 @@ impl Inner {
                 bytes = 0;
             }
         }
-        let node = self.node;
+        let node = self.inner.node;
         replica.do_step(&Step::Held { node, dots })?;
         Ok(())
     }
@@ -112,6 +124,7 @@ impl Inner {
             }
             let request = Request::HandOver(HandOver { items });
             match self
+                .inner
                 .ask(node, replica.range, request, HAND_OVER_TIMEOUT)
                 .await?
             {
@@ -121,19 +134,54 @@ impl Inner {
             let count = handed.len() as u64;
             metrics::counter!("quorate_hints_handed_over_total").increment(count);
             metrics::counter!("quorate_hint_bytes_handed_over_total").increment(bytes as u64);
-            self.counts
+            self.inner
+                .counts
                 .hints_handed_over
                 .fetch_add(count, Ordering::Relaxed);
             let dots = handed;
             replica.do_step(&Step::Held { node, dots })?;
-            self.pace(node, bytes).await;
+            pace(self.inner, node, bytes).await;
         }
     }
 
-    /// Keeps background traffic within its budget.
-    pub(crate) async fn pace(&self, node: NodeId, bytes: usize) {
-        self.peers.pace(node, bytes).await;
-        let budget = self.options.background_bytes_per_second.max(1) as f64;
-        tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / budget)).await;
+    /// Applies the hints that a peer delivers to this node.
+    pub(crate) async fn take_hand_over(
+        &self,
+        replica: &Replica,
+        primary: bool,
+        hand_over: HandOver,
+    ) -> Result<Response, EventualError> {
+        if !primary {
+            return Err(EventualError::NoRange(replica.range));
+        }
+        // Another coordinator failed to replicate these writes.
+        self.inner.copy_stats.lost(self.inner.node);
+        let steps = Step::accept_each(hand_over.items.into_iter().map(|it| (it.key, it.delta)));
+        replica.do_steps(steps).await?;
+        Ok(Response::Stored(Stored { primary }))
+    }
+
+    /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
+    pub(crate) fn sweep_hints(&self, replica: &Replica, place: &RangePlacement) {
+        let primaries = &place.holders.primaries;
+        let needed = if is_planted(Bug::AnyPrimary) {
+            1
+        } else {
+            primaries.len()
+        };
+        let (done, surplus) = replica.with_hints(|hints| {
+            (
+                hints.done(primaries, needed, BATCH_HINTS_MAX),
+                hints.surplus(primaries, self.inner.options.courtesy_max_bytes),
+            )
+        });
+        metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
+        for dots in [done, surplus] {
+            if !dots.is_empty()
+                && let Err(error) = replica.do_step(&Step::Forget { dots })
+            {
+                tracing::error!(range = %replica.range, %error, "hints cannot be forgotten");
+            }
+        }
     }
 }

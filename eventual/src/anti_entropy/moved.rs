@@ -10,11 +10,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_types::{NodeId, RangeId};
 
+use crate::anti_entropy::repair::{PeerState, Repairer};
 use crate::error::EventualError;
-use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner};
-use crate::anti_entropy::repair::PeerState;
 use crate::replica::Replica;
+use crate::replica::log_entry::Step;
 use crate::seam::RangePlacement;
 
 /// A node's in-memory state about ranges that arrive, leave or end.
@@ -174,7 +174,7 @@ impl Inner {
         let range = replica.range;
         if place.comes == Some(self.node) {
             for node in &place.holders.primaries {
-                self.compare(replica, *node).await;
+                Repairer::new(self).compare(replica, *node).await;
             }
             return;
         }
@@ -199,7 +199,7 @@ impl Inner {
     ) -> Result<(), EventualError> {
         let range = replica.range;
         for node in &place.holders.primaries {
-            let repaired = self.repair_with(replica, *node).await?;
+            let repaired = Repairer::new(self).repair_with(replica, *node).await?;
             if place.leaving.contains(&self.node) && !repaired.peer_is_filled {
                 return Err(EventualError::Filling(range));
             }

@@ -25,12 +25,15 @@ use quorate_types::{NodeId, RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::anti_entropy::pace;
 use crate::error::EventualError;
-use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner, settle_all};
 use crate::replica::Replica;
+use crate::replica::log_entry::Step;
+use crate::replica::tree::{
+    FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of,
+};
 use crate::seam::PeerFailure;
-use crate::replica::tree::{FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of};
 
 /// Most branches requested in one message.
 const BRANCHES_MAX: usize = 32;
@@ -48,8 +51,6 @@ const ANSWER_MAX_BYTES: u64 = 4 << 20;
 const PACE_BYTES: usize = 64 << 10;
 /// Timeout of one repair request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replicas that were equal and have not changed are compared again after this.
-const EQUAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum wait for the local committed state to be durable as far as a peer's was.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polling interval during that wait.
@@ -75,22 +76,6 @@ pub struct Repaired {
     pub peer_is_filled: bool,
 }
 
-/// In each pair, the node with the lower ID initiates repair. If it has not done so for this long although
-/// the other node has changes, the other node does.
-const ASKED_IN_TURN: Duration = Duration::from_secs(3);
-
-/// The repair history of one range with one peer.
-pub(crate) struct Compared {
-    at: Instant,
-    /// When a comparison last completed, whatever it found; initially, when the node started.
-    ended: Instant,
-    /// The local log index when the replicas were found equal, if they were.
-    equal_at: Option<u64>,
-}
-
-/// The repair history by range and peer, whichever side initiated.
-pub(crate) type AllCompared = BTreeMap<(RangeId, NodeId), Compared>;
-
 /// Starts the background repair task, which runs one comparison at a time.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
@@ -99,7 +84,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
         loop {
             let Some(inner) = weak.upgrade() else { return };
             let pause = inner.options.repair_interval;
-            inner.compare_all().await;
+            Repairer::new(&inner).compare_all().await;
             inner.prepare_merges().await;
             if closed.elapsed() >= inner.options.close_interval {
                 inner.close_all().await;
@@ -112,24 +97,34 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     task.abort_handle()
 }
 
-impl Inner {
+/// Runs Merkle tree repair for one node.
+pub(crate) struct Repairer<'a> {
+    inner: &'a Inner,
+}
+
+impl<'a> Repairer<'a> {
+    pub(crate) fn new(inner: &'a Inner) -> Self {
+        Repairer { inner }
+    }
+
     async fn compare_all(&self) {
-        let replicas = self.all_replicas();
+        let replicas = self.inner.all_replicas();
         let rows: usize = replicas.iter().map(|replica| replica.overlay_rows()).sum();
         let backlog = u32::try_from(rows.saturating_sub(BACKLOG_ROWS)).unwrap_or(u32::MAX);
         let with_backlog = (ABSORBED_WITHIN + ABSORBING_A_ROW * backlog).min(ABSORBED_WITHIN_MAX);
         for replica in replicas {
-            let Ok(place) = self.place(replica.range) else {
+            let Ok(place) = self.inner.place(replica.range) else {
                 continue;
             };
             // Repair with the nearest replicas first, so that less data comes from distant ones.
             let mut primaries = place.holders.primaries.clone();
-            primaries.sort_by_cached_key(|node| self.peers.distance(*node));
-            if place.holders.is_primary(self.node) {
+            primaries.sort_by_cached_key(|node| self.inner.peers.distance(*node));
+            if place.holders.is_primary(self.inner.node) {
                 // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
                 let has_log = replica.has_log() && replica.is_filled();
-                let leader = self.committed_state.leader(replica.range);
-                let is_led = leader.is_some_and(|it| it == self.node || self.peers.reachable(it));
+                let leader = self.inner.committed_state.leader(replica.range);
+                let is_led = leader
+                    .is_some_and(|it| it == self.inner.node || self.inner.peers.reachable(it));
                 let within = if is_led {
                     with_backlog
                 } else {
@@ -140,107 +135,61 @@ impl Inner {
                 }
                 let leaving = place.leaving.iter().filter(|_| !replica.is_filled());
                 for node in primaries.iter().chain(leaving) {
-                    if *node != self.node && (has_log || self.is_due(&replica, *node)) {
+                    if *node != self.inner.node && (has_log || self.is_due(&replica, *node)) {
                         self.compare(&replica, *node).await;
                     }
                 }
             } else {
-                self.compare_as_other(&replica, &place).await;
+                self.inner.compare_as_other(&replica, &place).await;
             }
         }
     }
 
     /// Whether this node is to compare a range with another primary now.
     fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
-        if !self.peers.reachable(node) {
-            return false;
-        }
-        let mut compared = self.compared.lock();
-        let last = compared
-            .entry((replica.range, node))
-            .or_insert_with(|| Compared {
-                at: Instant::now(),
-                ended: self.began,
-                equal_at: None,
-            });
-        let age = last.at.elapsed();
-        let is_fresh = last.equal_at == Some(replica.index()) && age < EQUAL_INTERVAL;
-        // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
-        // because only its own comparisons count towards filling it.
-        let is_asking_turn = node > self.node || age >= ASKED_IN_TURN;
-        !replica.is_filled() || is_asking_turn && !is_fresh
+        self.inner.peers.reachable(node) && self.inner.repair_history.is_due(replica, node)
     }
 
     /// See [`EventualNode::repair_lag`].
     pub(crate) fn repair_lag(&self) -> Duration {
         let mut lag = Duration::ZERO;
-        for replica in self.all_replicas() {
+        for replica in self.inner.all_replicas() {
             let place = if replica.has_log() {
                 continue;
             } else {
-                self.place(replica.range)
+                self.inner.place(replica.range)
             };
             let Ok(place) = place else { continue };
-            if !place.holders.is_primary(self.node) {
+            if !place.holders.is_primary(self.inner.node) {
                 continue;
             }
             let others = place.holders.primaries.iter();
-            for node in others.filter(|node| **node != self.node) {
-                let behind = self.behind(&replica, *node);
+            for node in others.filter(|node| **node != self.inner.node) {
+                let behind = self.inner.repair_history.behind(&replica, *node);
                 lag = lag.max(behind);
             }
         }
         lag
     }
 
-    fn behind(&self, replica: &Replica, node: NodeId) -> Duration {
-        let compared = self.compared.lock();
-        match compared.get(&(replica.range, node)) {
-            Some(last) if last.equal_at == Some(replica.index()) => Duration::ZERO,
-            Some(last) => last.ended.elapsed(),
-            None => self.began.elapsed(),
-        }
-    }
-
     pub(crate) async fn compare(&self, replica: &Arc<Replica>, node: NodeId) {
-        if !self.peers.reachable(node) {
+        if !self.inner.peers.reachable(node) {
             return;
         }
         let index = replica.index();
         let repaired = self.repair_with(replica, node).await;
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
-        self.note_compared(pair, equal.then_some(index));
-        self.record_task(Task::Repair(node), replica.range, &repaired);
+        self.inner
+            .repair_history
+            .note_compared(pair, equal.then_some(index));
+        self.inner
+            .record_task(Task::Repair(node), replica.range, &repaired);
         match repaired {
-            Ok(_) => self.note_ended(pair),
+            Ok(_) => self.inner.repair_history.note_ended(pair),
             Err(error) => {
                 tracing::debug!(range = %replica.range, peer = %node, %error, "repair failed");
             }
-        }
-    }
-
-    /// Records a comparison, and the local log index if the replicas were equal.
-    pub(crate) fn note_compared(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
-        let at = Instant::now();
-        let mut compared = self.compared.lock();
-        let ended = match (equal_at, compared.get(&pair)) {
-            (Some(_), _) => at,
-            (None, Some(before)) => before.ended,
-            (None, None) => self.began,
-        };
-        let now = Compared {
-            at,
-            ended,
-            equal_at,
-        };
-        compared.insert(pair, now);
-    }
-
-    /// Records that a comparison completed.
-    pub(crate) fn note_ended(&self, pair: (RangeId, NodeId)) {
-        if let Some(compared) = self.compared.lock().get_mut(&pair) {
-            compared.ended = Instant::now();
         }
     }
 
@@ -254,7 +203,7 @@ impl Inner {
             return Err(EventualError::Filling(replica.range));
         }
         let mut session = Session {
-            inner: self,
+            inner: self.inner,
             replica,
             peer,
             done: Repaired::default(),
@@ -266,7 +215,7 @@ impl Inner {
         metrics::counter!("quorate_repairs_total").increment(1);
         metrics::counter!("quorate_repair_keys_total").increment(done.keys);
         metrics::counter!("quorate_repair_bytes_total").increment(done.bytes);
-        let counts = &self.counts;
+        let counts = &self.inner.counts;
         counts.keys_repaired.fetch_add(done.keys, Ordering::Relaxed);
         counts.repair_bytes.fetch_add(done.bytes, Ordering::Relaxed);
         Ok(done)
@@ -279,23 +228,23 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`] if this node does not hold the range, or cannot compare yet.
     pub async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
-        self.inner.repair_now(range).await
+        Repairer::new(&self.inner).repair_now(range).await
     }
 }
 
-impl Inner {
+impl Repairer<'_> {
     pub(crate) async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
-        let place = self.place(range)?;
-        if !place.holders.is_primary(self.node) {
+        let place = self.inner.place(range)?;
+        if !place.holders.is_primary(self.inner.node) {
             return Err(EventualError::NoRange(range));
         }
-        let replica = self.replica(range)?;
+        let replica = self.inner.replica(range)?;
         let mut done = RepairedNow::default();
         // A second round gives the first peers the keys that were received from later ones.
         for round in 0..2 {
             let before = done.keys;
             let peers = place.holders.primaries.iter();
-            for peer in peers.filter(|node| **node != self.node) {
+            for peer in peers.filter(|node| **node != self.inner.node) {
                 match self.repair_with(&replica, *peer).await {
                     Ok(repaired) => {
                         done.keys += repaired.keys;
@@ -338,7 +287,7 @@ pub(crate) struct PeerState {
     pub(crate) has_left: bool,
 }
 
-impl Inner {
+impl Repairer<'_> {
     /// Merges a peer's clock. Marks a new replica as filled once it has compared with enough peers.
     pub(crate) async fn merge_clock(
         &self,
@@ -363,7 +312,7 @@ impl Inner {
             settle_all(replica).await?;
         }
         if let Some(asked) = peer.asked.filter(|_| !replica.is_filled())
-            && self.note_source(replica.range, asked)
+            && self.inner.note_source(replica.range, asked)
         {
             replica.do_step(&Step::Filled)?.wait().await?;
         }
@@ -378,18 +327,18 @@ impl Inner {
             return true;
         }
         let range = replica.range;
-        let (applied, _) = self.committed_state.applied_and_durable(range);
+        let (applied, _) = self.inner.committed_state.applied_and_durable(range);
         let needed = applied.max(peer_committed);
         let until = Instant::now() + LOG_TIMEOUT;
         loop {
-            let (_, durable) = self.committed_state.applied_and_durable(range);
+            let (_, durable) = self.inner.committed_state.applied_and_durable(range);
             if durable >= needed {
                 return true;
             }
             if Instant::now() >= until {
                 return false;
             }
-            self.committed_state.flush(range).await;
+            self.inner.committed_state.flush(range).await;
             tokio::time::sleep(LOG_PAUSE).await;
         }
     }
@@ -424,7 +373,7 @@ impl Session<'_> {
         self.owed_bytes += bytes;
         if self.owed_bytes >= PACE_BYTES {
             let owed = std::mem::take(&mut self.owed_bytes);
-            self.inner.pace(self.peer, owed).await;
+            pace(self.inner, self.peer, owed).await;
         }
         Ok(answer)
     }
@@ -456,7 +405,9 @@ impl Session<'_> {
                 epoch,
                 asked,
             };
-            return self.inner.merge_clock(self.replica, peer).await;
+            return Repairer::new(self.inner)
+                .merge_clock(self.replica, peer)
+                .await;
         }
         let peer_clock = sums.clock.clone();
         self.inner
@@ -468,7 +419,9 @@ impl Session<'_> {
                 epoch,
                 asked: None,
             };
-            self.inner.merge_clock(self.replica, peer).await?;
+            Repairer::new(self.inner)
+                .merge_clock(self.replica, peer)
+                .await?;
         }
         let theirs = decode_sums(&sums.branches).ok_or_else(unexpected)?;
         let branches = differing(&self.replica.with_tree(|tree| tree.branches()), &theirs);
@@ -506,7 +459,9 @@ impl Session<'_> {
             epoch,
             asked,
         };
-        self.inner.merge_clock(self.replica, peer).await
+        Repairer::new(self.inner)
+            .merge_clock(self.replica, peer)
+            .await
     }
 
     /// The leaves of some branches in which the trees differ.

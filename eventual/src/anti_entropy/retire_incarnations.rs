@@ -29,11 +29,12 @@ use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
+use crate::anti_entropy::repair::Repairer;
 use crate::error::EventualError;
-use crate::replica::log_entry::Step;
 use crate::mixed::merging::hinted;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
+use crate::replica::log_entry::Step;
 use crate::seam::{PeerFailure, Proposal, RangePlacement};
 
 /// Timeout for a node to report its incarnation and hints.
@@ -101,7 +102,7 @@ impl Inner {
         }
         let is_known = names.dots().is_within(clock.dots());
         // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
-        if is_known || !self.knows_on_disk(replica, index).await {
+        if is_known || !Repairer::new(self).knows_on_disk(replica, index).await {
             return Ok(());
         }
         replica.close_beside_log(&names)?.wait().await?;
@@ -153,7 +154,7 @@ impl Inner {
         for _ in 0..REPAIR_ROUNDS {
             for node in &others {
                 if !is_planted(Bug::CloseBeforeRepair) {
-                    self.repair_with(replica, *node).await?;
+                    Repairer::new(self).repair_with(replica, *node).await?;
                 }
             }
         }
@@ -240,7 +241,9 @@ impl Inner {
         } else {
             self.count_together(replica, merge)?
         };
-        let hinted = replica.with_hints(crate::replica::hints::Hints::lowest).into_iter();
+        let hinted = replica
+            .with_hints(crate::replica::hints::Hints::lowest)
+            .into_iter();
         let hinted = hinted.map(|dot| starts_held::Hinted {
             disk: dot.actor.disk,
             start: dot.actor.start,

@@ -15,8 +15,8 @@ use quorate_proto::internal::{
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::node::Inner;
 use crate::coordinator::replicate::Replication;
+use crate::node::Inner;
 use crate::seam::PeerFailure;
 
 /// A node that has not stored a write within this time is treated as unreachable.

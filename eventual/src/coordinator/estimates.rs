@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
+use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
 use crate::node::Inner;
 use crate::quorum::Holders;
-use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
 
 /// How long an estimate is cached. Computing one costs about as much as twenty reads.
 const AGE_MAX: Duration = Duration::from_secs(1);

@@ -21,10 +21,10 @@ use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::replica::log_entry::Step;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire, missing_of_hints};
 use crate::quorum::Tally;
 use crate::replica::Replica;
+use crate::replica::log_entry::Step;
 use crate::seam::PeerFailure;
 
 /// A node that has not responded to a read within this time is treated as unreachable.

@@ -20,9 +20,9 @@ use quorate_types::query::IndexPlace;
 use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::coordinator::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
-use crate::coordinator::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
 use crate::replica::{Replica, ViewPage};
 
 /// Timeout for fetching a page from a primary.

@@ -15,8 +15,8 @@ use quorate_types::{RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::mixed::absorb_parts::Items;
 use crate::error::EventualError;
+use crate::mixed::absorb_parts::Items;
 use crate::node::Inner;
 use crate::replica::{Replica, Trimming};
 use crate::seam::Proposal;

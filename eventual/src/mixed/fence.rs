@@ -28,8 +28,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
 use crate::mixed::propose::{Unmet, differs};
+use crate::node::{EventualNode, Inner};
 use crate::replica::Replica;
 use crate::seam::Proposal;
 

@@ -19,8 +19,8 @@ use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::{Hint, Reassembly, Step};
 use crate::replica::rows::{Rows, plane_id};
-use crate::seam::CommittedState;
 use crate::replica::tree::HashTree;
+use crate::seam::CommittedState;
 
 /// Bytes of WAL entries read per batch during replay.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;

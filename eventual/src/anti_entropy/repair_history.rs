@@ -1,0 +1,95 @@
+//! When each range was last compared with each peer. This schedules repair and gives the repair lag.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::replica::Replica;
+
+/// Replicas that were equal and have not changed are compared again after this.
+const EQUAL_INTERVAL: Duration = Duration::from_secs(30);
+/// In each pair, the node with the lower ID initiates repair. If it has not done so for this long although
+/// the other node has changes, the other node does.
+const ASKED_IN_TURN: Duration = Duration::from_secs(3);
+
+/// The repair history of one range with one peer.
+struct Compared {
+    at: Instant,
+    /// When a comparison last completed, whatever it found; initially, when the node started.
+    ended: Instant,
+    /// The local log index when the replicas were found equal, if they were.
+    equal_at: Option<u64>,
+}
+
+/// The repair history by range and peer, whichever side initiated.
+pub(crate) struct RepairHistory {
+    node: NodeId,
+    /// When the node started.
+    began: Instant,
+    compared: Mutex<BTreeMap<(RangeId, NodeId), Compared>>,
+}
+
+impl RepairHistory {
+    pub(crate) fn new(node: NodeId, began: Instant) -> RepairHistory {
+        RepairHistory {
+            node,
+            began,
+            compared: Mutex::default(),
+        }
+    }
+
+    /// Whether this node should start a comparison with `node` now.
+    pub(crate) fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
+        let mut compared = self.compared.lock();
+        let last = compared
+            .entry((replica.range, node))
+            .or_insert_with(|| Compared {
+                at: Instant::now(),
+                ended: self.began,
+                equal_at: None,
+            });
+        let age = last.at.elapsed();
+        let is_fresh = last.equal_at == Some(replica.index()) && age < EQUAL_INTERVAL;
+        // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
+        // because only its own comparisons count towards filling it.
+        let is_asking_turn = node > self.node || age >= ASKED_IN_TURN;
+        !replica.is_filled() || is_asking_turn && !is_fresh
+    }
+
+    /// Time since the last completed comparison with `node`, or zero if the replicas are known to be equal.
+    pub(crate) fn behind(&self, replica: &Replica, node: NodeId) -> Duration {
+        let compared = self.compared.lock();
+        match compared.get(&(replica.range, node)) {
+            Some(last) if last.equal_at == Some(replica.index()) => Duration::ZERO,
+            Some(last) => last.ended.elapsed(),
+            None => self.began.elapsed(),
+        }
+    }
+
+    /// Records a comparison, and the local log index if the replicas were equal.
+    pub(crate) fn note_compared(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
+        let at = Instant::now();
+        let mut compared = self.compared.lock();
+        let ended = match (equal_at, compared.get(&pair)) {
+            (Some(_), _) => at,
+            (None, Some(before)) => before.ended,
+            (None, None) => self.began,
+        };
+        let now = Compared {
+            at,
+            ended,
+            equal_at,
+        };
+        compared.insert(pair, now);
+    }
+
+    /// Records that a comparison completed.
+    pub(crate) fn note_ended(&self, pair: (RangeId, NodeId)) {
+        if let Some(compared) = self.compared.lock().get_mut(&pair) {
+            compared.ended = Instant::now();
+        }
+    }
+}
