@@ -10,16 +10,16 @@ pub mod machine;
 mod node;
 pub mod remains;
 
+pub use consensus::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedAt;
+pub use group::backlog::MemoryFull;
 pub use group::claims::{Claim, Claimed, Pending};
 pub use group::committed_view::CommittedView;
-pub use group::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
 pub use group::reserved::Reserved;
 pub use group::saving::PageWanted;
 pub use group::write_gate::{WRITE_PAUSE_MAX, WritePause, WritePermit};
 pub use group::{Group, ProposeError, Proposed, ReadError, ReadPoint};
-pub use node::backlog::MemoryFull;
 pub use node::disks::{DiskFault, Standing};
 pub use node::dispatch::{EventualAnswer, EventualHandler, ForwardHandler};
 pub use node::group_failure::GroupFailed;

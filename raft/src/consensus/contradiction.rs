@@ -4,10 +4,7 @@
 
 use quorate_proto::internal as wire;
 use quorate_storage::log::GroupLog;
-use quorate_types::{NodeId, RangeId};
-
-use crate::node::Inner;
-use crate::node::alarms::Subject;
+use quorate_types::NodeId;
 
 /// A committed local entry for which the leader has a different term at the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,21 +54,5 @@ impl Contradiction {
                 there: claim.term,
             })
         })
-    }
-}
-
-impl Inner {
-    /// Takes a replica out of service until the node restarts. Its log and data are kept.
-    pub(crate) fn stop_replica(&self, range: RangeId, contradiction: Contradiction) {
-        let Some(group) = self.groups.write().remove(&range) else {
-            return;
-        };
-        let text = format!("the replica of range {range} has stopped: {contradiction}");
-        self.alarms.raise(Subject::Stopped(range), text);
-        tokio::spawn(async move {
-            if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(%range, %error, "failed to shut down stopped replica");
-            }
-        });
     }
 }

@@ -25,6 +25,7 @@ use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId};
 
 use crate::consensus::append_batching::{Merged, Paced};
+use crate::consensus::pace;
 use crate::consensus::probes::{Election, Probed};
 use crate::consensus::rivals::Rivals;
 use crate::consensus::snapshot::SnapshotData;
@@ -32,7 +33,6 @@ use crate::consensus::types::{
     Consensus, LogId, Vote, log_id_from_wire, log_id_term, log_id_to_wire, payload_of,
     vote_from_wire, vote_to_wire,
 };
-use crate::group::pace;
 
 /// Maximum AppendEntries requests in flight per group and follower. This bounds the leader's memory use for
 /// an unresponsive follower. At the rate set by `append_batching`, the window fills at a round-trip time of

@@ -15,7 +15,7 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use crate::group::pace::{self, PacedInstant};
+use crate::consensus::pace::{self, PacedInstant};
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };

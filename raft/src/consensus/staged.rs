@@ -9,7 +9,7 @@ use quorate_storage::engine::{
 };
 use quorate_types::{Author, Revision};
 
-use crate::group::recent_events::{self, Event};
+use crate::consensus::recent_events::{self, Event};
 use crate::machine::Store;
 
 /// Rows per page of the scan that counts a range's bytes.

@@ -19,13 +19,13 @@ use quorate_types::{LeaseId, Revision};
 use tokio::sync::watch;
 
 use crate::consensus::lease_wait::LeaseWait;
+use crate::consensus::recent_events::{self, Feed};
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::staged::Staged;
 use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
     membership_from_wire, membership_to_wire,
 };
-use crate::group::recent_events::{self, Feed};
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
 use crate::machine::{Machine, Results, heir_meta};

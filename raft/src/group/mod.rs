@@ -1,19 +1,19 @@
 //! One replica of one range, as the gateway uses it: proposals, reads and apply progress.
 
+pub(crate) mod backlog;
 pub(crate) mod claims;
 mod closing;
 pub(crate) mod committed_view;
-pub(crate) mod compare;
+pub(crate) mod delegated_snapshots;
 mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
-pub(crate) mod pace;
 pub(crate) mod proposals;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
-pub(crate) mod recent_events;
+pub(crate) mod rebalance_state;
 pub(crate) mod reserved;
 pub(crate) mod saving;
 pub(crate) mod voters;
@@ -42,31 +42,26 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::network::Acknowledged;
-use crate::consensus::snapshot_nearby::Errands;
+use crate::consensus::pace::Pace;
+use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
 use crate::consensus::types::{CommandBytes, Consensus, LogId, vote_to_wire};
+use crate::group::backlog::{Backlog, is_held};
 use crate::group::claims::Claims;
+use crate::group::delegated_snapshots::Errands;
 use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::{Due, LeaseTimer};
 use crate::group::load::Load;
-use crate::group::pace::Pace;
 use crate::group::proposals::Proposals;
 use crate::group::read_index::{Barrier, Rounds};
 use crate::group::read_lease::OwnLease;
-use crate::group::recent_events::Subscriber;
+use crate::group::rebalance_state::{Calm, Measured, MergeState, MoveState, SplitState, Writers};
 use crate::group::reserved::{Queue, Turn};
 use crate::group::write_gate::{WriteGate, is_gated};
 use crate::machine::etcd::Revisions;
 use crate::machine::leases::{Lease, LeaseName};
 use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
-use crate::node::auto_merge::Calm;
-use crate::node::auto_split::Measured;
-use crate::node::backlog::{Backlog, is_held};
-use crate::node::merges::MergeState;
-use crate::node::moves::MoveState;
-use crate::node::splits::SplitState;
-use crate::node::spread_leaders::Writers;
 
 pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 

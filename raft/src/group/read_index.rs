@@ -25,9 +25,9 @@ use quorate_types::{NodeId, RangeId};
 use tokio::sync::oneshot;
 
 use crate::consensus::network::Acknowledged;
+use crate::consensus::pace::Pace;
 use crate::consensus::state_machine::AppliedAt;
 use crate::consensus::types::{Vote, log_id_term, vote_to_wire};
-use crate::group::pace::Pace;
 use crate::group::wrong_leases::WrongLeases;
 use crate::group::{RangeRaft, ReadError, leader_calls};
 

@@ -12,7 +12,7 @@ use quorate_types::{KeyInterval, Partitioning, Revision, position_of};
 use tokio::time::Instant;
 
 use super::Group;
-use super::recent_events::{Event, EventPosition, Found, Wanted};
+use crate::consensus::recent_events::{Event, EventPosition, Found, Wanted};
 use crate::consensus::state_machine::Shared;
 use crate::machine::live_values;
 

@@ -12,59 +12,18 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::EmptyNode;
 use openraft::raft::Precondition;
-use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::replica_ids::{node_of, on_disk};
+use quorate_cluster::replica_ids::node_of;
 use quorate_types::NodeId;
 use tokio::time::Instant;
 
 use crate::consensus::types::{Consensus, log_id_term};
 use crate::group::Group;
-use crate::node::Inner;
 
-/// Interval between checks of all ranges.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const FILL_POLL: Duration = Duration::from_millis(20);
 /// Maximum number of entries by which a replica may lag and still be a candidate for leadership.
 pub(crate) const NEARLY_ENTRIES: u64 = 1_000;
 /// Maximum time to wait for an unreachable new replica.
 const AWAY_MAX: Duration = Duration::from_secs(10);
-
-impl Inner {
-    /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
-    /// every call, the others periodically.
-    pub(crate) fn renew_voters(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
-        let moving = view.moving().iter().filter_map(|range| self.group(*range));
-        let mut groups: Vec<Arc<Group>> = moving.collect();
-        // Wake the groups: an idle range may have no leader.
-        groups.iter().for_each(|group| group.wake_by_leader());
-        if looked.elapsed() >= LOOK_INTERVAL {
-            *looked = Instant::now();
-            groups = self.all_groups();
-        }
-        for group in groups.iter().filter(|g| g.is_leader()) {
-            let (voters, is_halfway) = group.next_voters();
-            // The catalog copy may be older than the log, so disk numbers are only ever raised.
-            let newest = |id: &u64| {
-                let disk = view.disk_of(node_of(*id));
-                on_disk(*id, disk.map_or(0, |disk| disk.added))
-            };
-            let wanted: BTreeSet<u64> = voters.iter().map(newest).collect();
-            group.keep_learners(|id| {
-                let (range, node) = (group.range, node_of(id));
-                view.part_of(range, node).is_some() && view.replica_id(range, node) == id
-            });
-            if let Some(current) = view.moves(group.range).current {
-                self.carry_on_move(group, view, current, &wanted);
-                continue;
-            }
-            let mut new = wanted.difference(&voters).map(|id| node_of(*id));
-            let is_due = is_halfway || wanted != voters || group.has_strays();
-            if is_due && new.all(|node| self.inbound.heard_lately(node)) {
-                group.begin_change(wanted);
-            }
-        }
-    }
-}
 
 impl Group {
     /// Changes the voters in the background. A change in progress to a different set is abandoned.
@@ -93,7 +52,7 @@ impl Group {
 
     /// Keeps replicating to non-voters that the catalog lists: they are about to be promoted, or are still
     /// handing off data.
-    fn keep_learners(&self, is_known: impl Fn(u64) -> bool) {
+    pub(crate) fn keep_learners(&self, is_known: impl Fn(u64) -> bool) {
         let members = self.raft.voter_ids().chain(self.raft.learner_ids());
         *self.kept_learners.lock() = members.filter(|id| is_known(*id)).collect();
     }
@@ -106,7 +65,7 @@ impl Group {
     }
 
     /// Whether there are unneeded learners, and no change in progress that would remove them.
-    fn has_strays(&self) -> bool {
+    pub(crate) fn has_strays(&self) -> bool {
         !self.strays().is_empty() && self.new_voters.lock().is_none()
     }
 

@@ -24,15 +24,15 @@ use crate::consensus::contradiction::Contradiction;
 use crate::consensus::network::{
     append_from_wire, append_response_to_wire, vote_request_from_wire, vote_response_to_wire,
 };
-use crate::consensus::snapshot_transfer::Incoming;
+use crate::consensus::pace::RoundTrips;
 use crate::consensus::state_machine::AppliedAt;
 use crate::consensus::types::{log_id_from_wire, vote_from_wire};
-use crate::group::pace::RoundTrips;
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError};
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
+use crate::node::snapshot_receiver::Incoming;
 
 /// Timeout for serving a follower's request on the leader.
 const ASKED_TIMEOUT: Duration = Duration::from_secs(2);

@@ -20,7 +20,8 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Revision, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::group::{Group, pace};
+use crate::consensus::pace;
+use crate::group::Group;
 use crate::node::Inner;
 use crate::node::alarms::Subject;
 use crate::node::write_pauses::WritePauses;

@@ -2,32 +2,26 @@
 //! `dispatch`, and catalog reconciliation in `reconcile`.
 
 pub(crate) mod alarms;
-pub(crate) mod auto_merge;
-pub(crate) mod auto_split;
-pub(crate) mod backlog;
 mod catalog_copies;
+mod compare;
 mod connectivity;
 mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 pub(crate) mod group_failure;
 mod health;
-pub(crate) mod load_split;
 pub(crate) mod maintenance;
-pub(crate) mod merges;
-pub(crate) mod moves;
 mod quiescence;
-mod range_costs;
-pub(crate) mod range_sizes;
+mod rebalance;
 pub(crate) mod reconcile;
 pub(crate) mod replace_node;
 pub(crate) mod sealed_file;
 pub(crate) mod settle;
 pub(crate) mod shutdown;
-pub(crate) mod splits;
-pub(crate) mod spread_leaders;
+mod snapshot_receiver;
 pub(crate) mod status;
 pub(crate) mod version;
+mod voters;
 mod write_pauses;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,33 +53,29 @@ use tokio::time::Instant;
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::Factory;
-use crate::consensus::snapshot_nearby::Errands;
+use crate::consensus::pace::{self, Pace};
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
+use crate::group::backlog::{Backlog, MemoryFull};
 use crate::group::claims::Claims;
+use crate::group::delegated_snapshots::Errands;
 use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
-use crate::group::pace::{self, Pace};
 use crate::group::proposals::Proposals;
 use crate::group::read_index::Rounds;
 use crate::group::read_lease::OwnLease;
+use crate::group::rebalance_state::{Calm, Measured, MergeState, MoveState, SplitState, Writers};
 use crate::group::reserved::Queue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
 use crate::node::alarms::{Alarms, Subject};
-use crate::node::auto_merge::Calm;
-use crate::node::auto_split::{Measured, NextMeasure};
-use crate::node::backlog::{Backlog, MemoryFull};
 use crate::node::disk_stall::DiskHealth;
 use crate::node::disks::Disks;
 use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
 use crate::node::health::TaskFailures;
-use crate::node::merges::MergeState;
-use crate::node::moves::MoveState;
-use crate::node::range_sizes::SizesAsked;
-use crate::node::splits::SplitState;
-use crate::node::spread_leaders::Writers;
+use crate::node::rebalance::auto_split::NextMeasure;
+use crate::node::rebalance::range_sizes::SizesAsked;
 use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
@@ -167,7 +157,7 @@ impl RaftNodeOptions {
             kept_entries: 200_000,
             purge_bytes: 128 << 20,
             kept_bytes: 64 << 20,
-            followed_events_max: crate::group::recent_events::WINDOW_EVENTS_MAX_DEFAULT,
+            followed_events_max: crate::consensus::recent_events::WINDOW_EVENTS_MAX_DEFAULT,
             range_max_bytes: RANGE_MAX_BYTES_DEFAULT,
             range_max_requests: RANGE_MAX_REQUESTS_DEFAULT,
             merge_after: Duration::from_secs(3600),
@@ -264,7 +254,7 @@ pub(crate) struct Inner {
     pub(crate) inbound: Inbound,
     pub(crate) disks: Disks,
     /// The memory budget for the recent events of all ranges.
-    pub(crate) feeds: crate::group::recent_events::Room,
+    pub(crate) feeds: crate::consensus::recent_events::Room,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
     pub(crate) eventual: OnceLock<Arc<dyn EventualHandler>>,
     /// The address of this node's etcd API.
@@ -365,7 +355,7 @@ impl RaftNode {
                 leads: AtomicU32::new(0),
                 inbound: Inbound::new(options.phi_max),
                 disks: Disks::new(),
-                feeds: crate::group::recent_events::Room::new(options.followed_events_max),
+                feeds: crate::consensus::recent_events::Room::new(options.followed_events_max),
                 forward: OnceLock::new(),
                 eventual: OnceLock::new(),
                 etcd_endpoint: OnceLock::new(),

@@ -26,7 +26,7 @@ use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 use crate::machine::window::WINDOW_RESULTS_DEFAULT;
 use crate::node::disks::is_other_cluster;
-use crate::node::range_costs::Surveys;
+use crate::node::rebalance::range_costs::Surveys;
 use crate::node::{Inner, RaftNode, StartError, sealed_file};
 
 pub(crate) const COPY_FILE: &str = "catalog.copy";

@@ -7,14 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::group::Group;
 use crate::node::Inner;
 
 /// Interval between checks, long enough for heartbeats to reflect the previous round's transfers.
@@ -31,55 +29,6 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum transfers to other regions per check.
 const REGION_HAND_OVERS_MAX: usize = 32;
-/// A leader moves to a region that sends this many times its own region's requests, with a minimum count, for
-/// several consecutive checks. This prevents flapping between regions with similar load.
-const WRITES_TIMES_MIN: u32 = 2;
-const WRITES_MIN: u32 = 3;
-const LOOKS_MIN: u32 = 3;
-
-/// Tracks where leader-only requests come from.
-#[derive(Default)]
-pub(crate) struct Writers(Mutex<Asked>);
-
-#[derive(Default)]
-struct Asked {
-    /// Requests since the last check, by the client's gateway node.
-    by_node: BTreeMap<NodeId, u32>,
-    /// The other region with the most requests, and for how many consecutive checks.
-    ahead: Option<(String, u32)>,
-}
-
-impl Asked {
-    /// Returns the region that the leader should move to, if it is not `own`, and resets the counts.
-    fn look<'a>(&mut self, own: &str, region_of: impl Fn(NodeId) -> &'a str) -> Option<String> {
-        let mut by_region: BTreeMap<&str, u32> = BTreeMap::new();
-        for (node, count) in std::mem::take(&mut self.by_node) {
-            *by_region.entry(region_of(node)).or_default() += count;
-        }
-        let here = by_region.remove(own).unwrap_or(0);
-        let most = by_region.into_iter().max_by_key(|(_, count)| *count);
-        let before = self.ahead.take();
-        let (region, _) =
-            most.filter(|(_, count)| *count >= WRITES_MIN.max(here * WRITES_TIMES_MIN))?;
-        let looks = 1 + before
-            .filter(|(was, _)| was == region)
-            .map_or(0, |(_, looks)| looks);
-        self.ahead = Some((region.to_owned(), looks));
-        (looks >= LOOKS_MIN).then(|| region.to_owned())
-    }
-}
-
-impl Group {
-    /// Records a leader-only request from a client of `node`.
-    pub fn count_writer(&self, node: NodeId) {
-        if self.distances.has_regions() {
-            let mut asked = self.writers.0.lock();
-            let count = asked.by_node.entry(node).or_default();
-            *count = count.saturating_add(1);
-        }
-    }
-}
-
 /// The number of ranges that each node leads.
 struct Leads(BTreeMap<NodeId, f64>);
 
@@ -189,24 +138,6 @@ mod tests {
         }
         assert!(leads.0[&NodeId(1)] <= 14.0, "{:?}", leads.0);
         assert!(leads.0[&NodeId(3)] >= 15.0, "{:?}", leads.0);
-    }
-
-    #[test]
-    fn leaders_follow_a_region_that_writes_much_more_for_a_while() {
-        let mut asked = Asked::default();
-        let mut look = |here, there| {
-            asked.by_node = BTreeMap::from([(NodeId(1), here), (NodeId(2), there)]);
-            asked.look("eu", |node| if node == NodeId(1) { "eu" } else { "us" })
-        };
-        assert!((0..10).all(|_| look(100, 150).is_none()));
-        assert!((0..10).all(|_| look(0, 1).is_none()));
-        let bursts = [(0, 500), (0, 500), (500, 0), (0, 500), (0, 500)];
-        assert!(
-            bursts
-                .into_iter()
-                .all(|(here, there)| look(here, there).is_none())
-        );
-        assert_eq!(look(100, 200).as_deref(), Some("us"));
     }
 
     #[test]

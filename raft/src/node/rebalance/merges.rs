@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::merges::{nearer, with_held, with_merge_given_up};
 use quorate_cluster::moves::with_move;
@@ -33,41 +32,6 @@ const NAMES_MAX: Duration = Duration::from_secs(15);
 /// Maximum time to move both ranges onto the same nodes before the merge is aborted.
 const TOGETHER_MAX: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A leader's state for its range's merge.
-#[derive(Default)]
-pub(crate) struct MergeState(Mutex<Option<Begun>>);
-
-#[derive(Clone, Copy)]
-struct Begun {
-    number: u64,
-    /// When this leader learned of the merge.
-    since: Instant,
-    /// When both ranges were found on the same nodes.
-    together: Option<Instant>,
-    /// When the ranges became ready for the hold.
-    ready: Option<Instant>,
-    /// An upper bound on the index of the `Hold` entry.
-    held_at: Option<u64>,
-}
-
-impl MergeState {
-    /// Updates and returns the state of a merge.
-    fn note(&self, number: u64, change: impl FnOnce(&mut Begun)) -> Begun {
-        let mut state = self.0.lock();
-        let known = state.filter(|known| known.number == number);
-        let mut known = known.unwrap_or(Begun {
-            number,
-            since: Instant::now(),
-            together: None,
-            ready: None,
-            held_at: None,
-        });
-        change(&mut known);
-        *state = Some(known);
-        known
-    }
-}
 
 impl Inner {
     /// On the leader of either range, takes the next step of a merge whose result has no ID yet.

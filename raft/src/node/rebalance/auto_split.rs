@@ -20,6 +20,7 @@ use quorate_types::{RangeId, Splitting};
 use tokio::time::Instant;
 
 use crate::group::Group;
+use crate::group::rebalance_state::Size;
 use crate::node::Inner;
 use crate::node::reconcile::{UPDATE_ATTEMPT_TIMEOUT, UpdateError};
 
@@ -31,55 +32,6 @@ const REST_MAX: Duration = Duration::from_secs(10);
 /// Maximum concurrent automatic splits per cluster. Each lists a range and its two successors in the catalog.
 const SPLITS_MAX: usize = 4;
 const RANGES_PER_SPLIT: usize = 3;
-
-/// A range's last measured size and its flushed byte count at that time, if it has been measured.
-#[derive(Debug, Default)]
-pub(crate) struct Measured(Mutex<Option<Size>>);
-
-#[derive(Clone, Copy, Debug)]
-struct Size {
-    bytes: u64,
-    flushed: u64,
-    /// Whether a split was attempted after this measurement.
-    is_tried: bool,
-}
-
-/// Growth after which a requested size is measured again: a divisor of the size, and a minimum in bytes.
-const GROWN_SHARE: u64 = 10;
-const GROWN_MIN_BYTES: u64 = 64 << 10;
-
-impl Measured {
-    /// An upper bound on the range's current size in bytes, or `None` if it was never measured.
-    pub(crate) fn bytes(&self, flushed: u64) -> Option<u64> {
-        let size = (*self.0.lock())?;
-        Some(size.bytes + flushed.saturating_sub(size.flushed))
-    }
-
-    /// The last measured size, in bytes.
-    pub(crate) fn last_bytes(&self) -> Option<u64> {
-        self.0.lock().map(|size| size.bytes)
-    }
-
-    /// Whether the range was never measured, or may have grown significantly since.
-    pub(crate) fn has_changed(&self, flushed: u64) -> bool {
-        self.0.lock().is_none_or(|size| {
-            let grown = flushed.saturating_sub(size.flushed);
-            grown > (size.bytes / GROWN_SHARE).max(GROWN_MIN_BYTES)
-        })
-    }
-
-    /// The range's largest possible size if it is due to be measured, otherwise `None`.
-    fn suspected(&self, flushed: u64, max: u64) -> Option<u64> {
-        let Some(size) = *self.0.lock() else {
-            return Some(u64::MAX);
-        };
-        let grown = flushed.saturating_sub(size.flushed);
-        let bytes = size.bytes + grown;
-        // Measurements made for other purposes do not trigger a split.
-        let waits = size.bytes >= max && !size.is_tried;
-        (waits || bytes >= max && grown >= max / 2).then_some(bytes)
-    }
-}
 
 /// The earliest time for the next measurement, or `None` while one is running.
 #[derive(Debug)]
@@ -184,33 +136,5 @@ impl Inner {
                 *group.measured.0.lock() = None;
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_range_is_measured_when_it_may_have_grown_too_large() {
-        let measured = Measured::default();
-        assert_eq!(measured.suspected(0, 800), Some(u64::MAX), "never measured");
-        let set = |bytes, flushed| {
-            *measured.0.lock() = Some(Size {
-                bytes,
-                flushed,
-                is_tried: false,
-            })
-        };
-        set(100, 5_000);
-        assert_eq!(measured.suspected(5_600, 800), None);
-        assert_eq!(measured.suspected(5_700, 800), Some(800));
-        // Many small changes to a range that is just under the limit.
-        set(799, 5_000);
-        assert_eq!(measured.suspected(5_399, 800), None);
-        assert_eq!(measured.suspected(5_400, 800), Some(1_199));
-        // A measurement for a size request found it too large.
-        set(900, 5_000);
-        assert_eq!(measured.suspected(5_000, 800), Some(900));
     }
 }

@@ -6,10 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogError, CatalogView, in_one_change};
 use quorate_cluster::moves::{
     MOVES_VERSION, with_left, with_move, with_move_ended, with_move_taken,
@@ -23,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::Inner;
-use crate::node::range_costs::Surveys;
+use crate::node::rebalance::range_costs::Surveys;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
 /// A move is aborted if the target node is unreachable for this long.
@@ -33,29 +32,6 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
 /// Interval between rebalancing checks while no range is moving.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A leader's state for its range's move.
-#[derive(Default)]
-pub(crate) struct MoveState {
-    /// Whether a background step is in progress.
-    pub(crate) is_busy: AtomicBool,
-    /// The move's number, and when its target node was last reachable.
-    heard: Mutex<Option<(u32, Instant)>>,
-}
-
-impl MoveState {
-    /// How long the target node has been unreachable.
-    fn silence(&self, number: u32, is_heard: bool) -> Duration {
-        let mut heard = self.heard.lock();
-        match *heard {
-            Some((known, at)) if known == number && !is_heard => at.elapsed(),
-            _ => {
-                *heard = Some((number, Instant::now()));
-                Duration::ZERO
-            }
-        }
-    }
-}
 
 /// A catalog change that completes a step.
 pub(crate) type Change =

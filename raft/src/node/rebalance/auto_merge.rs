@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::{MERGES_VERSION, MIXED_MERGES_VERSION, with_merge};
 use quorate_proto::internal as wire;
@@ -16,71 +15,14 @@ use quorate_types::{Mode, Splitting};
 use tokio::time::Instant;
 
 use crate::group::Group;
+use crate::group::rebalance_state::Found;
 use crate::node::Inner;
 use crate::node::reconcile::UPDATE_ATTEMPT_TIMEOUT;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum log entries per second for a range to count as calm.
-const ENTRIES_A_SECOND_MAX: f64 = 50.0;
 /// Two ranges merge if their total size is at most the split threshold divided by this. Otherwise they would
 /// soon split again.
 const SMALL_SHARE: u64 = 4;
-
-/// How long a range has been calm, and its size as measured since then.
-#[derive(Debug, Default)]
-pub(crate) struct Calm(Mutex<Option<Since>>);
-
-#[derive(Clone, Copy, Debug)]
-struct Since {
-    calm: Instant,
-    looked: Instant,
-    applied: u64,
-    /// The range's size, measured once it has been calm for long enough.
-    bytes: Option<u64>,
-}
-
-/// The state of a merge candidate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    Busy,
-    Unmeasured,
-    Takes(u64),
-}
-
-impl Calm {
-    fn look(&self, applied: u64, after: Duration) -> Found {
-        let mut since = self.0.lock();
-        let now = Instant::now();
-        let anew = Since {
-            calm: now,
-            looked: now,
-            applied,
-            bytes: None,
-        };
-        let known = since.get_or_insert(anew);
-        let entries = applied.saturating_sub(known.applied) as f64;
-        if entries > (now - known.looked).as_secs_f64().max(1.0) * ENTRIES_A_SECOND_MAX {
-            *known = anew;
-        }
-        (known.looked, known.applied) = (now, applied);
-        match known.bytes {
-            _ if known.calm.elapsed() < after => Found::Busy,
-            None => Found::Unmeasured,
-            Some(bytes) => Found::Takes(bytes),
-        }
-    }
-
-    /// Restarts the calm period.
-    fn begin_anew(&self) {
-        *self.0.lock() = None;
-    }
-
-    fn measured(&self, bytes: u64) {
-        if let Some(since) = &mut *self.0.lock() {
-            since.bytes = Some(bytes);
-        }
-    }
-}
 
 impl Inner {
     /// Looks for adjacent local ranges that can be merged, and starts merging the first pair.
@@ -179,32 +121,5 @@ impl Inner {
                 tracing::debug!(%range, %error, "failed to start merge of small ranges");
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_range_is_calm_while_hardly_anything_is_written() {
-        let calm = Calm::default();
-        let after = Duration::from_secs(60);
-        let mut applied = 0;
-        let mut looks = async |times: u32, entries: u64| {
-            let mut found = Found::Busy;
-            for _ in 0..times {
-                tokio::time::sleep(LOOK_INTERVAL).await;
-                applied += entries;
-                found = calm.look(applied, after);
-            }
-            found
-        };
-        assert_eq!(looks(12, 100).await, Found::Busy);
-        assert_eq!(looks(1, 100).await, Found::Unmeasured);
-        calm.measured(7);
-        assert_eq!(looks(1, 100).await, Found::Takes(7));
-        assert_eq!(looks(1, 1_000).await, Found::Busy, "writes have resumed");
-        assert_eq!(looks(12, 0).await, Found::Unmeasured);
     }
 }

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use parking_lot::Mutex;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::splits::with_heir_begun;
 use quorate_proto::internal as wire;
@@ -22,11 +21,6 @@ use crate::consensus::types::log_id_term;
 use crate::group::Group;
 use crate::node::{Inner, RaftNode, StartError};
 
-/// Delay between all reachable nodes learning of a split and the range's end. By then earlier requests have
-/// finished, and later ones can find the successors.
-const NOTICE: Duration = Duration::from_millis(300);
-/// Maximum time to wait for all nodes to learn of a split.
-const NOTICE_MAX: Duration = Duration::from_secs(3);
 /// A range with more unflushed bytes than this flushes before it ends, for at most the time below.
 const FLUSH_AHEAD_BYTES: usize = 128 << 10;
 const FLUSH_AHEAD_MAX: Duration = Duration::from_secs(2);
@@ -44,41 +38,6 @@ const BEGIN_MAX: Duration = Duration::from_secs(2);
 /// Polling interval while waiting for a successor.
 const HEIR_LOOK: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
-
-/// A leader's state for ending its range.
-#[derive(Default)]
-pub(crate) struct SplitState {
-    /// The catalog epoch and time at which the leader learned of the end, and when all nodes knew of it.
-    noticed: Mutex<Option<Notice>>,
-}
-
-#[derive(Clone, Copy)]
-struct Notice {
-    epoch: u64,
-    since: Instant,
-    all_since: Option<Instant>,
-}
-
-impl SplitState {
-    /// Whether the other nodes have had time to learn of the end. `all_know` reports whether all reachable
-    /// nodes have the given catalog epoch.
-    fn is_due(&self, epoch: u64, all_know: impl Fn(u64) -> bool) -> bool {
-        let mut noticed = self.noticed.lock();
-        let now = Instant::now();
-        let notice = noticed.get_or_insert(Notice {
-            epoch,
-            since: now,
-            all_since: None,
-        });
-        if notice.all_since.is_none() && all_know(notice.epoch) {
-            notice.all_since = Some(now);
-        }
-        notice
-            .all_since
-            .is_some_and(|since| since.elapsed() >= NOTICE)
-            || notice.since.elapsed() >= NOTICE_MAX
-    }
-}
 
 impl RaftNode {
     /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
