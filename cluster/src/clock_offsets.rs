@@ -114,6 +114,10 @@ impl Peer {
             self.offset = narrower;
             self.is_measured |= sample.round_trip.is_some();
         }
+        debug_assert!(
+            self.offset.lower <= self.offset.upper,
+            "a clock offset is an interval: it must not be empty"
+        );
     }
 
     /// The upper bound for the age of data. Without a round trip there is only the configured bound
@@ -234,13 +238,26 @@ impl Clocks {
         let bound = micros(CLOCK_OFFSET_MAX);
         // A clock that is more than the bound ahead of the median corrects itself.
         let observed = latests[last].min(latests[high].saturating_add(bound));
-        Verdict {
+        let verdict = Verdict {
             correction,
             cautious: beyond_bounds(median.lower),
             latest: observed.max(correction.saturating_add(bound)),
             earliest: lowers[0],
             undecided,
-        }
+        };
+        debug_assert!(
+            correction == 0 || (median.lower..=median.upper).contains(&correction),
+            "one wrong clock has no effect: a correction must lead to the median"
+        );
+        debug_assert!(
+            verdict.earliest <= verdict.latest,
+            "a clock offset is an interval: read leases use its early end, ages its late end"
+        );
+        debug_assert!(
+            verdict.cautious <= verdict.latest,
+            "a clock offset is an interval: expiry uses its early end, ages its late end"
+        );
+        verdict
     }
 }
 

@@ -544,6 +544,10 @@ impl Replica {
         let index = state.index + 1 + u64::from(seed.is_some());
         let mut changes = Vec::new();
         if !self.take_in(state, step, begun, index, &mut changes)? {
+            debug_assert!(
+                changes.is_empty(),
+                "record and clock change atomically: a step without a WAL entry must change no row"
+            );
             return Ok(Vec::new());
         }
         let mut entries = Vec::new();
@@ -571,6 +575,10 @@ impl Replica {
         changes: Vec<Change>,
         entries: &mut Vec<LogEntry>,
     ) {
+        debug_assert!(
+            !state.is_over,
+            "a dot is valid only in its range: an ended range must not change"
+        );
         let (term, encoded) = (u64::from(self.actor.start), step.encode());
         let mut add = |payload| {
             state.index += 1;
@@ -589,6 +597,10 @@ impl Replica {
             fragments(&encoded, max_bytes / 2).for_each(add);
         }
         let index = state.index;
+        debug_assert!(
+            entries.last().is_some_and(|entry| entry.index == index),
+            "record and clock change atomically: rows are applied at their step's last WAL entry"
+        );
         self.table.apply(Position { term, index }, changes);
     }
 

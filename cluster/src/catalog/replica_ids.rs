@@ -48,7 +48,12 @@ pub const fn on_disk(replica: u64, disks: u32) -> u64 {
     let added = added_of(replica);
     let brought = added >> DISK_BITS;
     if disks > added & DISKS_MAX {
-        replica_id(node_of(replica), disks, brought)
+        let next = replica_id(node_of(replica), disks, brought);
+        debug_assert!(
+            disks > DISKS_MAX || added_of(next) > added,
+            "replica IDs are never reused: a new disk must give a higher ID"
+        );
+        next
     } else {
         replica
     }

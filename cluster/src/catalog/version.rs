@@ -126,6 +126,10 @@ pub fn with_version_raised(
     let mut next = catalog::advance(base);
     let version = common.to_string();
     next.settings.insert(SETTING_VERSION.to_string(), version);
+    debug_assert!(
+        version_of(&next) > version_of(base),
+        "the cluster version never decreases"
+    );
     Some(next)
 }
 

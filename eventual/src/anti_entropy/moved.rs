@@ -161,6 +161,13 @@ impl Inner {
         if knows && sources.others.contains(&peer.node) {
             sources.compared.insert(peer.node, peer.is_filled);
         }
+        debug_assert!(
+            sources
+                .compared
+                .keys()
+                .all(|node| sources.others.contains(node)),
+            "a new primary serves no reads: only the range's other replicas count towards filling it"
+        );
         let is_complete = sources.is_enough(place.holders.primaries.len(), &place.leaving);
         if is_complete {
             all.remove(&range);

@@ -98,6 +98,18 @@ fn parts(state: &KeyState, known: &Dots, max_bytes: usize) -> Vec<KeyState> {
         }
         last_bytes -= std::mem::take(&mut value.payload).len();
     }
+    debug_assert!(
+        last.iter()
+            .zip(state.live())
+            .all(|((dot, sent), (_, whole))| {
+                let is_in =
+                    |part: &Vec<(Dot, Value)>| part.binary_search_by_key(dot, |it| it.0).is_ok();
+                sent.payload.len() == whole.payload.len()
+                    || known.contains(*dot)
+                    || earlier.iter().any(is_in)
+            }),
+        "an absorbed state omits only payloads that the log knows"
+    );
     let earlier = earlier.into_iter().map(|it| KeyState::of(it, Dots::new()));
     let last = KeyState::of(last, state.context().clone());
     earlier.chain([last]).collect()

@@ -41,7 +41,12 @@ impl Count {
         };
         let mut last = shared.lock();
         *last = self.own.max(*last);
-        name(&mut last)
+        let named = name(&mut last);
+        debug_assert!(
+            *last >= self.own,
+            "a dot is used once: a shared counter must not fall below the range's own"
+        );
+        named
     }
 
     /// Ensures that only counters above `count` are issued from now on.
@@ -85,6 +90,10 @@ impl Replica {
         let shared = shared.filter(|_| !is_planted(Bug::CountApart));
         count.shared = Some((neighbour, shared.unwrap_or_default()));
         count.skip_to(last);
+        debug_assert!(
+            count.last() >= least,
+            "each dot identifies one write: a shared counter must continue above the neighbour's"
+        );
     }
 
     /// Stops sharing the counter.

@@ -93,6 +93,14 @@ impl Hints {
                 self.of_key.remove(&kept.key);
             }
         }
+        debug_assert!(
+            self.kept.is_empty() == self.of_key.is_empty(),
+            "a hint is data: every hint must be found by its key"
+        );
+        debug_assert!(
+            !self.kept.is_empty() || self.bytes == 0,
+            "only stored hints count towards the space limit"
+        );
         true
     }
 
@@ -164,6 +172,12 @@ impl Hints {
             bytes -= kept.bytes;
             surplus.push(*dot);
         }
+        debug_assert!(
+            surplus
+                .iter()
+                .all(|dot| !self.kept[dot].is_counted(primaries)),
+            "a hint that counted towards a quorum is data: it must not be dropped for space"
+        );
         surplus
     }
 

@@ -218,6 +218,16 @@ impl Window {
             self.events.push_back(event);
         }
         self.end = self.end.max(end);
+        debug_assert!(
+            self.events
+                .back()
+                .is_none_or(|event| event.revision <= self.end),
+            "a range is complete only up to its oldest reservation: watches must see no later event"
+        );
+        debug_assert!(
+            self.held.first().is_none_or(|event| event.revision > end),
+            "the window of recent events has every event up to its end: none may be withheld"
+        );
         while self.events.len() > events_max || (self.bytes > bytes_max && self.events.len() > 1) {
             let Some(oldest) = self.events.pop_front() else {
                 break;

@@ -319,6 +319,7 @@ impl RangeMachine {
         let twice = is_planted(Bug::ApplyTwice) && is_restarted;
         self.since_start = self.since_start.saturating_add(batch.len());
         let mut machine = self.shared.machine.lock();
+        let complete_before = machine.complete();
         let feed = &self.shared.feed;
         let mut store = Staged::new(&self.shared.table, feed.is_on());
         let mut entries = std::mem::take(batch).into_iter();
@@ -361,6 +362,10 @@ impl RangeMachine {
             }
         }
         batch.extend(entries);
+        debug_assert!(
+            machine.complete() >= complete_before,
+            "a closed timestamp stays closed"
+        );
         store.publish();
         let changed = store.changed;
         if let Some(events) = store.events {

@@ -136,6 +136,10 @@ impl LeaseTimer {
             };
             self.order.insert((running.at, id));
         }
+        debug_assert!(
+            self.order.len() == self.running.len(),
+            "a lease expires through the log: each timer has exactly one next check"
+        );
         batches.due
     }
 }

@@ -201,6 +201,10 @@ impl Leases {
             self.by_renewal.remove(&(before.renewed, id));
         }
         self.by_renewal.insert((lease.renewed, id));
+        debug_assert!(
+            self.by_renewal.len() == self.kept.len(),
+            "a lease expires through the log: each lease has exactly one latest renewal"
+        );
         self.changed.insert(id);
     }
 
@@ -392,6 +396,13 @@ impl Machine {
                 continue;
             }
             if let Some(name) = self.leases.end(id) {
+                debug_assert!(
+                    !self
+                        .leases
+                        .by_renewal
+                        .contains(&(Revision(item.renewed), id)),
+                    "a lease expires through the log: an expired lease must not be timed again"
+                );
                 deleted += self.cut(revision, name, store)?;
             }
         }

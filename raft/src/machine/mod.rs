@@ -279,20 +279,25 @@ impl Machine {
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
         let least = least_revision(operation.as_ref());
+        let closed = self.closed();
         let revision = self.next_revision(Revision(proposed).max(least));
+        debug_assert!(
+            revision > closed,
+            "revisions increase: an entry must be above the closed timestamp"
+        );
         self.leases.past.now = revision;
         if let Some(command::Operation::CloseRequest(request)) = &operation {
             return Ok(self.close_request(revision, request, first_tried, digest));
         }
         let named = client != 0 && !is_planted(Bug::ForgetNames);
+        let write = Lookup {
+            client: ClientId(client),
+            sequence,
+            first_tried,
+            digest,
+        };
         if named {
             let keys = || operation.as_ref().and_then(operations::keys_of_part);
-            let write = Lookup {
-                client: ClientId(client),
-                sequence,
-                first_tried,
-                digest,
-            };
             match self.windows.verdict(write, keys) {
                 Verdict::New => {}
                 Verdict::Reused => return Ok(self.reject_reused(revision, write)),
@@ -315,6 +320,10 @@ impl Machine {
             let window = self.options.window;
             self.windows
                 .remember(client, sequence, first_tried, remembered, window);
+            debug_assert!(
+                self.windows.verdict(write, || None) != Verdict::New,
+                "a late duplicate of a write has no effect: an applied write must not look new"
+            );
         }
         Ok(applied)
     }
@@ -361,6 +370,10 @@ impl Machine {
                 let window = self.options.window;
                 self.windows
                     .remember(client, sequence, first_tried, closed, window);
+                debug_assert!(
+                    self.windows.verdict(write, || None) != Verdict::New,
+                    "'not applied' stays true: a closed request ID must not look new"
+                );
                 Applied::replayed(closed)
             }
         }

@@ -40,6 +40,10 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
+        debug_assert!(
+            self.ended.is_none() || is_planted(Bug::ApplyAfterEnd),
+            "a range that has ended applies no more operations"
+        );
         if self.is_reserved(&operation) {
             // Stop accepting reservations, or the range might never be free to end.
             if matches!(operation, Operation::End(_)) {
@@ -125,6 +129,10 @@ impl Machine {
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
             Operation::CollectBelow(floor) => {
                 let floor = self.below_reserved(Revision(floor.min(revision.0)));
+                debug_assert!(
+                    floor <= self.complete(),
+                    "a range is complete only up to its oldest reservation: collection must stop there"
+                );
                 self.floor = self.floor.max(floor);
                 store.collect_below(self.floor);
                 self.leases.past.forget(self.floor);
@@ -142,6 +150,10 @@ impl Machine {
                 ApplyOutcome::Nothing
             }
             Operation::End(end) => {
+                debug_assert!(
+                    self.transactions.is_free() || is_planted(Bug::EndWhileReserved),
+                    "a transaction that may have committed is never aborted: a range must not end with reservations"
+                );
                 self.ended = Some(end);
                 ApplyOutcome::Nothing
             }

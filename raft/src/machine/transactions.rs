@@ -232,6 +232,14 @@ impl Transactions {
                 }
             }
         }
+        debug_assert!(
+            self.writers().all(|by| by != attempt),
+            "a finished transaction must not hold back the closed timestamp"
+        );
+        debug_assert!(
+            !self.reserved.is_empty() || self.keys.is_empty(),
+            "a key is reserved only while its transaction is prepared"
+        );
         self.changed.insert((RESERVED_PREFIX, attempt));
         Some(reservation)
     }
@@ -515,7 +523,23 @@ impl Machine {
                 reservation.compared.clear();
             }
             self.name_leases(&mut reservation);
+            debug_assert!(
+                reservation
+                    .then
+                    .iter()
+                    .chain(&reservation.otherwise)
+                    .filter_map(claim)
+                    .all(|(key, writes)| !self.transactions.is_taken(key, writes, Some(attempt))),
+                "only read reservations are shared between transactions"
+            );
             self.transactions.reserve(attempt, reservation);
+            debug_assert!(
+                self.transactions
+                    .oldest_write()
+                    .is_none_or(|first| self.complete() < first)
+                    || is_planted(Bug::IgnoreReserved),
+                "a range is complete only up to its oldest reservation"
+            );
         }
         let outcome = ApplyOutcome::Transacted { succeeded, results };
         Ok(Applied::new(since.unwrap_or(revision), outcome))
@@ -593,6 +617,10 @@ impl Machine {
                 reservation.otherwise
             };
             let decided = Revision(finish.revision);
+            debug_assert!(
+                decided <= revision || is_planted(Bug::FinishBelow),
+                "revisions increase: a participant must not continue below a transaction's commit"
+            );
             let is_named = reservation.is_mixed && !is_planted(Bug::NameByDecision);
             let entry = if is_named { revision } else { decided };
             store.set_author(Author(reservation.author));

@@ -87,7 +87,22 @@ impl Intervals {
             (false, false) => self.islands.insert(after, (number, number)),
         }
         self.absorb_first_island();
+        debug_assert!(
+            self.contains(number),
+            "a dead dot stays dead: an inserted counter must be known"
+        );
+        debug_assert!(
+            self.has_gap_after_prefix(),
+            "the base of a clock is its whole gapless prefix"
+        );
         true
+    }
+
+    /// Whether the first island, if any, is separate from the gapless prefix.
+    fn has_gap_after_prefix(&self) -> bool {
+        self.islands
+            .first()
+            .is_none_or(|(first, _)| first - 1 > self.gapless)
     }
 
     /// Merges the first island into the gapless prefix if they now touch.
@@ -142,6 +157,14 @@ impl Intervals {
         } else {
             self.islands.splice(from..until, [merged]);
         }
+        debug_assert!(
+            self.contains(first) && self.contains(last),
+            "a dead dot stays dead: an inserted interval must be known"
+        );
+        debug_assert!(
+            self.has_gap_after_prefix(),
+            "the base of a clock is its whole gapless prefix"
+        );
         true
     }
 

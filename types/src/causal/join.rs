@@ -75,6 +75,16 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome 
         }
         live.insert(dot, value);
     }
+    debug_assert!(
+        live.iter()
+            .all(|(dot, _)| record.live.contains(*dot) || !record.beyond.contains(*dot)),
+        "a dead dot stays dead: a join must not revive a dot that the record knows"
+    );
+    debug_assert!(
+        live.iter()
+            .all(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot)),
+        "a dead dot stays dead: a join must drop the values that the peer has replaced"
+    );
     let beyond = record.beyond.clone();
     finish(
         clock,
