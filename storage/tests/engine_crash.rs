@@ -9,19 +9,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use engine_kit::{DIR, Model, Opened, bytes, options};
+use quorate_seeds::seeds;
 use quorate_storage::disk::sim::{Dice, Fault, FaultError, Operation};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{EngineError, EngineOptions, RangeTable, ScanRequest};
 
 const KEYS: u64 = 16;
-
-/// The seeds to run. `QUORATE_SEEDS` overrides their number.
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    let asked = std::env::var("QUORATE_SEEDS").ok();
-    0..asked
-        .and_then(|seeds| seeds.parse().ok())
-        .unwrap_or(default)
-}
 
 /// The frozen states by log index, which are the only valid states after a crash.
 #[derive(Default)]

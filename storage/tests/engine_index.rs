@@ -283,8 +283,7 @@ async fn live_with_an_index(seed: u64) {
 
 #[tokio::test]
 async fn no_version_lacks_its_entry_and_no_entry_outlives_its_versions() {
-    let seeds = std::env::var("QUORATE_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in quorate_seeds::seeds(6) {
         live_with_an_index(seed).await;
     }
 }

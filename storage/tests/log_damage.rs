@@ -7,9 +7,8 @@ mod log_support;
 
 use std::time::Duration;
 
-use log_support::{
-    Model, append, entry, finish, first_seed, folder, open, seeds, shared, simulate,
-};
+use log_support::{Model, append, entry, finish, folder, open, shared, simulate};
+use quorate_seeds::seeds;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::disk::{Disk, OpenMode, SimDisk};
 use quorate_storage::log::{LogError, LogId, LogOptions, NodeLog, Vote, inspect};
@@ -122,7 +121,7 @@ async fn flip(seed: u64) -> bool {
 
 #[test]
 fn a_flipped_bit_is_harmless_or_damage() {
-    let seeds = first_seed()..first_seed() + seeds(300);
+    let seeds = seeds(300);
     let tried = seeds.end - seeds.start;
     let damaged = seeds.filter(|seed| simulate(flip(*seed))).count() as u64;
     assert!(
@@ -133,7 +132,7 @@ fn a_flipped_bit_is_harmless_or_damage() {
 
 #[test]
 fn a_flipped_bit_under_an_open_log_is_never_read() {
-    for seed in first_seed()..first_seed() + seeds(200) {
+    for seed in seeds(200) {
         simulate(async {
             let mut dice = Dice::new(seed);
             let disk = SimDisk::new();

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use log_support::{Change, Model, first_seed, open, seeds, simulate};
+use log_support::{Change, Model, open, simulate};
+use quorate_seeds::seeds;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::log::{Done, LogEntry, LogError, LogId, LogOptions, NodeLog, Vote};
@@ -250,7 +251,7 @@ fn run(seed: u64, lies: bool) -> Result<(), String> {
 
 #[test]
 fn acknowledged_changes_survive_power_cuts() {
-    for seed in first_seed()..first_seed() + seeds(300) {
+    for seed in seeds(300) {
         if let Err(error) = run(seed, false) {
             panic!(
                 "seed {seed}: {error}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 \

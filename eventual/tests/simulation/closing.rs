@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_seeds::number_from;
 use quorate_types::causal::Update;
 use quorate_types::planted::{Bug, Bugs};
 use quorate_types::{Copies, NodeId};
 use tokio::time::Instant;
 
 use crate::clients::{key, read, rung, write_of};
-use crate::run::{must_be_found, number_from, run_all};
+use crate::run::{must_be_found, run_all};
 use crate::storm::{Storm, storm};
 use crate::world::{NODES, PATIENCE, PRIMARIES, SIBLINGS, Settings, Shared};
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_eventual::{EventualError, WriteRequest};
+use quorate_seeds::number_from;
 use quorate_types::causal::{Reading, Update, evaluate};
 use quorate_types::planted::Bug;
 use quorate_types::{ClientId, ConflictPolicy, Copies, Effect, RequestId, Timestamp};
 use tokio::task::JoinHandle;
 
 use crate::clients::{read, rung, write_of};
-use crate::run::{must_be_found, number_from, run_all};
+use crate::run::{must_be_found, run_all};
 use crate::world::{COUNTERS, PRIMARIES, SETS, Settings, Shared};
 
 const CLIENTS: u64 = 8;

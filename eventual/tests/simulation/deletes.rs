@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_eventual::EventualError;
+use quorate_seeds::number_from;
 use quorate_types::Copies;
 use quorate_types::causal::Update;
 use tokio::time::Instant;
 
 use crate::clients::{key, read, rung, write_of};
 use crate::network::Quality;
-use crate::run::{number_from, run};
+use crate::run::run;
 use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
 
 const KEYS: u64 = 2_000;

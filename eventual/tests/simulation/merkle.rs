@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
+use quorate_seeds::number_from;
 use quorate_types::Copies;
 use quorate_types::causal::Update;
 use quorate_types::planted::Bug;
 
 use crate::clients::{key, rung, write_of};
 use crate::network::Quality;
-use crate::run::{number_from, run};
+use crate::run::run;
 use crate::world::{SIBLINGS, Settings, Shared};
 
 const KEYS: u64 = 5_000;

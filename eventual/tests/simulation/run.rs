@@ -3,19 +3,11 @@
 use std::future::Future;
 use std::sync::atomic::Ordering;
 
+use quorate_seeds::{any_seed_finds, run_seeds, seeds};
+
 use crate::world::{Settings, Shared, World};
 
-/// A number from the environment.
-pub fn number_from(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
-/// How many seeds a test runs.
-pub fn seeds(default: u64) -> u64 {
-    number_from("QUORATE_SEEDS").unwrap_or(default)
-}
-
-/// The result of running one seed.
+/// What one seed showed.
 pub struct Shown {
     pub answered: u64,
     pub violations: Vec<String>,
@@ -52,22 +44,18 @@ pub fn run_all<Test>(
 ) where
     Test: Future<Output = ()>,
 {
-    let seeds = seeds(seeds_default);
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let mut answered = 0;
-    for seed in first..first + seeds {
-        println!(
-            "seed {seed}; replay: QUORATE_SEED={seed} \
-             QUORATE_SEEDS=1 cargo test -p quorate-eventual --test simulation {name}"
-        );
+    let selected = seeds(seeds_default);
+    let seeds = selected.end - selected.start;
+    let arguments = format!("-p quorate-eventual --test simulation {name}");
+    let answered = run_seeds(selected, &arguments, |seed| {
         let shown = run(seed, settings.clone(), &test);
         assert!(
             shown.violations.is_empty(),
             "seed {seed}: {:#?}",
             shown.violations
         );
-        answered += shown.answered;
-    }
+        shown.answered
+    });
     println!("{seeds} seeds, {answered} responses");
     assert!(
         answered >= seeds * 10,
@@ -85,16 +73,9 @@ pub fn must_be_found<Test>(
 ) where
     Test: Future<Output = ()>,
 {
-    let show = |seed: u64| {
+    let is_noticed = any_seed_finds(0..seeds, |seed| {
         let shown = run(seed, settings.clone(), &test);
-        let found = shown.violations.into_iter().find(|v| is_found(v))?;
-        println!("found with seed {seed}: {found}");
-        Some(found)
-    };
-    if let Some(share_of) = number_from("QUORATE_SHARE") {
-        let found = (0..share_of).filter_map(&show).count();
-        return println!("{found} of {share_of} seeds show it; {seeds} are tried");
-    }
-    let is_noticed = (0..seeds).any(|seed| show(seed).is_some());
+        shown.violations.into_iter().find(|v| is_found(v))
+    });
     assert!(is_noticed, "none of {seeds} seeds detected {settings:?}");
 }

@@ -6,12 +6,18 @@
 
 #![allow(clippy::print_stdout, clippy::cast_precision_loss)]
 
+#[allow(dead_code, reason = "the benchmark needs only `roll`")]
+#[path = "../tests/brute_force/dice.rs"]
+mod dice;
+
 use std::time::{Duration, Instant};
 
 use quorate_jepsen::history::{Moment, Name, Operation, Outcome, Process};
 use quorate_jepsen::model::checker;
 use quorate_jepsen::value::Value;
 use quorate_jepsen::{Budget, Model, Options, Verdict};
+
+use crate::dice::Dice;
 
 const SIZES: [usize; 3] = [10_000, 100_000, 1_000_000];
 const CLIENTS: usize = 20;
@@ -20,19 +26,7 @@ const REGISTERS: u64 = 1_000;
 const LIST_MAX_ELEMENTS: usize = 32;
 const LISTS: u64 = 50;
 
-/// A xorshift RNG, so that every run generates the same history.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % below
-    }
-}
-
-/// Randomly interleaved clients. At each step, one completes its operation and invokes the next.
+/// Clients that take turns at random: each step one of them ends what it began, and begins anew.
 struct Clients {
     dice: Dice,
     begun: Vec<(u64, Option<(Value, Value)>)>,
@@ -42,7 +36,7 @@ struct Clients {
 impl Clients {
     fn new() -> Self {
         Self {
-            dice: Dice(0x2545_f491_4f6c_dd1d),
+            dice: Dice::new(0),
             begun: vec![(0, None); CLIENTS],
             position: CLIENTS as u64,
         }

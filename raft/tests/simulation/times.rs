@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
+use quorate_seeds::number_from;
+
 use crate::bank::{Bank, RANGES};
-use crate::world::{Settings, Shared, id_of, number_from, run_all};
+use crate::world::{Settings, Shared, id_of, run_all};
 
 /// Maximum skew between clocks.
 const OFFSET_MAX_MICROSECONDS: u64 = 400_000;

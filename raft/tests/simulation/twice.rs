@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_seeds::number_from;
+
 use tokio::time::Instant;
 
 use crate::clients::within;
 use crate::sender::{Fate, Progress, Sender};
-use crate::world::{PATIENCE, Settings, Shared, number_from, run_all};
+use crate::world::{PATIENCE, Settings, Shared, run_all};
 
 const WINDOW: u32 = 100;
 const WITHIN: Duration = Duration::from_millis(250);

@@ -13,6 +13,7 @@ use quorate_cluster::environment::{Clock, SeededRandomness, SimulatedClock};
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_proto::internal::CatalogNode;
 use quorate_raft::{Group, RaftNode, RaftNodeOptions, Seams, seed_thread};
+use quorate_seeds::{any_seed_finds, run_seeds_in_parallel, seeds};
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
@@ -413,12 +414,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Reads a number from an environment variable.
-pub fn number_from(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
-/// The result of running one seed.
+/// What one seed showed.
 pub struct Shown {
     pub answered: u64,
     pub violations: Vec<String>,
@@ -457,13 +453,10 @@ pub fn run_all<Test>(
 ) where
     Test: Future<Output = ()>,
 {
-    let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds_default);
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let run_one = |seed: u64| {
-        println!(
-            "seed {seed}; replay: QUORATE_SEED={seed} \
-             QUORATE_SEEDS=1 cargo test -p quorate-raft --test simulation {name}"
-        );
+    let selected = seeds(seeds_default);
+    let seeds = selected.end - selected.start;
+    let arguments = format!("-p quorate-raft --test simulation {name}");
+    let answered = run_seeds_in_parallel(selected, &arguments, |seed| {
         let shown = run(seed, settings.clone(), &test);
         assert!(
             shown.violations.is_empty(),
@@ -471,20 +464,6 @@ pub fn run_all<Test>(
             shown.violations
         );
         shown.answered
-    };
-    let next = AtomicU64::new(first);
-    let run_some = || {
-        let drawn = std::iter::from_fn(|| Some(next.fetch_add(1, Ordering::Relaxed)));
-        let drawn = drawn.take_while(|seed| *seed < first + seeds);
-        drawn.map(run_one).sum::<u64>()
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let answered: u64 = std::thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|_| scope.spawn(run_some)).collect();
-        let ended = running.into_iter().map(|thread| thread.join());
-        ended
-            .map(|ended| ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .sum()
     });
     println!("{seeds} seeds, {answered} operations");
     assert!(
@@ -503,16 +482,9 @@ pub fn must_be_found<Test>(
 ) where
     Test: Future<Output = ()>,
 {
-    let show = |seed: u64| {
+    let is_noticed = any_seed_finds(0..seeds, |seed| {
         let shown = run(seed, settings.clone(), &test);
-        let found = shown.violations.into_iter().find(|v| is_found(v))?;
-        println!("found with seed {seed}: {found}");
-        Some(found)
-    };
-    if let Some(share_of) = number_from("QUORATE_SHARE") {
-        let found = (0..share_of).filter_map(&show).count();
-        return println!("{found} of {share_of} seeds detect it; the test tries {seeds}");
-    }
-    let is_noticed = (0..seeds).any(|seed| show(seed).is_some());
-    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
+        shown.violations.into_iter().find(|v| is_found(v))
+    });
+    assert!(is_noticed, "{seeds} seeds do not notice {settings:?}");
 }

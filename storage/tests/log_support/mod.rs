@@ -143,20 +143,6 @@ impl Model {
     }
 }
 
-/// The number of seeds to run: `QUORATE_SEEDS`, or else `default`.
-pub fn seeds(default: u64) -> u64 {
-    let wanted = std::env::var("QUORATE_SEEDS").ok();
-    wanted
-        .and_then(|wanted| wanted.parse().ok())
-        .unwrap_or(default)
-}
-
-/// The first seed: `QUORATE_SEED` for a replay, or else 0.
-pub fn first_seed() -> u64 {
-    let wanted = std::env::var("QUORATE_SEED").ok();
-    wanted.and_then(|wanted| wanted.parse().ok()).unwrap_or(0)
-}
-
 /// Runs a simulation on a paused clock.
 pub fn simulate<T>(simulation: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()

@@ -27,15 +27,10 @@ const SEEDS_DEFAULT: u64 = 2_000;
 /// Number of seeds within which a planted bug must be detected.
 const MISTAKE_SEEDS: u64 = 500;
 
-fn number(variable: &str) -> Option<u64> {
-    let text = std::env::var(variable).ok()?;
-    Some(text.parse().expect("a number"))
-}
-
 fn seeds() -> std::ops::Range<u64> {
-    match number("QUORATE_SEED") {
+    match quorate_seeds::number_from("QUORATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("QUORATE_SEEDS").unwrap_or(SEEDS_DEFAULT),
+        None => quorate_seeds::seeds(SEEDS_DEFAULT),
     }
 }
 

@@ -14,15 +14,8 @@ const SEEDS_DEFAULT: u64 = 300;
 /// Number of seeds within which a planted bug must be detected.
 const MISTAKE_SEEDS: u64 = 1_000;
 
-fn seeds() -> u64 {
-    match std::env::var("QUORATE_SEEDS") {
-        Ok(text) => text.parse().expect("QUORATE_SEEDS is a number"),
-        Err(_) => SEEDS_DEFAULT,
-    }
-}
-
 fn passes(course: Course) {
-    for seed in 0..seeds() {
+    for seed in quorate_seeds::seeds(SEEDS_DEFAULT) {
         if let Err(why) = World::new(seed, course).run() {
             panic!("seed {seed}: {why}");
         }

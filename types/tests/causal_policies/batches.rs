@@ -9,7 +9,7 @@ use quorate_types::causal::{
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision, Timestamp};
 
 use crate::random::Random;
-use crate::{NOW, cases, source};
+use crate::{CASES_DEFAULT, NOW, source};
 
 fn any_dot(random: &mut Random) -> Dot {
     let actor = Actor {
@@ -42,7 +42,7 @@ fn any_deltas(random: &mut Random) -> Vec<Delta> {
 
 #[test]
 fn a_replica_applies_a_batch_like_single_deltas() {
-    for seed in 0..cases() {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let (mut clock, mut record) = (Clock::default(), Record::default());
         let mut state = KeyState::default();
@@ -64,7 +64,7 @@ fn a_replica_applies_a_batch_like_single_deltas() {
 
 #[test]
 fn the_log_applies_a_batch_like_single_deltas() {
-    for seed in 0..cases() {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut single = Committed::default();
         let mut tables = [Vec::new(), Vec::new()];

@@ -22,13 +22,6 @@ const NOW: Timestamp = Timestamp(1_000);
 const CASES_DEFAULT: u64 = 1_000;
 const STEPS: usize = 60;
 
-fn cases() -> u64 {
-    match std::env::var("QUORATE_SEEDS") {
-        Ok(text) => text.parse().expect("QUORATE_SEEDS is a number"),
-        Err(_) => CASES_DEFAULT,
-    }
-}
-
 fn source<'a>(store: &RangeStore, seen: Seen<'a>) -> WriteSource<'a> {
     WriteSource {
         seen,
@@ -161,7 +154,7 @@ fn an_increment_takes_no_sum_of_others_from_who_lacks_their_next_one() {
 
 #[test]
 fn increments_count_exactly_once() {
-    for seed in 0..cases() {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut range = Range::new(ConflictPolicy::Counter);
         let mut sum = 0;
@@ -200,7 +193,7 @@ struct ObservedRemove {
 
 #[test]
 fn sets_keep_what_no_remove_has_seen() {
-    for seed in 0..cases() {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut range = Range::new(ConflictPolicy::Set);
         let mut meant = ObservedRemove::default();
@@ -243,7 +236,7 @@ fn sets_keep_what_no_remove_has_seen() {
 
 #[test]
 fn writers_of_different_fields_do_not_meet() {
-    for seed in 0..cases() {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut range = Range::new(ConflictPolicy::Map);
         let mut last: BTreeMap<usize, Bytes> = BTreeMap::new();

@@ -17,11 +17,7 @@ const CASES_DEFAULT: u64 = 5_000;
 
 /// Checks a property over many seeds, and reports the seed that fails.
 fn for_all(law: impl Fn(&mut Random)) {
-    let cases = match std::env::var("QUORATE_SEEDS") {
-        Ok(text) => text.parse().expect("QUORATE_SEEDS is a number"),
-        Err(_) => CASES_DEFAULT,
-    };
-    for seed in 0..cases {
+    for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             law(&mut Random::new(seed));
         }));

@@ -1,0 +1,83 @@
+//! The seed runner of the randomized tests. Only tests depend on this crate.
+//!
+//! `QUORATE_SEEDS` is the number of seeds that a test runs, and `QUORATE_SEED` is the first one.
+//! `QUORATE_SHARE` makes a negative control report how many seeds find its planted bug.
+
+#![allow(clippy::print_stdout)]
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Reads a number from an environment variable. Returns `None` if it is unset or empty.
+///
+/// # Panics
+/// If the value is not a number, so that a typo does not silently select the default.
+pub fn number_from(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok().filter(|text| !text.is_empty())?;
+    match text.parse() {
+        Ok(number) => Some(number),
+        Err(error) => panic!("{name}={text} is not a number: {error}"),
+    }
+}
+
+/// The seeds to run: `QUORATE_SEEDS` of them (or `default_count`), from `QUORATE_SEED` (or 0).
+pub fn seeds(default_count: u64) -> Range<u64> {
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
+    first..first + number_from("QUORATE_SEEDS").unwrap_or(default_count)
+}
+
+/// Prints the command that replays a seed. `test` holds the arguments of `cargo test` that select the test.
+pub fn print_replay(seed: u64, test: &str) {
+    println!("seed {seed}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 cargo test {test}");
+}
+
+/// Runs seeds in order, each after [`print_replay`]. Returns the sum of the counts that `run` returns.
+pub fn run_seeds(
+    seeds: impl Iterator<Item = u64>,
+    test: &str,
+    mut run: impl FnMut(u64) -> u64,
+) -> u64 {
+    let run_one = |seed| {
+        print_replay(seed, test);
+        run(seed)
+    };
+    seeds.map(run_one).sum()
+}
+
+/// Like [`run_seeds`], with one thread per CPU.
+pub fn run_seeds_in_parallel(
+    seeds: Range<u64>,
+    test: &str,
+    run: impl Fn(u64) -> u64 + Sync,
+) -> u64 {
+    let next = AtomicU64::new(seeds.start);
+    let run_some = || {
+        let drawn = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        run_seeds(drawn.take_while(|seed| *seed < seeds.end), test, &run)
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        let running: Vec<_> = (0..threads).map(|_| scope.spawn(run_some)).collect();
+        let ended = running.into_iter().map(|thread| thread.join());
+        ended
+            .map(|ended| ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .sum()
+    })
+}
+
+/// Runs a negative control: returns whether `find` reports a violation for one of the seeds.
+///
+/// If `QUORATE_SHARE` is set, runs that many seeds instead, prints how many report one, and returns true.
+pub fn any_seed_finds(mut seeds: Range<u64>, find: impl Fn(u64) -> Option<String>) -> bool {
+    let finds = |seed| {
+        let found = find(seed).inspect(|found| println!("found with seed {seed}: {found}"));
+        found.is_some()
+    };
+    if let Some(share_of) = number_from("QUORATE_SHARE") {
+        let found = (0..share_of).filter(|seed| finds(*seed)).count();
+        let tried = seeds.end - seeds.start;
+        println!("{found} of {share_of} seeds show it; {tried} are tried");
+        return true;
+    }
+    seeds.any(finds)
+}
