@@ -1,5 +1,5 @@
 //! The committed state of leases and their attached keys. The state machine keeps no time: the leader times
-//! leases (`crate::group::lease_timer`) and proposes their expiry. An entry that refers to a renewal other
+//! leases (`group::lease_timer`) and proposes their expiry. An entry that refers to a renewal other
 //! than the latest has no effect.
 //!
 //! Each lease is owned by one range, its home. Other ranges attach their keys by the lease's ID and grant
