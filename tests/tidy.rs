@@ -18,7 +18,7 @@ const FILE_MAX_LINES: usize = 800;
 const TEXT_MAX_BYTES: u64 = 4 << 20;
 
 /// Which of our crates each one may name, for code that runs. Everything else points back.
-const MAY_DEPEND_ON: [(&str, &[&str]); 16] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 18] = [
     ("quorate-types", &[]),
     ("quorate-documents", &[]),
     ("quorate-proto", &["quorate-types"]),
@@ -52,9 +52,10 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 16] = [
             "quorate-raft",
             "quorate-eventual",
             "quorate-tls",
-            "quorate-client",
         ],
     ),
+("quorate-etcd", &["quorate-types","quorate-proto","quorate-storage","quorate-cluster","quorate-raft","quorate-gateway","quorate-tls",],),
+("quorate-server", &["quorate-types","quorate-documents","quorate-proto","quorate-storage","quorate-cluster","quorate-raft","quorate-eventual","quorate-gateway","quorate-etcd","quorate-client","quorate-tls",],),
     (
         "quorate-client",
         &[
@@ -102,6 +103,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 16] = [
             "quorate-raft",
             "quorate-eventual",
             "quorate-gateway",
+"quorate-server",
             "quorate-jepsen",
         ],
     ),
@@ -114,8 +116,9 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 16] = [
             "quorate-storage",
             "quorate-cluster",
             "quorate-raft",
-            "quorate-eventual",
             "quorate-gateway",
+"quorate-etcd",
+"quorate-server",
             "quorate-client",
             "quorate-tls",
             "quorate-jepsen",

@@ -6,7 +6,7 @@
 //! the data directories of a lost cluster, and [`etcd`] reads from etcd. All three write through
 //! `filling`. `docs/FORMAT-BACKUP.md` describes the format.
 //!
-//! Not in this crate: how a replica reads and loads pages (`quorate-gateway`), and argument parsing
+//! Not in this crate: how a replica reads and loads pages (`quorate-server`), and argument parsing
 //! and output (the command line).
 
 mod archive;

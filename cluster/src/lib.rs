@@ -10,6 +10,7 @@ pub mod catalog;
 pub mod clock_offsets;
 pub mod distances;
 pub mod environment;
+pub mod etcd_alarms;
 pub mod failure_detector;
 pub mod node_clock;
 pub mod transport;

@@ -47,7 +47,7 @@ const SERVED_BY_MAX_RANGES: usize = 65_536;
 
 /// Responses of at least this size count against the admission limit until the client has received them.
 /// Smaller ones are bounded by the number of requests in flight.
-pub(crate) const LARGE_ANSWER_BYTES: usize = 16 << 10;
+pub const LARGE_ANSWER_BYTES: usize = 16 << 10;
 
 /// The configuration of a gateway.
 #[derive(Clone, Debug)]
@@ -130,7 +130,7 @@ impl Gateway {
     }
 
     /// The schema checker.
-    pub(crate) fn schemas(&self) -> &Schemas {
+    pub fn schemas(&self) -> &Schemas {
         &self.shared.schemas
     }
 
@@ -170,7 +170,7 @@ impl Gateway {
     }
 
     /// A handle that does not keep the gateway alive.
-    pub(crate) fn downgrade(&self) -> WeakGateway {
+    pub fn downgrade(&self) -> WeakGateway {
         WeakGateway {
             shared: Arc::downgrade(&self.shared),
         }
@@ -182,7 +182,7 @@ impl Gateway {
     }
 
     /// Returns a receiver that is notified when [`Gateway::stop`] is called.
-    pub(crate) fn watch_stop(&self) -> watch::Receiver<bool> {
+    pub fn watch_stop(&self) -> watch::Receiver<bool> {
         self.shared.stopping.subscribe()
     }
 
@@ -281,7 +281,7 @@ impl Gateway {
     /// # Errors
     ///
     /// [`GatewayError::ClockOffset`].
-    pub(crate) fn clock_is_near(&self) -> Result<(), GatewayError> {
+    pub fn clock_is_near(&self) -> Result<(), GatewayError> {
         match self.clock_offset_ms().load(Ordering::Relaxed) {
             0 => Ok(()),
             offset_ms => Err(GatewayError::ClockOffset { offset_ms }),
@@ -364,23 +364,23 @@ impl Gateway {
         }
     }
 
-    pub(crate) fn node(&self) -> &RaftNode {
+    pub fn node(&self) -> &RaftNode {
         &self.shared.node
     }
 
-    pub(crate) fn eventual(&self) -> &EventualNode {
+    pub fn eventual(&self) -> &EventualNode {
         &self.shared.eventual
     }
 
-    pub(crate) fn node_id(&self) -> NodeId {
+    pub fn node_id(&self) -> NodeId {
         self.shared.node.node_id()
     }
 
-    pub(crate) fn admission(&self) -> &Admission {
+    pub fn admission(&self) -> &Admission {
         &self.shared.admission
     }
 
-    pub(crate) fn meters(&self) -> &Meters {
+    pub fn meters(&self) -> &Meters {
         &self.shared.meters
     }
 
@@ -388,7 +388,7 @@ impl Gateway {
         &self.shared.costs
     }
 
-    pub(crate) fn watches(&self) -> &Watches {
+    pub fn watches(&self) -> &Watches {
         &self.shared.watches
     }
 
@@ -402,7 +402,7 @@ impl Gateway {
     }
 
     /// Records which node served a range that has no local replica.
-    pub(crate) fn served_by(&self, range: RangeId, node: NodeId) {
+    pub fn served_by(&self, range: RangeId, node: NodeId) {
         if self.last_served(range) == Some(node) {
             return;
         }
@@ -419,13 +419,13 @@ impl Gateway {
 }
 
 /// A handle that does not keep its gateway alive.
-pub(crate) struct WeakGateway {
+pub struct WeakGateway {
     shared: Weak<Shared>,
 }
 
 impl WeakGateway {
     /// Returns the gateway, unless it has been dropped.
-    pub(crate) fn upgrade(&self) -> Option<Gateway> {
+    pub fn upgrade(&self) -> Option<Gateway> {
         self.shared.upgrade().map(|shared| Gateway { shared })
     }
 }

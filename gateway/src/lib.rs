@@ -1,4 +1,4 @@
-//! A node's gRPC and HTTP services. They turn client requests into proposals and reads on the right ranges,
+//! A node's key-value services. They turn client requests into proposals and reads on the right ranges,
 //! on whichever node these live, and every response states which guarantee was met.
 //!
 //! Start at [`Gateway`]. A request enters in `server`, is authorized by `access`, admitted in
@@ -7,47 +7,43 @@
 //! `server::peer` and never forwards it again. `request::receipt` records the guarantee that was met.
 //!
 //! Consensus is in `quorate-raft` and the catalog in `quorate-cluster`. The code that assembles a node
-//! supplies sockets, the clock and randomness.
+//! (`quorate-server`) supplies sockets, the clock and randomness. Other crates call asynchronous operations
+//! through [`Gateway::boxed`].
 
 // A request's future is deeply nested: call, ladder, search, replica, barrier.
 #![recursion_limit = "256"]
 
-mod access;
-mod admin;
+pub mod access;
+pub mod admin;
 mod background;
-mod backup;
-mod console;
-mod etcd;
+mod boxed;
 mod eventual;
 mod gateway;
-mod links;
-mod metrics;
-mod monitoring;
+pub mod metrics;
+pub mod monitoring;
 mod planted_bugs;
 mod query;
-mod request;
-mod routing;
-mod server;
+pub mod request;
+pub mod routing;
+pub mod server;
 mod start;
 mod strong;
-mod watch;
+pub mod watch;
 
-pub use access::rules::http_paths;
 pub use access::{AuditPolicy, AuditSink, JwtKeys, JwtKeysError, JwtOptions};
 pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
-pub use etcd::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
+pub use boxed::Boxed;
 pub use eventual::raft_adapter::start_eventual;
-pub use gateway::{Gateway, GatewayOptions};
+pub use gateway::{Gateway, GatewayOptions, LARGE_ANSWER_BYTES, WeakGateway};
 pub use metrics::{install_recorder, recorder};
 pub use metrics_exporter_prometheus::PrometheusHandle;
 pub use request::admission::Limits;
 pub use request::context::{Context, Forwarded};
 pub use request::errors::{ERROR_DOMAIN, GatewayError, status_of};
-pub use server::admin::AdminService;
-pub use server::grpc::{CONNECTIONS_MAX, ServeError, routes, serve_grpc};
-pub use server::http::{HTTP_CONNECTIONS_MAX, router, serve_http};
+pub use server::grpc::{CONNECTIONS_MAX, ServeError, serve_grpc};
 pub use server::kv::KvService;
 pub use server::lease::LeaseService;
+pub use server::peer::{PeerHandler, PeerHandlers};
 pub use server::pipeline::{Answers, PIPELINE_ANSWER_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 pub use server::secure::Listener;
 pub use strong::delete_prefix::STEP_KEYS_MAX;

@@ -7,22 +7,25 @@ use quorate_raft::RaftNode;
 
 use crate::background::{clock_check, eviction, foreign_leases, indexes, transactions};
 use crate::gateway::{Gateway, GatewayOptions};
-use crate::links;
-use crate::server::peer;
+use crate::server::peer::{self, PeerHandlers};
 
 impl Gateway {
     /// Creates a node's gateway, which also serves requests that other gateways forward. Requires a tokio
     /// runtime.
-    pub fn new(node: RaftNode, eventual: EventualNode, options: GatewayOptions) -> Gateway {
+    pub fn new(
+        node: RaftNode,
+        eventual: EventualNode,
+        options: GatewayOptions,
+        handlers: PeerHandlers,
+    ) -> Gateway {
         let gateway = Gateway::alone(node, eventual, options);
-        let handler = Arc::new(peer::Handler::new(&gateway));
+        let handler = Arc::new(peer::Handler::new(&gateway, handlers));
         gateway.node().set_forward_handler(handler);
         tokio::spawn(clock_check::watch(gateway.downgrade()));
         tokio::spawn(foreign_leases::watch(gateway.downgrade()));
         tokio::spawn(transactions::watch(gateway.downgrade()));
         tokio::spawn(indexes::watch(gateway.downgrade()));
         tokio::spawn(eviction::watch(gateway.downgrade()));
-        tokio::spawn(links::watch(gateway.downgrade()));
         gateway
     }
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use quorate_server::audit::check::check;
 
 use super::error::CliError;
 use super::exit::Exit;
 use super::output::Output;
-use crate::audit::check::check;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum AuditCommand {

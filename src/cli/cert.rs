@@ -1,6 +1,6 @@
 //! `quorate cert`: creates the cluster's CA and the certificate files for its nodes and clients.
 //!
-//! It does not contact any node. Certificate contents are defined in `crate::certificates::make`.
+//! It does not contact any node. Certificate contents are defined in `quorate_server::certificates::make`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -13,14 +13,14 @@ use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_tls::{Certificate, Problem, files};
 use quorate_types::{Timestamp, format_duration, parse_duration};
 use serde_json::{Value, json};
+use quorate_server::certificates::make::{
+    Authority, Made, MakeError, Validity, authority, parse_host, parse_user, signing_key,
+};
 
 use super::error::CliError;
 use super::exit::Exit;
 use super::output::Output;
 use super::table::table;
-use crate::certificates::make::{
-    Authority, Made, MakeError, Validity, authority, parse_host, parse_user, signing_key,
-};
 
 /// Certificates that expire within this time trigger a warning.
 const ENDS_SOON: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -11,11 +11,11 @@ use quorate_sql::SqlError;
 use quorate_tls::{CertsError, Problem};
 use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
+use quorate_server::server::ServerError;
 
 use super::exit::Exit;
 use crate::bench::BenchError;
 use crate::dev::DevError;
-use crate::server::ServerError;
 use crate::transfer::TransferError;
 
 /// Hint for a listen address that is reachable from other machines without TLS.

@@ -10,12 +10,12 @@ use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_tls::{Credentials, Holder};
 use quorate_types::limits::TIMEOUT_MAX_SECONDS;
 use quorate_types::{parse_duration, validate_keyspace_name};
+use quorate_server::address::HostPort;
 
 use super::error::CliError;
 use super::input::read_file;
 use super::output::{Format, Output};
 use super::saved_context::{SavedContext, SavedContexts};
-use crate::address::HostPort;
 use crate::connection::{AccessToken, Connection};
 
 /// The first node of `quorate dev`.

@@ -1,6 +1,6 @@
 //! `quorate dev`: a local cluster with one child process per node and all data in one directory.
 //!
-//! The parent only starts, monitors and stops the nodes, which are implemented in `crate::server`. Children
+//! The parent only starts, monitors and stops the nodes, which are implemented in `quorate_server::server`. Children
 //! exit when their standard input closes, so none outlives the parent, even if it crashes.
 
 mod child;

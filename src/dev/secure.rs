@@ -10,11 +10,11 @@ use quorate_cluster::access::ROLE_ROOT;
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_proto::v1::change_access_request::{AddUser, Change};
 use quorate_tls::files;
-
-use super::error::DevError;
-use crate::certificates::make::{
+use quorate_server::certificates::make::{
     Authority, Made, MakeError, Validity, authority, parse_host, signing_key,
 };
+
+use super::error::DevError;
 
 /// The name of the initial user.
 pub const DEV_USER: &str = "admin";

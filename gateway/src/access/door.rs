@@ -35,17 +35,17 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Door {
-    pub(crate) gateway: Gateway,
+pub struct Door {
+    pub gateway: Gateway,
     /// The keyspace that etcd clients use on this port. Empty if this is not the etcd port.
-    pub(crate) etcd_keyspace: Arc<str>,
+    pub etcd_keyspace: Arc<str>,
     /// Converts a refusal to a gRPC status.
-    pub(crate) refused: fn(GatewayError) -> Status,
+    pub refused: fn(GatewayError) -> Status,
 }
 
 impl Door {
     /// Wraps the routes in this middleware.
-    pub(crate) fn before(self, routes: Routes) -> Routes {
+    pub fn before(self, routes: Routes) -> Routes {
         let layer = from_fn_with_state(self, enter);
         routes.into_axum_router().layer(layer).into()
     }
@@ -105,7 +105,7 @@ impl Door {
     /// # Errors
     ///
     /// An open call exceeds the limits for unauthenticated callers.
-    pub(crate) async fn readable(
+    pub async fn readable(
         &self,
         asker: &Asker,
         path: &str,

@@ -20,7 +20,7 @@ struct Groups {
 /// Keeps the permissions of one message registered with its stream until it is dropped.
 #[derive(Debug, Default)]
 #[must_use]
-pub(crate) struct Hold {
+pub struct Hold {
     /// `None` if the call is not a stream.
     stream: Option<HeldNeeds>,
     id: u64,

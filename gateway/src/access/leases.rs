@@ -120,7 +120,7 @@ impl Gateway {
     }
 
     /// Checks a permission on the keys attached to a lease. The error does not reveal the keys.
-    pub(crate) fn permit_attached(
+    pub fn permit_attached(
         &self,
         asker: &Asker,
         keyspace: &str,

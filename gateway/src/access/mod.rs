@@ -12,15 +12,15 @@
 
 mod audit;
 mod demands;
-pub(crate) mod door;
+pub mod door;
 mod held;
 pub(crate) mod jwt;
 mod leases;
 pub(crate) mod limits;
 mod metered;
 pub(crate) mod passwords;
-pub(crate) mod rules;
-pub(crate) mod service;
+pub mod rules;
+pub mod service;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ use crate::request::errors::GatewayError;
 pub(crate) use self::audit::Audit;
 pub use self::audit::{AuditPolicy, AuditSink};
 use self::held::HeldNeeds;
-pub(crate) use self::held::Hold;
+pub use self::held::Hold;
 pub use self::jwt::{JwtKeys, JwtKeysError, JwtOptions};
 
 /// The prefix of a token in the `authorization` header.
@@ -47,17 +47,17 @@ const BEARER: &str = "bearer ";
 const ETCD_TOKEN: &str = "token";
 
 /// The permissions that a message needs, as far as they follow from the message alone.
-pub(crate) trait Demands {
+pub trait Demands {
     /// Calls `check` for each required permission, stopping at the first refusal.
     fn demand(&self, of: Demand<'_>) -> Result<(), Refusal>;
 }
 
 /// A callback that accepts or refuses a required permission.
-pub(crate) type Demand<'a> = &'a mut dyn FnMut(Need<'_>) -> Result<(), Refusal>;
+pub type Demand<'a> = &'a mut dyn FnMut(Need<'_>) -> Result<(), Refusal>;
 
 /// The caller of a request, with the credentials that it presented.
 #[derive(Clone, Debug)]
-pub(crate) struct Asker {
+pub struct Asker {
     shown: Shown,
     /// The caller connected over TLS without a client certificate, which is allowed only while access control
     /// is on. It must authenticate even if access control is turned off later.
@@ -94,14 +94,14 @@ impl Asker {
     };
 
     /// Returns the header value that carries a token, if any.
-    pub(crate) fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
+    pub fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
         headers
             .get(AUTHORIZATION)
             .or_else(|| headers.get(ETCD_TOKEN))
     }
 
     /// Builds the caller from its connection and headers. A token takes precedence over a certificate.
-    pub(crate) fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
+    pub fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
         let shown = match (Asker::token_in(headers), caller) {
             (Some(text), _) => {
                 let text = text.to_str().unwrap_or_default();
@@ -131,12 +131,12 @@ impl Asker {
     }
 
     /// Returns the caller that the auth middleware attached to a call.
-    pub(crate) fn of_call(call: &tonic::Extensions) -> Asker {
+    pub fn of_call(call: &tonic::Extensions) -> Asker {
         call.get::<Asker>().cloned().unwrap_or(Asker::NOBODY)
     }
 
     /// Returns this caller for a call whose requests are authorized and audited individually.
-    pub(crate) fn for_each(self) -> Asker {
+    pub fn for_each(self) -> Asker {
         if let Some(noted) = &self.noted {
             noted.lock().is_told = true;
         }
@@ -205,7 +205,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub(crate) fn permit(
+    pub fn permit(
         &self,
         asker: &Asker,
         message: &(impl Demands + ?Sized),
@@ -220,7 +220,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub(crate) fn permit_while_held(
+    pub fn permit_while_held(
         &self,
         asker: &Asker,
         message: &(impl Demands + ?Sized),
@@ -292,7 +292,7 @@ impl Gateway {
     }
 
     /// Applies `f` to the caller's user. Returns `None` if the caller is not a known user.
-    pub(crate) fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
+    pub fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
         if matches!(asker.shown, Shown::Process | Shown::Nobody) {
             return None;
         }
@@ -305,7 +305,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub(crate) fn permit_one(&self, asker: &Asker, need: &Need<'_>) -> Result<(), GatewayError> {
+    pub fn permit_one(&self, asker: &Asker, need: &Need<'_>) -> Result<(), GatewayError> {
         self.ask_rights(asker, |user| user(need))
     }
 

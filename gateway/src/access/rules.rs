@@ -1,14 +1,12 @@
-//! The single table of the permissions that each call and HTTP page needs. Omitting a call is a compile
+//! The single table of the permissions that each call needs. Omitting a call is a compile
 //! error.
 
 use quorate_cluster::access::Permission;
 use quorate_proto::Rpc;
 
-use crate::{console, monitoring};
-
 /// The condition that a call must meet before it reaches its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub enum Rule {
     /// No authentication is needed.
     Open,
     /// Any authenticated user. The response is filtered by the user's permissions.
@@ -164,33 +162,4 @@ pub(crate) fn rule_of_others(path: &str) -> Option<Rule> {
     let mut others = OTHERS.iter();
     let found = others.find(|(service, _)| path.starts_with(service));
     found.map(|(_, rule)| *rule)
-}
-
-/// The pages of the HTTP port, and their rules.
-const PAGES: [(&str, Rule); 6] = [
-    ("/healthz", Rule::Open),
-    ("/readyz", Rule::Open),
-    ("/metrics", Rule::User),
-    (monitoring::RULES_PATH, Rule::User),
-    (monitoring::DASHBOARD_PATH, Rule::User),
-    ("/debug/ranges", Rule::Everything(Permission::Read)),
-];
-
-/// Returns all pages and their rules, including the console's.
-fn pages() -> impl Iterator<Item = (&'static str, Rule)> {
-    let files = console::FILE_PATHS.iter().map(|path| (*path, Rule::Open));
-    PAGES.into_iter().chain(files).chain(console::DATA_PAGES)
-}
-
-/// Returns the rule for a page. An unknown path needs admin permission on everything.
-pub(crate) fn rule_of_page(path: &str) -> Rule {
-    let found = pages().find(|(page, _)| *page == path);
-    found.map_or(Rule::Everything(Permission::Admin), |(_, rule)| rule)
-}
-
-/// Returns every path that a node serves over plain HTTP, on its own port and on the etcd port. Paths of
-/// etcd's JSON gateway come with the gRPC service and method that they map to.
-pub fn http_paths() -> impl Iterator<Item = (String, Option<(&'static str, &'static str)>)> {
-    let pages = pages().map(|(path, _)| (path.to_owned(), None));
-    pages.chain(crate::etcd::paths_served())
 }

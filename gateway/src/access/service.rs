@@ -39,11 +39,11 @@ const SESSION_VALID: Duration = Duration::from_secs(12 * 3600);
 pub(crate) struct AccessService(pub(crate) Gateway);
 
 /// The permission needed to change users and roles.
-pub(crate) const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
+pub const ADMIN: Need<'static> = Need::Everything(Permission::Admin);
 
 impl Gateway {
     /// Returns the caller's user name, or `None` if the caller is not a known user.
-    pub(crate) fn name_of_asker(&self, asker: &Asker) -> Option<String> {
+    pub fn name_of_asker(&self, asker: &Asker) -> Option<String> {
         self.of_user(asker, |user| user.name().to_owned())
     }
 
@@ -223,7 +223,7 @@ impl Asker {
 }
 
 /// Describes a change for the audit log, without its secrets.
-pub(crate) fn about(asked: &Asked) -> String {
+pub fn about(asked: &Asked) -> String {
     let granted = |role: &str, grant: &Option<v1::Grant>| {
         let grant = grant.clone().unwrap_or_default();
         let keys = Keys::of_grant(&grant);

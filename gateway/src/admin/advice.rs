@@ -138,7 +138,7 @@ impl Advice {
 
 /// The cluster summary that an operator sees first.
 #[derive(Debug)]
-pub(crate) struct Overview {
+pub struct Overview {
     pub(crate) status: StatusResponse,
     pub(crate) served: ServedNow,
     pub(crate) advice: v1::AdviseResponse,

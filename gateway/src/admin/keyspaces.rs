@@ -10,6 +10,7 @@ use quorate_cluster::access::view::Need;
 use quorate_cluster::catalog::{
     CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options, without_keyspace,
 };
+use quorate_cluster::etcd_alarms::without_alarms;
 use quorate_cluster::eviction::set_eviction;
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::regions::{place_new, set_geography};
@@ -22,7 +23,6 @@ use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive, validate_keyspa
 use tokio::time::Instant;
 
 use crate::access::Asker;
-use crate::etcd::without_alarms;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, is_open, known};
@@ -249,7 +249,7 @@ impl Gateway {
 
 /// Returns the default options of a new keyspace. The replication factor is the number of nodes, capped at
 /// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
-pub(crate) fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
+pub fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
     let present = || catalog.nodes().iter().filter(|node| !node.removed);
     let nodes = u8::try_from(present().count()).unwrap_or(u8::MAX);
@@ -264,7 +264,7 @@ pub(crate) fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> Keysp
 }
 
 /// Parses the `split` option of a request. Returns `None` if it is empty.
-pub(crate) fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
+pub fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
     let parsed = (!said.is_empty()).then(|| said.parse::<Splitting>());
     let parsed = parsed.transpose();
     parsed.map_err(|error| GatewayError::field("split", error.to_string()))
@@ -284,7 +284,7 @@ fn bad_options(error: OptionsError) -> GatewayError {
     }
 }
 
-pub(crate) fn refusal(error: CatalogError) -> GatewayError {
+pub fn refusal(error: CatalogError) -> GatewayError {
     match error {
         CatalogError::KeyspaceExists(name) => GatewayError::KeyspaceExists { name },
         CatalogError::KeyspaceMissing(name) => GatewayError::KeyspaceNotFound { name },

@@ -1,11 +1,11 @@
 //! Operator requests: keyspaces, cluster status, repair, and `explain`.
 
 pub(crate) mod advice;
-pub(crate) mod as_json;
+pub mod as_json;
 pub(crate) mod capacity;
 pub(crate) mod explain;
 pub(crate) mod indexes;
-pub(crate) mod keyspaces;
+pub mod keyspaces;
 mod merge;
 pub(crate) mod outlook;
 pub(crate) mod recent_latencies;

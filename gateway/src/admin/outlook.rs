@@ -249,7 +249,7 @@ impl Gateway {
 
     /// Returns why a range refuses linearizable requests now, by the rules of `explain`. `None` if it serves
     /// them, or if its keyspace does not support them.
-    pub(crate) fn refuses_linearizable(&self, range: RangeId) -> Option<String> {
+    pub fn refuses_linearizable(&self, range: RangeId) -> Option<String> {
         let catalog = self.node().catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
         if keyspace.is_some_and(|keyspace| keyspace.options.mode == Mode::Eventual) {

@@ -16,7 +16,7 @@ use crate::request::key::keyspace;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The ranges to repair, and how many are done.
-pub(crate) struct Repair {
+pub struct Repair {
     ranges: Vec<(RangeId, Vec<NodeId>)>,
     done: usize,
 }
@@ -28,7 +28,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `KEYSPACE_NOT_FOUND`, or `FIELD_INVALID` if the keyspace has no eventual store.
-    pub(crate) fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
+    pub fn ranges_to_repair(&self, name: &str) -> Result<Repair, GatewayError> {
         let catalog = self.node().catalog();
         if !name.is_empty() && keyspace(&catalog, name)?.options.mode == Mode::Strong {
             let problem = "a strong keyspace has no eventual store to repair; Raft keeps its replicas in sync";

@@ -13,12 +13,12 @@ use axum::{Json, Router};
 pub(crate) use described::describe_all;
 
 /// The URL path of the Prometheus alerting rules file.
-pub(crate) const RULES_PATH: &str = "/rules";
+pub const RULES_PATH: &str = "/rules";
 /// The URL path of the dashboard, in Grafana's import format.
-pub(crate) const DASHBOARD_PATH: &str = "/dashboards";
+pub const DASHBOARD_PATH: &str = "/dashboards";
 
 /// Returns the routes for the alerting rules and the dashboard.
-pub(crate) fn router() -> Router {
+pub fn router() -> Router {
     let rules =
         || async { ([(CONTENT_TYPE, "application/yaml")], rules::as_yaml()).into_response() };
     Router::new()
@@ -66,9 +66,11 @@ mod tests {
         let mut counted = BTreeSet::new();
         for part in [
             "cluster/src",
+            "etcd/src",
             "eventual/src",
             "gateway/src",
             "raft/src",
+            "server/src",
             "src",
             "storage/src",
         ] {

@@ -14,7 +14,7 @@ use crate::request::errors::GatewayError;
 /// # Errors
 ///
 /// `KEYSPACE_NOT_FOUND`; `FIELD_INVALID` if the keyspace serves only the etcd API.
-pub(crate) fn keyspace<'a>(
+pub fn keyspace<'a>(
     catalog: &'a CatalogView,
     name: &str,
 ) -> Result<&'a KeyspaceView, GatewayError> {
@@ -37,7 +37,7 @@ pub(crate) fn keyspace<'a>(
 /// # Errors
 ///
 /// `NO_LEADER`: a later retry may succeed.
-pub(crate) fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
+pub fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     if keyspace.is_closed() {
         return Err(GatewayError::Restoring(keyspace.name.clone()));
     }
@@ -49,7 +49,7 @@ pub(crate) fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
 /// # Errors
 ///
 /// `NO_LEADER`: another node may have one.
-pub(crate) fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
+pub fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
     match catalog.epoch() {
         0 => Err(GatewayError::CatalogUnknown),
         _ => Ok(()),
@@ -61,7 +61,7 @@ pub(crate) fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
 /// # Errors
 ///
 /// `KEYSPACE_NOT_FOUND`; `NO_LEADER` if this node has no catalog yet.
-pub(crate) fn any_keyspace<'a>(
+pub fn any_keyspace<'a>(
     catalog: &'a CatalogView,
     name: &str,
 ) -> Result<&'a KeyspaceView, GatewayError> {

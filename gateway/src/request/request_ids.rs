@@ -85,7 +85,7 @@ pub(crate) fn command_of(name: &WriteName, operation: command::Operation) -> Com
 }
 
 /// A command without a request ID, for idempotent operations.
-pub(crate) fn unnamed(operation: command::Operation) -> Command {
+pub fn unnamed(operation: command::Operation) -> Command {
     Command {
         operation: Some(operation),
         ..Command::default()

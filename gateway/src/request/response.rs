@@ -155,7 +155,7 @@ pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
 }
 
 /// A copy of a message that shares no buffer with the message that it was decoded from.
-pub(crate) fn detached<M: Message + Default>(message: M) -> M {
+pub fn detached<M: Message + Default>(message: M) -> M {
     M::decode(&message.encode_to_vec()[..]).unwrap_or(message)
 }
 

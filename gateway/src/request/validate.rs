@@ -297,7 +297,7 @@ pub fn operation_bytes(operation: &v1::Operation) -> usize {
 }
 
 /// Prefixes the field name in an error with the list name and index.
-pub(crate) fn within(
+pub fn within(
     list: &'static str,
     at: usize,
     result: Result<(), GatewayError>,

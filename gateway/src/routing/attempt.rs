@@ -108,7 +108,7 @@ impl Prefer {
 
 /// Where a search starts, and when it gives up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Policy {
+pub struct Policy {
     /// Which replica is tried first.
     pub prefer: Prefer,
     /// No replica is tried after this time.
@@ -131,7 +131,7 @@ impl Policy {
     }
 
     /// Repeats rounds until the deadline.
-    pub(crate) fn until(prefer: Prefer, deadline: Instant) -> Policy {
+    pub fn until(prefer: Prefer, deadline: Instant) -> Policy {
         Policy {
             deadline: Some(deadline),
             pauses_max: u32::MAX,
@@ -157,7 +157,7 @@ impl Policy {
 }
 
 /// The state of one search.
-pub(crate) struct Search<'a> {
+pub struct Search<'a> {
     gateway: &'a Gateway,
     range: &'a RangeView,
     policy: Policy,
@@ -167,7 +167,7 @@ pub(crate) struct Search<'a> {
 
 impl Search<'_> {
     /// Returns the next node to try, or `None` if the search is over. Pauses after each round.
-    pub(crate) async fn next(&mut self) -> Option<NodeId> {
+    pub async fn next(&mut self) -> Option<NodeId> {
         loop {
             let deadline = self.policy.deadline;
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
@@ -199,7 +199,7 @@ impl Search<'_> {
     }
 
     /// Records a hint about which node may serve the request.
-    pub(crate) fn hint(&mut self, hint: Option<NodeId>) {
+    pub fn hint(&mut self, hint: Option<NodeId>) {
         self.order.hint(hint);
     }
 
@@ -256,7 +256,7 @@ pub(crate) fn has_majority(range: &RangeView, missing: &[NodeId]) -> bool {
 
 impl Gateway {
     /// Begins a search for a replica of a range.
-    pub(crate) fn search<'a>(&'a self, range: &'a RangeView, policy: Policy) -> Search<'a> {
+    pub fn search<'a>(&'a self, range: &'a RangeView, policy: Policy) -> Search<'a> {
         let first = self.first_choice(range, policy.prefer);
         let mut order = ReplicaOrder::new(&range.replicas, first);
         let distances = self.node().distances();
@@ -303,7 +303,7 @@ impl Gateway {
     }
 
     /// Replicas that this node cannot reach now.
-    pub(crate) fn missing(&self, range: &RangeView) -> Vec<NodeId> {
+    pub fn missing(&self, range: &RangeView) -> Vec<NodeId> {
         let is_gone = |node: &NodeId| !self.node().peer_reachable(*node);
         range.replicas.iter().copied().filter(is_gone).collect()
     }

@@ -26,7 +26,7 @@ use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
 const ANSWER_PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// Why one replica did not serve a request of the native API.
-pub(crate) type Unserved = attempt::Unserved<GatewayError>;
+pub type Unserved = attempt::Unserved<GatewayError>;
 
 impl ReplicaError for GatewayError {
     fn timed_out() -> GatewayError {

@@ -1,9 +1,9 @@
 //! Routing: chooses the local or remote replica that serves a request, and retries on others.
 
-pub(crate) mod attempt;
+pub mod attempt;
 pub(crate) mod coordinator;
 pub(crate) mod heirs;
-pub(crate) mod leader;
+pub mod leader;
 pub(crate) mod newer_ranges;
 pub(crate) mod newest_catalog;
 pub(crate) mod peer;

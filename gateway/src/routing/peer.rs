@@ -20,7 +20,7 @@ impl Gateway {
     /// # Errors
     ///
     /// A [`CallError`], which states whether the peer may have executed the request.
-    pub(crate) async fn ask_peer<Q: PeerRequest>(
+    pub async fn ask_peer<Q: PeerRequest>(
         &self,
         node: NodeId,
         range: RangeId,

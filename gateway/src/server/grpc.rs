@@ -1,4 +1,4 @@
-//! The gRPC port: Quorate's services, health and reflection, with all transport limits set.
+//! The gRPC port: the gateway's services, and the server with all transport limits set.
 //!
 //! The code that assembles a node opens the sockets, and adds other crates' services to the same port.
 
@@ -6,12 +6,9 @@ use std::time::Duration;
 
 use axum::middleware::map_response;
 use axum::response::Response as AxumResponse;
+use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryStreamExt};
-use quorate_proto::FILE_DESCRIPTOR_SET;
 use quorate_proto::v1::access_server::AccessServer;
-use quorate_proto::v1::admin_server::AdminServer;
-use quorate_proto::v1::backup_server::BackupServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
@@ -21,18 +18,13 @@ use thiserror::Error;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Code, Status};
-use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::access::door::Door;
 use crate::access::service::AccessService;
-use crate::backup::BackupService;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::server::admin::AdminService;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
 use crate::server::secure::Listener;
-use crate::server::unsent::count_unsent;
 use crate::watch::WatchService;
 
 /// Maximum number of open connections on the gRPC port.
@@ -60,45 +52,15 @@ pub enum ServeError {
     Transport(#[from] tonic::transport::Error),
     /// The descriptors of our own services cannot be read.
     #[error("failed to load the descriptors for reflection")]
-    Reflection(#[from] tonic_reflection::server::Error),
+    Reflection(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The descriptors of etcd's services cannot be read.
     #[error("failed to load the descriptors for the etcd JSON gateway")]
-    Descriptors(#[from] prost_reflect::DescriptorError),
+    Descriptors(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection (v1
-/// and v1alpha). The caller may add others.
-///
-/// # Errors
-///
-/// [`ServeError::Reflection`].
-pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
-    let (reporter, health) = health_reporter();
-    tokio::spawn(report_health(gateway.clone(), reporter));
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-    };
-    let routes = own_services(gateway)
-        .add_service(health)
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?);
-    let router = door_of(gateway).before(routes).into_axum_router();
-    Ok(count_unsent(router, gateway.admission()).into())
-}
-
-/// Quorate's own services with the auth middleware, for in-process callers that act on behalf of a user.
-pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
-    door_of(gateway).before(own_services(gateway)).prepare()
-}
-
-fn own_services(gateway: &Gateway) -> Routes {
+/// The `Kv`, `Watch`, `Lease` and `Access` services, without the auth middleware.
+pub fn data_services(gateway: &Gateway) -> Routes {
     let kv = KvServer::new(KvService::new(gateway.clone()))
-        .max_decoding_message_size(MESSAGE_MAX_BYTES)
-        .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    let admin = AdminServer::new(AdminService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
     let watch = WatchServer::new(WatchService::new(gateway.clone()))
@@ -107,23 +69,10 @@ fn own_services(gateway: &Gateway) -> Routes {
     let lease = LeaseServer::new(LeaseService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    let backup = BackupServer::new(BackupService(gateway.clone()))
-        .max_decoding_message_size(MESSAGE_MAX_BYTES)
-        .max_encoding_message_size(MESSAGE_MAX_BYTES);
     Routes::new(kv)
-        .add_service(backup)
-        .add_service(admin)
         .add_service(watch)
         .add_service(lease)
         .add_service(AccessServer::new(AccessService(gateway.clone())))
-}
-
-fn door_of(gateway: &Gateway) -> Door {
-    Door {
-        gateway: gateway.clone(),
-        etcd_keyspace: "".into(),
-        refused: Status::from,
-    }
 }
 
 /// Serves routes on a listener until `stopped`, then waits for the calls in flight.
@@ -138,31 +87,37 @@ pub fn serve_grpc(
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let router = routes.into_axum_router();
     let routes = Routes::from(router.layer(map_response(name_refusal)));
-    Box::pin(serve_routes("grpc", routes, false, listener, stopped))
+    serve_routes("grpc", routes, false, listener, stopped)
 }
 
 /// Serves routes unchanged over HTTP/2, and also over HTTP/1.1 if `accepts_http1` is set.
-pub(crate) async fn serve_routes(
+///
+/// # Errors
+///
+/// [`ServeError::Transport`].
+pub fn serve_routes(
     port: &'static str,
     routes: Routes,
     accepts_http1: bool,
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
-) -> Result<(), ServeError> {
-    let incoming = listener.connections(port, CONNECTIONS_MAX);
-    let incoming = incoming.map_ok(Gathering::of_answers);
-    Server::builder()
-        .accept_http1(accepts_http1)
-        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_max_header_list_size(HEADERS_MAX_BYTES)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, stopped)
-        .await?;
-    Ok(())
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(async move {
+        let incoming = listener.connections(port, CONNECTIONS_MAX);
+        let incoming = incoming.map_ok(Gathering::of_answers);
+        Server::builder()
+            .accept_http1(accepts_http1)
+            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .http2_max_header_list_size(HEADERS_MAX_BYTES)
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .add_routes(routes)
+            .serve_with_incoming_shutdown(incoming, stopped)
+            .await?;
+        Ok(())
+    })
 }
 
 /// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have
@@ -190,18 +145,8 @@ pub(crate) fn named(status: Status) -> Status {
     GatewayError::field("message", problem).into()
 }
 
-/// Keeps the health service up to date, until the node stops.
-async fn report_health(gateway: Gateway, reporter: HealthReporter) {
-    let is_ready = |gateway: &Gateway| gateway.ready().is_ok();
-    let tell = |ready| {
-        let reporter = reporter.clone();
-        async move { set_health(&reporter, ready).await }.boxed()
-    };
-    watch_health(gateway, is_ready, tell).await;
-}
-
 /// Reports a port's readiness at the start and on every change, until the node stops.
-pub(crate) async fn watch_health(
+pub async fn watch_health(
     gateway: Gateway,
     is_ready: impl Fn(&Gateway) -> bool,
     tell: impl Fn(bool) -> BoxFuture<'static, ()>,
@@ -223,32 +168,5 @@ pub(crate) async fn watch_health(
         }
         drop(gateway);
         tokio::time::sleep(HEALTH_INTERVAL).await;
-    }
-}
-
-async fn set_health(reporter: &HealthReporter, ready: bool) {
-    use tonic_health::ServingStatus;
-    let status = if ready {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::NotServing
-    };
-    reporter.set_service_status("", status).await;
-    if ready {
-        reporter.set_serving::<KvServer<KvService>>().await;
-        reporter.set_serving::<AdminServer<AdminService>>().await;
-        reporter.set_serving::<WatchServer<WatchService>>().await;
-        reporter.set_serving::<LeaseServer<LeaseService>>().await;
-    } else {
-        reporter.set_not_serving::<KvServer<KvService>>().await;
-        reporter
-            .set_not_serving::<AdminServer<AdminService>>()
-            .await;
-        reporter
-            .set_not_serving::<WatchServer<WatchService>>()
-            .await;
-        reporter
-            .set_not_serving::<LeaseServer<LeaseService>>()
-            .await;
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_proto::internal::{
     BackupAnswer, BackupCall, EtcdAnswer, EtcdCall, EventsRequest, EventsResponse, Forward,
     ForwardResponse, TransactionAnswer, TransactionStep,
@@ -16,17 +17,31 @@ use crate::gateway::{Gateway, WeakGateway};
 use crate::request::context::{Context, Forwarded};
 use crate::request::errors::GatewayError;
 
+/// Serves one kind of forwarded call on this node's replica of a range.
+pub type PeerHandler<Call, Answer> = fn(&Gateway, RangeId, Call) -> BoxFuture<'_, Answer>;
+
+/// Handlers for the forwarded calls that crates above the gateway implement.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerHandlers {
+    /// Serves calls of etcd's API.
+    pub etcd: PeerHandler<EtcdCall, EtcdAnswer>,
+    /// Serves the steps of backups and restores.
+    pub backup: PeerHandler<BackupCall, BackupAnswer>,
+}
+
 /// The handler of forwarded requests. It holds a weak reference to avoid a cycle: the gateway owns the node,
 /// which owns the handler.
 pub struct Handler {
     gateway: WeakGateway,
+    handlers: PeerHandlers,
 }
 
 impl Handler {
     /// Creates a handler that serves for as long as the gateway exists.
-    pub fn new(gateway: &Gateway) -> Handler {
+    pub fn new(gateway: &Gateway, handlers: PeerHandlers) -> Handler {
         Handler {
             gateway: gateway.downgrade(),
+            handlers,
         }
     }
 }
@@ -89,14 +104,14 @@ impl ForwardHandler for Handler {
 
     async fn etcd(&self, range: RangeId, call: EtcdCall) -> EtcdAnswer {
         match self.gateway.upgrade() {
-            Some(gateway) => gateway.etcd_for_peer(range, call).await,
+            Some(gateway) => (self.handlers.etcd)(&gateway, range, call).await,
             None => EtcdAnswer::default(),
         }
     }
 
     async fn backup(&self, range: RangeId, call: BackupCall) -> BackupAnswer {
         match self.gateway.upgrade() {
-            Some(gateway) => gateway.backup_here(range, call).await,
+            Some(gateway) => (self.handlers.backup)(&gateway, range, call).await,
             None => BackupAnswer::default(),
         }
     }

@@ -38,16 +38,16 @@ impl Listener {
     }
 
     /// Whether the port uses TLS.
-    pub(crate) fn is_secure(&self) -> bool {
+    pub fn is_secure(&self) -> bool {
         self.tls.is_some()
     }
 
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
 
     /// Established connections, at most `max` at a time. `port` is the label in metrics.
-    pub(crate) fn connections(
+    pub fn connections(
         self,
         port: &'static str,
         max: usize,
@@ -115,12 +115,12 @@ async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
 }
 
 /// The remote address of a call.
-pub(crate) fn address_of(call: &tonic::Extensions) -> Option<SocketAddr> {
+pub fn address_of(call: &tonic::Extensions) -> Option<SocketAddr> {
     call.get::<Caller>()?.address
 }
 
 /// An established connection.
-pub(crate) enum Connection {
+pub enum Connection {
     /// Without TLS.
     Clear(Held),
     /// With TLS.
@@ -154,7 +154,7 @@ impl Connection {
     }
 
     /// The client's address and certificate.
-    pub(crate) fn caller(&self) -> Caller {
+    pub fn caller(&self) -> Caller {
         match self {
             Connection::Clear(held) => Caller {
                 address: held.address(),

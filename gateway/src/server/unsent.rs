@@ -19,7 +19,7 @@ use crate::request::response::held;
 const COUNTED_MIN_BYTES: usize = 256 << 10;
 
 /// Makes the responses of all routes so far count against `admission`.
-pub(crate) fn count_unsent(router: Router, admission: &Admission) -> Router {
+pub fn count_unsent(router: Router, admission: &Admission) -> Router {
     let admission = admission.clone();
     router.layer(map_response(move |response: Response| {
         let admission = admission.clone();

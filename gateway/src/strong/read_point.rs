@@ -153,7 +153,7 @@ impl Gateway {
     }
 
     /// Rejects a revision that is further in the future than the maximum clock offset.
-    pub(crate) fn not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
+    pub fn not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
         let now = self.node().now();
         if at.0 <= now.saturating_add(CLOCK_OFFSET_MAX).0 {
             return Ok(());

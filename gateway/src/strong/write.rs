@@ -97,7 +97,7 @@ pub(crate) fn takes_puts(key: &[u8], options: &KeyspaceOptions) -> Result<(), Ga
 
 impl Gateway {
     /// The client's request ID, or a new one if it sent none.
-    pub(crate) fn name_of(&self, id: Option<&v1::RequestId>) -> Result<WriteName, GatewayError> {
+    pub fn name_of(&self, id: Option<&v1::RequestId>) -> Result<WriteName, GatewayError> {
         Ok(match validate::request_id(id, self.node().now())? {
             Some((id, first_tried)) => WriteName {
                 id,

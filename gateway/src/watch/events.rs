@@ -51,33 +51,33 @@ const EVENT_BYTES_MAX: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
 /// A request for one range's events.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub struct Asked {
     /// The interval of user keys; an empty end means unbounded.
-    pub(crate) start: Bytes,
-    pub(crate) end: Bytes,
+    pub start: Bytes,
+    pub end: Bytes,
     /// The position to resume after; `None`: start from now.
-    pub(crate) after: Option<EventPosition>,
-    pub(crate) events_max: usize,
-    pub(crate) bytes_max: usize,
-    pub(crate) no_puts: bool,
-    pub(crate) no_deletes: bool,
-    pub(crate) previous: bool,
+    pub after: Option<EventPosition>,
+    pub events_max: usize,
+    pub bytes_max: usize,
+    pub no_puts: bool,
+    pub no_deletes: bool,
+    pub previous: bool,
     /// `None`: tentative events are not requested.
-    pub(crate) tentative: Option<TentativeAsked>,
+    pub tentative: Option<TentativeAsked>,
     /// How long to wait for the first event.
-    pub(crate) wait: Duration,
+    pub wait: Duration,
 }
 
 /// Events of one range, and the position after them.
 #[derive(Debug, Default)]
-pub(crate) struct Page {
+pub struct Page {
     /// Tentative events come first.
-    pub(crate) events: Vec<v1::WatchEvent>,
-    pub(crate) place: EventPosition,
+    pub events: Vec<v1::WatchEvent>,
+    pub place: EventPosition,
     /// Set if tentative events were requested.
-    pub(crate) tentative: Option<TentativeFound>,
+    pub tentative: Option<TentativeFound>,
     /// Whether the replica cannot reach a leader, or its disk is stalled.
-    pub(crate) is_cut_off: bool,
+    pub is_cut_off: bool,
 }
 
 /// A range, and the interval of its keys that is read.

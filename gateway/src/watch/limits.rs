@@ -37,7 +37,7 @@ fn refused(what: &'static str, limit: String) -> GatewayError {
 
 /// The state that all watches of a node share.
 #[derive(Debug, Default)]
-pub(crate) struct Watches {
+pub struct Watches {
     open: Arc<Mutex<Open>>,
     pub(super) catch_up: CatchUp,
 }
@@ -48,7 +48,7 @@ impl Watches {
     /// # Errors
     ///
     /// `OVERLOADED`: the node or the connection has too many.
-    pub(crate) fn open(&self, connection: Option<SocketAddr>) -> Result<Opened, GatewayError> {
+    pub fn open(&self, connection: Option<SocketAddr>) -> Result<Opened, GatewayError> {
         let mut open = self.open.lock();
         if open.all >= WATCHES_MAX {
             let limit = format!("{WATCHES_MAX} watches");
@@ -82,7 +82,7 @@ pub(crate) struct Open {
 
 /// The permit of an open watch; released when dropped.
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub struct Opened {
     open: Arc<Mutex<Open>>,
     connection: Option<SocketAddr>,
     ranges: usize,
@@ -111,7 +111,7 @@ impl Opened {
     /// # Errors
     ///
     /// `OVERLOADED` if the node's watches would buffer too much.
-    pub(crate) fn buffer(&mut self, size_bytes: usize) -> Result<(), GatewayError> {
+    pub fn buffer(&mut self, size_bytes: usize) -> Result<(), GatewayError> {
         let counted_bytes = size_bytes.saturating_sub(BUFFER_FREE_BYTES);
         if counted_bytes == self.buffered_bytes {
             return Ok(());

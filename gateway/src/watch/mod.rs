@@ -16,7 +16,7 @@
 mod catch_up;
 mod earliest;
 mod events;
-pub(crate) mod limits;
+pub mod limits;
 mod places;
 mod source;
 mod stream;
@@ -37,12 +37,12 @@ use quorate_types::{
 use crate::request::errors::GatewayError;
 use crate::request::validate;
 
-pub(crate) use self::events::{Asked, Page};
+pub use self::events::{Asked, Page};
 use self::places::{Source, resumed};
 pub use self::stream::WatchService;
 
 /// A message ends with the event that brings its keys and values to this size.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 128 << 10;
+pub const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// The minimum of that limit for each range of a watch that covers many.
 const SHARE_BYTES_MIN: usize = 4 << 10;
 
@@ -51,7 +51,7 @@ const POSITIONS_MAX: usize = 32_768;
 
 /// The parameters of a watch, which are fixed for its lifetime.
 #[derive(Clone, Debug)]
-pub(crate) struct Watched {
+pub struct Watched {
     keyspace: String,
     /// Distinguishes the keyspace from another one with the same name.
     incarnation: u64,
@@ -73,7 +73,7 @@ type Begins = Vec<Source>;
 
 impl Watched {
     /// A watch of the requested keys in an etcd keyspace.
-    pub(crate) fn keys(keyspace: &KeyspaceView, asked: &Asked) -> Watched {
+    pub fn keys(keyspace: &KeyspaceView, asked: &Asked) -> Watched {
         Watched {
             keyspace: keyspace.name.clone(),
             incarnation: keyspace.incarnation,

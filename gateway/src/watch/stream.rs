@@ -92,7 +92,7 @@ impl Watch for WatchService {
 
 impl Gateway {
     /// Starts a watch, which ends when the returned stream is dropped.
-    pub(crate) fn watch(
+    pub fn watch(
         &self,
         request: v1::WatchRequest,
         mut opened: Opened,

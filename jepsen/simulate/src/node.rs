@@ -14,6 +14,7 @@ use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, st
 use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::{RaftNode, RaftNodeOptions, Seams};
+use quorate_server::start_gateway;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
@@ -110,7 +111,7 @@ impl NodeSettings {
             client: ClientId(id.0 << 32 | starts << 8),
             limits: self.limits,
         };
-        let gateway = Gateway::new(raft.clone(), eventual.clone(), options);
+        let gateway = start_gateway(raft.clone(), eventual.clone(), options);
         Ok(Process {
             raft,
             eventual,
@@ -184,7 +185,9 @@ impl Process {
     ) -> Option<Result<Response, GatewayError>> {
         let now = Instant::now();
         let gateway = self.gateway.clone();
-        let served = gateway.serve(request, Context::new(now, now + within));
+        let served = gateway
+            .boxed()
+            .serve(request, Context::new(now, now + within));
         self.outlive(served).await
     }
 

@@ -280,7 +280,7 @@ impl Scene {
         let process = self.process(ask.at)?;
         let now = Instant::now();
         let context = quorate_gateway::Context::new(now, now + ask.within);
-        let line = match process.gateway.serve(request, context).await {
+        let line = match process.gateway.boxed().serve(request, context).await {
             Ok(Response::Get(got)) => {
                 let entries = got.entry.into_iter().chain(got.siblings);
                 let values: Vec<String> = entries.map(|entry| text_of(&entry.value)).collect();

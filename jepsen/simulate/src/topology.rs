@@ -47,7 +47,7 @@ impl World {
             to: free[(to % free.len() as u64) as usize].0,
         };
         let deadline = Instant::now() + ASK_MAX;
-        let told = match process.gateway.move_range(&request, deadline).await {
+        let told = match process.gateway.boxed().move_range(&request, deadline).await {
             Ok(answer) => answer.step,
             Err(refused) => refused.to_string(),
         };
@@ -94,7 +94,12 @@ impl World {
             key: starts[border as usize + 1].slice(KEYSPACE_BYTES..),
         };
         let deadline = Instant::now() + ASK_MAX;
-        let told = match process.gateway.merge_range(&request, deadline).await {
+        let told = match process
+            .gateway
+            .boxed()
+            .merge_range(&request, deadline)
+            .await
+        {
             Ok(answer) => answer.step,
             Err(refused) => refused.to_string(),
         };
@@ -117,7 +122,12 @@ impl World {
             key: key.clone(),
         };
         let deadline = Instant::now() + ASK_MAX;
-        let told = match process.gateway.split_range(&request, deadline).await {
+        let told = match process
+            .gateway
+            .boxed()
+            .split_range(&request, deadline)
+            .await
+        {
             Ok(answer) => answer.step,
             Err(refused) => refused.to_string(),
         };
@@ -136,7 +146,7 @@ impl World {
         };
         let deadline = Instant::now() + ASK_MAX;
         // The request is rejected if no other node can take over.
-        let _ = process.gateway.drain_node(&request, deadline).await;
+        let _ = process.gateway.boxed().drain_node(&request, deadline).await;
     }
 
     pub(crate) fn is_damaged(&self) -> bool {

@@ -201,7 +201,9 @@ impl World {
                 ..v1::CreateKeyspaceRequest::default()
             };
             let gateway = self.process(0).ok_or("node 1 failed to start")?.gateway;
-            let created = gateway.create_keyspace(request, Instant::now() + READY_MAX);
+            let created = gateway
+                .boxed()
+                .create_keyspace(request, Instant::now() + READY_MAX);
             created.await.map_err(|error| chain(&error))?;
             self.eventually("a keyspace is known everywhere", READY_MAX, || {
                 (0..self.plan.founders()).all(|at| knows(at, name))

@@ -2,9 +2,9 @@
 
 use quorate_cluster::failure_detector::PHI_MAX_BOUNDS;
 use quorate_types::limits::NODE_WEIGHT_MAX;
+use quorate_server::server::ServerOptions;
 
 use crate::cli::error::{CliError, EXPOSED_HINT};
-use crate::server::ServerOptions;
 
 const REGION_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 

@@ -7,13 +7,13 @@ use quorate_documents::into_text;
 use quorate_gateway::AuditPolicy;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
+use quorate_server::address::HostPort;
+use quorate_server::server::PeerOptions;
 
 use super::locality::{self, Locality};
 use super::{ZONE_DEFAULT, parse_progress_interval};
-use crate::address::HostPort;
 use crate::cli::error::CliError;
 use crate::cli::input;
-use crate::server::PeerOptions;
 
 /// Maximum size of a configuration file.
 const CONFIG_MAX_BYTES: u64 = 1 << 20;

@@ -1,6 +1,6 @@
 //! `quorate server`: the options of one node, from flags and from a TOML file.
 //!
-//! Flags override the file. `crate::server` runs the node with the resulting options.
+//! Flags win over the file. What a node does with its options is in `quorate_server::server`.
 
 mod check;
 mod file;
@@ -11,17 +11,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_gateway::{AuditPolicy, JwtOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN};
+use quorate_gateway::{AuditPolicy, JwtOptions};
+use quorate_etcd::{PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN};
 use quorate_types::{chain, format_duration, parse_duration};
 use tracing_subscriber::EnvFilter;
+use quorate_server::address::HostPort;
+use quorate_server::jwt_keys::{self, JwtSource};
+use quorate_server::server::{PeerOptions, ServerOptions};
 
 use self::check::check;
 use self::file::ServerFile;
 use self::locality::Locality;
 use super::error::CliError;
-use crate::address::HostPort;
-use crate::jwt_keys::{self, JwtSource};
-use crate::server::{PeerOptions, ServerOptions};
 
 /// Default zone of a node.
 pub const ZONE_DEFAULT: &str = "default";
@@ -195,7 +196,7 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     let options = args.resolve()?;
     with_small_pages();
     log_to_stderr(format)?;
-    crate::server::run(options).await?;
+    quorate_server::server::run(options).await?;
     Ok(())
 }
 

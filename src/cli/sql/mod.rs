@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use quorate_sql::{Outcome, Session, Statement};
 use quorate_types::Revision;
+use quorate_server::address::HostPort;
+use quorate_server::server::{ServerError, listen};
 
 use super::access::password;
 use super::error::CliError;
@@ -17,9 +19,7 @@ use super::input;
 use super::moment::parse_moment;
 use super::output::{Format, Output};
 use super::signal::StopSignals;
-use crate::address::HostPort;
 use crate::connection::Connection;
-use crate::server::{ServerError, listen};
 
 /// Maximum size of a SQL script.
 const SCRIPT_MAX_BYTES: u64 = 16 << 20;

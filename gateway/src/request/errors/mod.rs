@@ -6,7 +6,7 @@
 
 pub(crate) mod access;
 pub(crate) mod eventual;
-pub(crate) mod range;
+pub mod range;
 pub(crate) mod text;
 
 use std::borrow::Cow;
@@ -386,7 +386,7 @@ impl From<FieldError> for GatewayError {
 
 impl GatewayError {
     /// Backpressure: writes are rejected until the disk has caught up.
-    pub(crate) fn memory_full(limit_bytes: usize) -> GatewayError {
+    pub fn memory_full(limit_bytes: usize) -> GatewayError {
         GatewayError::Overloaded {
             what: "the memory for writes that are not yet on disk",
             limit: format!("{limit_bytes} bytes").into(),

@@ -8,7 +8,7 @@ use quorate_types::{Effect, RangeId, Revision};
 use crate::request::errors::GatewayError;
 
 /// The error message for a write that exceeds the quota of a prefix.
-pub(crate) fn prefix_full(full: &PrefixFull) -> String {
+pub fn prefix_full(full: &PrefixFull) -> String {
     let prefix = String::from_utf8_lossy(&full.prefix);
     let mut over = Vec::new();
     let kinds = [
@@ -27,7 +27,7 @@ pub(crate) fn prefix_full(full: &PrefixFull) -> String {
 }
 
 /// Converts a storage engine error.
-pub(crate) fn stored(error: EngineError) -> GatewayError {
+pub fn stored(error: EngineError) -> GatewayError {
     match error {
         EngineError::BelowFloor { asked, floor } => GatewayError::RevisionCollected {
             at: Revision(asked),

@@ -52,7 +52,7 @@ struct Cache {
 }
 
 /// Runs the schema checks of a node and caches compiled schemas.
-pub(crate) struct Schemas {
+pub struct Schemas {
     cache: Mutex<Cache>,
     full_checks: Semaphore,
 }
@@ -100,7 +100,7 @@ impl Schemas {
     /// # Errors
     ///
     /// The error of `work`; `TIMED_OUT` if `deadline` passes first.
-    pub(crate) async fn check(
+    pub async fn check(
         &self,
         options: &KeyspaceOptions,
         deadline: Instant,
@@ -186,7 +186,7 @@ fn on_large_stack(
 }
 
 /// Checks values against the schemas of one keyspace, within one request's budget.
-pub(crate) struct Checker<'a> {
+pub struct Checker<'a> {
     schemas: &'a Schemas,
     options: &'a KeyspaceOptions,
     /// The schemas that this request has used, by prefix.
@@ -199,7 +199,7 @@ impl Checker<'_> {
     /// # Errors
     ///
     /// `SCHEMA_VIOLATED` if the value is invalid, or too expensive to check.
-    pub(crate) fn value(
+    pub fn value(
         &mut self,
         field: &'static str,
         key: &[u8],

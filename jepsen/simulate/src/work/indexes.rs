@@ -55,7 +55,9 @@ async fn is_ready(world: &World, at: usize, work: Work) -> bool {
         return false;
     };
     let gateway = process.gateway.clone();
-    let asked = gateway.create_index(request, Instant::now() + FINAL_WITHIN);
+    let asked = gateway
+        .boxed()
+        .create_index(request, Instant::now() + FINAL_WITHIN);
     let index = process.outlive(asked).await.and_then(|it| it.ok()?.index);
     index.is_some_and(|index| index.state() == v1::index::State::Ready)
 }
@@ -206,7 +208,9 @@ impl Client {
                 name: INDEX.to_owned(),
             };
             let gateway = process.gateway.clone();
-            let asked = gateway.drop_index(request, Instant::now() + FINAL_WITHIN);
+            let asked = gateway
+                .boxed()
+                .drop_index(request, Instant::now() + FINAL_WITHIN);
             process.outlive(asked).await;
         }
     }

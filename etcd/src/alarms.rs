@@ -1,0 +1,239 @@
+//! Alarms of an etcd keyspace. Clients activate, list and deactivate them with `Maintenance.Alarm`, and an
+//! active alarm blocks certain requests. Quorate never raises one itself.
+//!
+//! Alarms are stored in the catalog's settings, so every node has a copy and enforces a change shortly after.
+
+use std::ops::Bound;
+
+use parking_lot::Mutex;
+use quorate_cluster::catalog::CatalogError;
+use quorate_cluster::etcd_alarms::{SETTINGS, prefix_of};
+use quorate_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use quorate_proto::etcd::etcdserverpb::request_op::Request;
+use quorate_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, TxnRequest};
+use quorate_proto::internal::etcd_command::Request as Change;
+use quorate_proto::internal::{Catalog, command};
+use quorate_raft::UpdateError;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{EtcdStore, errors, find};
+
+/// Maximum number of active alarms per keyspace.
+const ALARMS_MAX: usize = 64;
+
+fn setting_of(keyspace: u32, alarm: AlarmMember) -> String {
+    format!("{}{}/{}", prefix_of(keyspace), alarm.alarm, alarm.member_id)
+}
+
+/// Returns the active alarms of a keyspace.
+fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
+    let from = (Bound::Included(SETTINGS), Bound::Unbounded);
+    let settings = catalog.settings.range::<str, _>(from);
+    let settings = settings.take_while(|(name, _)| name.starts_with(SETTINGS));
+    let of_it = settings.filter_map(|(name, _)| name.strip_prefix(&prefix_of(keyspace)));
+    let read = |name: &str| {
+        let (alarm, member) = name.split_once('/')?;
+        Some(AlarmMember {
+            member_id: member.parse().ok()?,
+            alarm: alarm.parse().ok()?,
+        })
+    };
+    of_it.filter_map(read).collect()
+}
+
+/// Applies an alarm action. Returns the next catalog, or `None` if nothing changes.
+fn changed(
+    base: &Catalog,
+    keyspace: u32,
+    action: AlarmAction,
+    alarm: AlarmMember,
+) -> Result<Option<Catalog>, Status> {
+    let name = setting_of(keyspace, alarm);
+    let mut next = base.clone();
+    next.epoch += 1;
+    let is_changed = match action {
+        AlarmAction::Get => false,
+        AlarmAction::Activate if base.settings.contains_key(&name) => false,
+        AlarmAction::Activate if alarms_in(base, keyspace).len() >= ALARMS_MAX => {
+            return Err(Status::resource_exhausted(format!(
+                "etcdserver: too many active alarms (limit {ALARMS_MAX})"
+            )));
+        }
+        AlarmAction::Activate => next.settings.insert(name, String::new()).is_none(),
+        AlarmAction::Deactivate => next.settings.remove(&name).is_some(),
+    };
+    Ok(is_changed.then_some(next))
+}
+
+impl EtcdStore {
+    /// Returns the alarms in this node's copy of the catalog.
+    pub(super) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
+        let catalog = self.gateway.node().catalog();
+        let keyspace = find(&catalog, &self.keyspace)?.0.id.0;
+        Ok(alarms_in(catalog.wire(), keyspace))
+    }
+
+    /// Activates, deactivates or lists alarms.
+    ///
+    /// # Errors
+    ///
+    /// Too many alarms are active, or the catalog update timed out.
+    pub(super) async fn alarm(
+        &self,
+        request: AlarmRequest,
+        deadline: Instant,
+    ) -> Result<Vec<AlarmMember>, Status> {
+        let keyspace = {
+            let catalog = self.gateway.node().catalog();
+            find(&catalog, &self.keyspace)?.0.id.0
+        };
+        let action = AlarmAction::try_from(request.action).unwrap_or(AlarmAction::Get);
+        let asked = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let is_any = asked.alarm == i32::from(AlarmType::None);
+        if is_any && action != AlarmAction::Get {
+            return Ok(Vec::new());
+        }
+        // The alarms that the last attempt saw, and its error, if any.
+        let seen = Mutex::new((Vec::new(), None));
+        let change = |base: &Catalog| {
+            let next = changed(base, keyspace, action, asked);
+            let refusal = next.as_ref().err().cloned();
+            *seen.lock() = (alarms_in(base, keyspace), refusal);
+            let unchanged = || CatalogError::Refused("alarms are unchanged".to_owned());
+            next.ok().flatten().ok_or_else(unchanged)
+        };
+        let updated = self.gateway.node().update_catalog(deadline, change).await;
+        let (before, refusal) = seen.into_inner();
+        match (updated, action) {
+            (Err(UpdateError::TimedOut), _) => Err(errors::timed_out()),
+            (_, AlarmAction::Get) => Ok(before
+                .into_iter()
+                .filter(|alarm| is_any || alarm.alarm == asked.alarm)
+                .collect()),
+            (Err(UpdateError::Refused(_)), _) if refusal.is_some() => {
+                Err(refusal.unwrap_or_else(errors::timed_out))
+            }
+            // As in etcd, activating an active alarm returns it, and deactivating an inactive one returns
+            // nothing.
+            (Err(UpdateError::Refused(_)), AlarmAction::Deactivate) => Ok(Vec::new()),
+            (Ok(_) | Err(UpdateError::Refused(_)), _) => Ok(vec![asked]),
+        }
+    }
+
+    /// Checks whether an active alarm blocks an operation.
+    ///
+    /// # Errors
+    ///
+    /// etcd's "database space exceeded" for an operation that needs space, or "corrupt cluster".
+    pub(super) fn heed_alarms(&self, operation: &command::Operation) -> Result<(), Status> {
+        let alarms = self.alarms()?;
+        let is_raised = |alarm: AlarmType| alarms.iter().any(|one| one.alarm == i32::from(alarm));
+        if is_raised(AlarmType::Corrupt) && !only_reads(operation) {
+            return Err(errors::corrupt());
+        }
+        if is_raised(AlarmType::Nospace) && takes_space(operation) {
+            Err(errors::no_space())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn takes_space(operation: &command::Operation) -> bool {
+    match operation {
+        command::Operation::LeaseGrant(_) => true,
+        command::Operation::Etcd(change) => match &change.request {
+            Some(Change::Put(_)) => true,
+            Some(Change::Txn(txn)) => puts(txn),
+            Some(Change::DeleteRange(_) | Change::Compact(_)) | None => false,
+        },
+        _ => false,
+    }
+}
+
+/// Whether an operation is a transaction that contains only reads.
+fn only_reads(operation: &command::Operation) -> bool {
+    let command::Operation::Etcd(change) = operation else {
+        return false;
+    };
+    let Some(Change::Txn(txn)) = &change.request else {
+        return false;
+    };
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(_))))
+}
+
+/// Whether any branch of a transaction contains a put.
+fn puts(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.any(|operation| match &operation.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(inner)) => puts(inner),
+        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_cluster::etcd_alarms::without_alarms;
+
+    use super::*;
+
+    const FULL: AlarmMember = AlarmMember {
+        member_id: 7,
+        alarm: AlarmType::Nospace as i32,
+    };
+
+    #[test]
+    fn alarms_are_of_one_keyspace_and_go_with_it() {
+        let raise = |base: &Catalog, keyspace| {
+            changed(base, keyspace, AlarmAction::Activate, FULL).unwrap()
+        };
+        let mut base = Catalog::default();
+        base.settings.insert("window".to_owned(), "9".to_owned());
+        let one = raise(&base, 1).unwrap();
+        assert_eq!(one.epoch, 1);
+        assert!(raise(&one, 1).is_none());
+        let both = raise(&one, 12).unwrap();
+        assert_eq!(alarms_in(&both, 1), [FULL]);
+        assert_eq!(alarms_in(&both, 12), [FULL]);
+        let without = without_alarms(both.clone(), 12);
+        assert_eq!(without.settings, one.settings);
+        let ended = changed(&one, 1, AlarmAction::Deactivate, FULL).unwrap();
+        assert_eq!(ended.unwrap().settings, base.settings);
+        let other = AlarmMember {
+            member_id: 8,
+            ..FULL
+        };
+        assert!(matches!(
+            changed(&one, 1, AlarmAction::Deactivate, other),
+            Ok(None)
+        ));
+    }
+
+    #[test]
+    fn there_are_so_many_alarms() {
+        let mut catalog = Catalog::default();
+        for member_id in 0..ALARMS_MAX as u64 {
+            let alarm = AlarmMember { member_id, ..FULL };
+            let next = changed(&catalog, 1, AlarmAction::Activate, alarm).unwrap();
+            catalog = next.unwrap();
+        }
+        changed(
+            &catalog,
+            1,
+            AlarmAction::Activate,
+            AlarmMember {
+                member_id: 99,
+                ..FULL
+            },
+        )
+        .unwrap_err();
+    }
+}

@@ -1,0 +1,311 @@
+//! `etcdserverpb.KV`. The other etcd services use these operations too.
+
+use prost::Message;
+use quorate_cluster::version::ETCD_LIMITS_VERSION;
+use quorate_gateway::request::request_ids::unnamed;
+use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
+use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
+use quorate_proto::etcd::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
+use quorate_proto::internal::etcd_answer::Answer;
+use quorate_proto::internal::etcd_call::Call;
+use quorate_proto::internal::etcd_command::Request as Change;
+use quorate_proto::internal::{Command, EtcdCommand, command};
+use quorate_raft::machine::etcd::ETCD_LIMITS;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::pages::{Page, Pages};
+use super::schemas;
+use super::steps::Steps;
+use super::streams::{Answers, Sender, sent_by};
+use super::{Answered, EtcdStore, deadline_of, find, prefix, unexpected_outcome, validate};
+use crate::edge::admit_etcd;
+
+impl EtcdStore {
+    /// Reads keys.
+    ///
+    /// # Errors
+    ///
+    /// The errors of etcd's `Range`.
+    pub(crate) async fn range(
+        &self,
+        request: RangeRequest,
+        deadline: Instant,
+    ) -> Result<RangeResponse, Status> {
+        validate::range(&request)?;
+        if !request.range_end.is_empty() && !request.count_only && !self.has_replica()? {
+            return self.range_afar(request, deadline).await;
+        }
+        let mut response = self.read(Call::Range(request), deadline).await?;
+        self.make_room(&mut response)?;
+        Ok(response)
+    }
+
+    /// Whether this node has a replica of the keyspace's range.
+    fn has_replica(&self) -> Result<bool, Status> {
+        let catalog = self.gateway.node().catalog();
+        let (_, range) = find(&catalog, &self.keyspace)?;
+        Ok(self.gateway.node().group(range.id).is_some())
+    }
+
+    /// Runs a read on a replica.
+    pub(super) async fn read(
+        &self,
+        call: Call,
+        deadline: Instant,
+    ) -> Result<RangeResponse, Status> {
+        let answered = self.call(call, deadline).await?;
+        match self.done(answered)? {
+            (Some(Done::ResponseRange(response)), _) => Ok(response),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Writes a key.
+    ///
+    /// # Errors
+    ///
+    /// The errors of etcd's `Put`.
+    pub(crate) async fn put(
+        &self,
+        request: PutRequest,
+        deadline: Instant,
+    ) -> Result<PutResponse, Status> {
+        validate::put(&request)?;
+        validate::size(&request)?;
+        self.fits(deadline, |checker| schemas::put(checker, &request))
+            .await?;
+        match self.change(Change::Put(request), deadline).await? {
+            (Some(Done::ResponsePut(response)), _) => Ok(response),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Deletes keys.
+    ///
+    /// # Errors
+    ///
+    /// The errors of etcd's `DeleteRange`.
+    pub(crate) async fn delete_range(
+        &self,
+        request: DeleteRangeRequest,
+        deadline: Instant,
+    ) -> Result<DeleteRangeResponse, Status> {
+        validate::delete_range(&request)?;
+        validate::size(&request)?;
+        match self.change(Change::DeleteRange(request), deadline).await? {
+            (Some(Done::ResponseDeleteRange(response)), _) => Ok(response),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Runs a transaction.
+    ///
+    /// # Errors
+    ///
+    /// The errors of etcd's `Txn`.
+    pub(crate) async fn txn(
+        &self,
+        request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Status> {
+        validate::txn(&request)?;
+        validate::size(&request)?;
+        self.fits(deadline, |checker| schemas::txn(checker, &request))
+            .await?;
+        match self.change(Change::Txn(request), deadline).await? {
+            (Some(Done::ResponseTxn(response)), _) => Ok(response),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    async fn compact(
+        &self,
+        request: CompactionRequest,
+        deadline: Instant,
+    ) -> Result<CompactionResponse, Status> {
+        let (_, header) = self.change(Change::Compact(request), deadline).await?;
+        Ok(CompactionResponse {
+            header: Some(header),
+        })
+    }
+
+    async fn change(
+        &self,
+        request: Change,
+        deadline: Instant,
+    ) -> Result<(Option<Done>, super::ResponseHeader), Status> {
+        let operation = {
+            let catalog = self.gateway.node().catalog();
+            command::Operation::Etcd(EtcdCommand {
+                prefix: prefix(find(&catalog, &self.keyspace)?.0),
+                request: Some(request),
+                limits: (catalog.cluster_version() >= ETCD_LIMITS_VERSION).then_some(ETCD_LIMITS),
+            })
+        };
+        let answered = self.decide(operation, deadline).await?;
+        let (mut response, header) = self.done(answered)?;
+        if let Some(response) = &mut response {
+            self.hold_response(response)?;
+        }
+        Ok((response, header))
+    }
+
+    /// Commits an operation through the range's log, unless an alarm blocks it.
+    pub(super) async fn decide(
+        &self,
+        operation: command::Operation,
+        deadline: Instant,
+    ) -> Result<Answered, Status> {
+        self.heed_alarms(&operation)?;
+        let command = Command {
+            author: self.author.0,
+            ..unnamed(operation)
+        };
+        self.call(Call::Command(command), deadline).await
+    }
+
+    /// Extracts the response and fills in its header. As in etcd, only the outermost message gets a complete
+    /// header.
+    fn done(&self, answered: Answered) -> Result<(Option<Done>, super::ResponseHeader), Status> {
+        let Some(Answer::Done(operation)) = answered.answer else {
+            return Err(unexpected_outcome());
+        };
+        let whole = self.header(answered.revision, answered.term);
+        let mut response = operation.response;
+        let header = match &mut response {
+            Some(Done::ResponseRange(response)) => &mut response.header,
+            Some(Done::ResponsePut(response)) => &mut response.header,
+            Some(Done::ResponseDeleteRange(response)) => &mut response.header,
+            Some(Done::ResponseTxn(response)) => &mut response.header,
+            None => return Ok((None, whole)),
+        };
+        // Keep the response's own revision: the store may have advanced since.
+        let revision = header
+            .as_ref()
+            .map_or(whole.revision, |header| header.revision);
+        *header = Some(super::ResponseHeader { revision, ..whole });
+        Ok((response, whole))
+    }
+
+    /// Streams a range in pages. Each page is read only after the previous one has been sent.
+    async fn range_in_parts(
+        self,
+        request: RangeRequest,
+        steps: Steps,
+        parts: Sender<RangeStreamResponse>,
+    ) -> Result<(), Status> {
+        let _admitted = admit_etcd(&self.gateway, request.encoded_len(), true)?;
+        let mut pages = Pages::new(request);
+        while let Some(Page { response, is_last }) = pages.next(&self, steps).await? {
+            let part = if is_last {
+                response
+            } else {
+                // Only the last page carries the fields that describe the whole result.
+                RangeResponse {
+                    kvs: response.kvs,
+                    ..RangeResponse::default()
+                }
+            };
+            let range_response = Some(part);
+            if parts
+                .send(Ok(RangeStreamResponse { range_response }))
+                .await
+                .is_err()
+            {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The implementation of etcd's `KV` service.
+#[derive(Clone, Debug)]
+pub(super) struct KvService(pub(super) EtcdStore);
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<RangeResponse>, Status> {
+        self.0.permit(&request)?;
+        let deadline = deadline_of(request.metadata())?;
+        let response = self.0.range(request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+
+    type RangeStreamStream = Answers<RangeStreamResponse>;
+
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        self.0.permit(&request)?;
+        let steps = Steps::of(request.metadata())?;
+        let mut request = request.into_inner();
+        validate::range(&request)?;
+        let is_by_key = request.sort_target == i32::from(SortTarget::Key)
+            && request.sort_order == i32::from(SortOrder::Ascend);
+        if !is_by_key && request.sort_order != i32::from(SortOrder::None) {
+            return Err(Status::unimplemented(
+                "RangeStream does not support custom sort orders",
+            ));
+        }
+        // Without a sort order, the sort target is ignored.
+        request.sort_target = SortTarget::Key.into();
+        let filters = [
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        ];
+        if filters.into_iter().any(|filter| filter != 0) {
+            return Err(Status::unimplemented(
+                "RangeStream does not support revision filters",
+            ));
+        }
+        let store = self.0.clone();
+        Ok(Response::new(sent_by(move |parts| {
+            store.range_in_parts(request, steps, parts)
+        })))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let store = self.0.permit_change(&request)?;
+        let deadline = deadline_of(request.metadata())?;
+        let response = store.put(request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let store = self.0.permit_change(&request)?;
+        let deadline = deadline_of(request.metadata())?;
+        let response = store.delete_range(request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let store = self.0.permit_change(&request)?;
+        let deadline = deadline_of(request.metadata())?;
+        let response = store.txn(request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
+        let deadline = deadline_of(request.metadata())?;
+        let response = self.0.compact(request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+}

@@ -1,0 +1,247 @@
+//! etcd's v3 API on top of one Quorate keyspace (`keyspace create NAME --api etcd`), for unmodified etcd
+//! clients.
+//!
+//! A request becomes an `EtcdCall`, which a local or remote replica of the keyspace's single range serves
+//! (`replica`). Changes go to the leader, and the state machine implements their semantics
+//! (`quorate_raft::machine::etcd`). docs/ETCD.md lists what is supported.
+
+#![recursion_limit = "256"]
+
+mod alarms;
+mod auth;
+mod cluster;
+mod edge;
+mod election;
+mod errors;
+mod json;
+mod kv;
+mod lease;
+mod lock;
+mod lock_queue;
+mod maintenance;
+mod metrics;
+mod pages;
+mod refusals;
+mod replica;
+mod responses;
+mod rights;
+mod schemas;
+mod serve;
+mod snapshot;
+mod steps;
+mod streams;
+mod traffic;
+mod validate;
+mod watch;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
+use quorate_cluster::transport::CallError;
+use quorate_gateway::Gateway;
+use quorate_gateway::request::deadline;
+use quorate_gateway::request::key::{is_open, known};
+use quorate_gateway::routing::attempt::{Policy, Prefer, Unserved};
+use quorate_proto::etcd::etcdserverpb::ResponseHeader;
+use quorate_proto::internal::etcd_answer::Answer;
+use quorate_proto::internal::etcd_call::Call;
+use quorate_proto::internal::{EtcdCall, EtcdLook, EtcdLooked};
+use quorate_types::{Api, Author, NodeId, RangeId, stable_hash, user_interval};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+pub use self::json::paths_served;
+pub use self::replica::etcd_for_peer;
+pub use self::serve::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
+
+/// The timeout of a request whose client sets none. Same as in etcd.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);
+
+/// The store that etcd clients see: one keyspace, accessed through one gateway. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct EtcdStore {
+    gateway: Gateway,
+    keyspace: String,
+    /// The URL scheme of the members: `http` or `https`.
+    scheme: &'static str,
+    /// The author recorded for changes made through this handle.
+    author: Author,
+}
+
+/// A replica's response, with the store's revision and Raft term.
+#[derive(Debug)]
+pub(crate) struct Answered {
+    revision: i64,
+    term: u64,
+    answer: Option<Answer>,
+}
+
+/// Finds an etcd keyspace and its single range.
+fn find<'a>(
+    catalog: &'a CatalogView,
+    name: &str,
+) -> Result<(&'a KeyspaceView, &'a RangeView), Status> {
+    let missing = || {
+        if let Err(unknown) = known(catalog) {
+            return Status::unavailable(format!("etcdserver: {unknown}"));
+        }
+        Status::unavailable(format!(
+            "etcdserver: no keyspace `{name}` with the etcd API; create it with `quorate keyspace create \
+             {name} --api etcd`"
+        ))
+    };
+    let keyspace = catalog.keyspace(name).ok_or_else(missing)?;
+    is_open(keyspace).map_err(|closed| Status::unavailable(format!("etcdserver: {closed}")))?;
+    match (keyspace.options.api, &keyspace.ranges[..]) {
+        (Api::Etcd, [range]) => Ok((keyspace, range)),
+        _ => Err(missing()),
+    }
+}
+
+/// Returns the prefix of every stored key of a keyspace.
+fn prefix(keyspace: &KeyspaceView) -> Bytes {
+    user_interval(keyspace.id, None, &[], &[]).start
+}
+
+/// Returns the deadline of a call. As in etcd, the client's timeout is not capped.
+fn deadline_of(metadata: &MetadataMap) -> Result<Instant, Status> {
+    let timeout = deadline::asked(metadata)?.map(deadline::less_answer_time);
+    Ok(Instant::now() + timeout.unwrap_or(TIMEOUT_DEFAULT))
+}
+
+impl EtcdStore {
+    pub(crate) fn new(gateway: Gateway, keyspace: String, is_secure: bool) -> EtcdStore {
+        EtcdStore {
+            gateway,
+            keyspace,
+            scheme: if is_secure { "https" } else { "http" },
+            author: Author::NONE,
+        }
+    }
+
+    /// Builds the header that etcd clients expect in every response.
+    pub(crate) fn header(&self, revision: i64, term: u64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: stable_hash(self.gateway.node().cluster().as_bytes()),
+            member_id: self.gateway.node_id().0,
+            revision,
+            raft_term: term,
+        }
+    }
+
+    /// Sends a call to a replica: the leader if the call needs it, otherwise preferably the local one.
+    ///
+    /// # Errors
+    ///
+    /// See [`EtcdStore::call`], the entry point for callers.
+    async fn ask(&self, call: Call, deadline: Instant) -> Result<Answered, Status> {
+        let prefer = if needs_leader(&call) {
+            Prefer::Leader
+        } else {
+            Prefer::Here
+        };
+        let catalog = self.gateway.node().catalog();
+        let (_, range) = find(&catalog, &self.keyspace)?;
+        let policy = Policy::until(prefer, deadline);
+        let mut search = self.gateway.search(range, policy);
+        while let Some(node) = search.next().await {
+            if self.gateway.is_stopping() {
+                return Err(errors::stopped());
+            }
+            let asked = if node == self.gateway.node_id() {
+                self.ask_here(&call, deadline).await
+            } else {
+                self.ask_there(node, range.id, &call, deadline).await
+            };
+            match asked {
+                Ok(answered) => return Ok(answered),
+                Err(Unserved::Refused(status)) => return Err(status),
+                Err(Unserved::Elsewhere { hint }) => search.hint(hint),
+                Err(Unserved::Unknown) if matches!(call, Call::Command(_)) => break,
+                Err(Unserved::NotNow(_) | Unserved::Unknown) => {}
+            }
+        }
+        Err(errors::timed_out())
+    }
+
+    async fn ask_here(&self, call: &Call, deadline: Instant) -> Result<Answered, Unserved<Status>> {
+        let catalog = self.gateway.node().catalog();
+        let (keyspace, range) = find(&catalog, &self.keyspace)?;
+        let Some(group) = self.gateway.node().group(range.id) else {
+            return Err(Unserved::Elsewhere { hint: None });
+        };
+        if needs_leader(call) && !group.is_leader() {
+            let hint = group.leader();
+            return Err(Unserved::Elsewhere { hint });
+        }
+        let prefix = prefix(keyspace);
+        replica::serve(
+            self.gateway.admission(),
+            &group,
+            &prefix,
+            call.clone(),
+            deadline,
+        )
+        .await
+    }
+
+    async fn ask_there(
+        &self,
+        node: NodeId,
+        range: RangeId,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<Answered, Unserved<Status>> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let sent = EtcdCall {
+            keyspace: self.keyspace.clone(),
+            timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            call: Some(call.clone()),
+        };
+        match self.gateway.ask_peer(node, range, sent, left).await {
+            Ok(answer) => {
+                let answered = replica::answer_from_wire(answer)?;
+                self.gateway.served_by(range, node);
+                Ok(answered)
+            }
+            Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),
+            Err(CallError::Lost | CallError::TimedOut | CallError::Refused(_)) => {
+                Err(Unserved::Unknown)
+            }
+            Err(CallError::TooLarge { .. }) => Err(errors::request_too_large().into()),
+            Err(error @ CallError::AnswerTooLarge { .. }) if matches!(call, Call::Command(_)) => {
+                Err(errors::response_lost(&error).into())
+            }
+            Err(error @ CallError::AnswerTooLarge { .. }) => {
+                Err(errors::not_passed_on(&error).into())
+            }
+        }
+    }
+
+    /// Queries the store's current revision and Raft state.
+    pub(crate) async fn look(
+        &self,
+        look: EtcdLook,
+        deadline: Instant,
+    ) -> Result<(Answered, EtcdLooked), Status> {
+        let mut answered = self.call(Call::Look(look), deadline).await?;
+        match answered.answer.take() {
+            Some(Answer::Looked(looked)) => Ok((answered, looked)),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+}
+
+/// Whether a call must go to the leader, which commits changes and tracks lease expiry.
+fn needs_leader(call: &Call) -> bool {
+    match call {
+        Call::Command(_) | Call::Keep(_) | Call::Lease(_) => true,
+        Call::Range(_) | Call::Page(_) | Call::Look(_) => false,
+    }
+}
+
+fn unexpected_outcome() -> Status {
+    Status::internal("etcdserver: unexpected response type")
+}

@@ -1,0 +1,460 @@
+//! The replica side of etcd calls: serves them for the local gateway and for other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_gateway::Gateway;
+use quorate_gateway::request::admission::Admission;
+use quorate_gateway::routing::attempt::{self, ReplicaError};
+use quorate_proto::etcd::etcdserverpb::response_op::Response;
+use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseOp};
+use quorate_proto::internal::command::Operation;
+use quorate_proto::internal::etcd_answer::Answer;
+use quorate_proto::internal::etcd_call::Call;
+use quorate_proto::internal::{
+    Command, EtcdAnswer, EtcdCall, EtcdKept, EtcdLease, EtcdLeaseLook, EtcdLeases, EtcdLook,
+    EtcdLooked, EtcdRefused,
+};
+use quorate_raft::machine::etcd::{EtcdOutcome, RangeAnswer, Revisions, Span, key_value};
+use quorate_raft::machine::leases::LeaseName;
+use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
+use quorate_raft::{Group, ProposeError};
+use quorate_storage::engine::{EngineError, ScanRequest};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{LeaseId, NodeId, RangeId, Revision};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::responses::hold_range;
+use super::{Answered, errors, find, prefix};
+use crate::edge::admit_etcd_call;
+
+/// Maximum rows per page, and the size in bytes at which a page ends.
+const PAGE_ROWS: usize = 1_000;
+const PAGE_BYTES: usize = 1 << 20;
+/// Maximum timeout of a call forwarded by another node.
+const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The reason why a replica did not serve a call, with errors as etcd statuses.
+type Unserved = attempt::Unserved<Status>;
+
+impl ReplicaError for Status {
+    fn timed_out() -> Status {
+        errors::timed_out()
+    }
+
+    fn too_large(_: &ProposeError) -> Status {
+        errors::request_too_large()
+    }
+
+    fn memory_full(_: usize) -> Status {
+        errors::too_many_requests()
+    }
+}
+
+impl From<Status> for Unserved {
+    fn from(status: Status) -> Self {
+        Unserved::Refused(status)
+    }
+}
+
+impl From<EngineError> for Unserved {
+    fn from(error: EngineError) -> Self {
+        Unserved::Refused(Status::data_loss(format!("etcdserver: {error}")))
+    }
+}
+
+/// Serves a call forwarded by another node's gateway.
+pub fn etcd_for_peer(
+    gateway: &Gateway,
+    range: RangeId,
+    call: EtcdCall,
+) -> BoxFuture<'_, EtcdAnswer> {
+    Box::pin(serve_forwarded(gateway, range, call))
+}
+
+async fn serve_forwarded(gateway: &Gateway, range: RangeId, call: EtcdCall) -> EtcdAnswer {
+    let timeout = Duration::from_millis(u64::from(call.timeout_ms)).min(PEER_TIMEOUT_MAX);
+    let deadline = Instant::now() + timeout;
+    let catalog = gateway.node().catalog();
+    let found = find(&catalog, &call.keyspace);
+    let (Ok((keyspace, view)), Some(group), Some(call)) =
+        (found, gateway.node().group(range), call.call)
+    else {
+        return answer_to_wire(Err(Unserved::Elsewhere { hint: None }));
+    };
+    if view.id != range || gateway.is_stopping() {
+        return answer_to_wire(Err(Unserved::Elsewhere { hint: None }));
+    }
+    let _admitted = match admit_etcd_call(gateway, &call, false) {
+        Ok(admitted) => admitted,
+        Err(status) => return answer_to_wire(Err(status.into())),
+    };
+    let (prefix, call) = (prefix(keyspace), for_peer(call));
+    answer_to_wire(serve(gateway.admission(), &group, &prefix, call, deadline).await)
+}
+
+/// Lowers the limit of a change to what a response between nodes can carry, so that a change whose
+/// response cannot be delivered is not applied.
+fn for_peer(mut call: Call) -> Call {
+    if let Call::Command(command) = &mut call
+        && let Some(Operation::Etcd(change)) = &mut command.operation
+        && let Some(limits) = &mut change.limits
+    {
+        limits.response_bytes = limits.response_bytes.min(RESPONSE_MAX_BYTES as u64);
+    }
+    call
+}
+
+/// Serves a call on this node's replica.
+pub(super) async fn serve(
+    admission: &Admission,
+    group: &Arc<Group>,
+    prefix: &Bytes,
+    call: Call,
+    deadline: Instant,
+) -> Result<Answered, Unserved> {
+    let (revision, answer) = match call {
+        Call::Command(command) => decide(group, command, deadline).await?,
+        Call::Range(request) => {
+            let answer = RangeAnswer::new(&request);
+            done(
+                range(
+                    admission,
+                    group,
+                    prefix,
+                    &request,
+                    answer,
+                    usize::MAX,
+                    deadline,
+                )
+                .await?,
+            )
+        }
+        Call::Page(request) => {
+            let answer = RangeAnswer::page(&request);
+            done(
+                range(
+                    admission, group, prefix, &request, answer, PAGE_BYTES, deadline,
+                )
+                .await?,
+            )
+        }
+        Call::Look(look) => look_at(group, look, deadline).await?,
+        Call::Keep(keep) => {
+            let ids = keep.ids.into_iter().map(LeaseId).collect();
+            // Read the revision first, so that a lease that ends right after the renewal is not reported as
+            // alive at a later revision.
+            let revision = group.etcd(Revisions::current);
+            let ttls = group.keep_alive(ids, deadline).await?;
+            (revision, Answer::Kept(EtcdKept { ttls }))
+        }
+        Call::Lease(look) => leases(group, prefix, look, deadline).await?,
+    };
+    Ok(Answered {
+        revision,
+        term: group.applied().term,
+        answer: Some(answer),
+    })
+}
+
+fn done(response: RangeResponse) -> (i64, Answer) {
+    let revision = response.header.map_or(0, |header| header.revision);
+    let response = Some(Response::ResponseRange(response));
+    (revision, Answer::Done(ResponseOp { response }))
+}
+
+/// Encodes a result for the gateway that forwarded the call.
+fn answer_to_wire(served: Result<Answered, Unserved>) -> EtcdAnswer {
+    let refused = match served {
+        Ok(answered) => {
+            return EtcdAnswer {
+                revision: answered.revision,
+                term: answered.term,
+                answer: answered.answer,
+            };
+        }
+        Err(Unserved::Elsewhere { hint }) => EtcdRefused {
+            code: Code::Unavailable.into(),
+            message: String::new(),
+            elsewhere: true,
+            leader: hint.map_or(0, |node| node.0),
+        },
+        Err(Unserved::Refused(status) | Unserved::NotNow(status)) => refused(&status),
+        Err(Unserved::Unknown) => refused(&errors::timed_out()),
+    };
+    EtcdAnswer {
+        answer: Some(Answer::Refused(refused)),
+        ..EtcdAnswer::default()
+    }
+}
+
+fn refused(status: &Status) -> EtcdRefused {
+    EtcdRefused {
+        code: status.code().into(),
+        message: status.message().to_owned(),
+        elsewhere: false,
+        leader: 0,
+    }
+}
+
+/// Decodes the result from another node's replica.
+pub(super) fn answer_from_wire(answer: EtcdAnswer) -> Result<Answered, Unserved> {
+    match answer.answer {
+        Some(Answer::Refused(refused)) if refused.elsewhere => Err(Unserved::Elsewhere {
+            hint: (refused.leader != 0).then_some(NodeId(refused.leader)),
+        }),
+        Some(Answer::Refused(refused)) => {
+            Err(Status::new(refused.code.into(), refused.message).into())
+        }
+        answered => Ok(Answered {
+            revision: answer.revision,
+            term: answer.term,
+            answer: answered,
+        }),
+    }
+}
+
+async fn decide(
+    group: &Arc<Group>,
+    command: Command,
+    deadline: Instant,
+) -> Result<(i64, Answer), Unserved> {
+    let proposed = group.propose(command, deadline).await?;
+    let current = || group.etcd(Revisions::current);
+    Ok(match proposed.applied.outcome {
+        ApplyOutcome::Etcd(outcome) => {
+            let EtcdOutcome { revision, answer } = *outcome;
+            let response = answer.map_err(errors::refused)?;
+            (revision, Answer::Done(ResponseOp { response }))
+        }
+        ApplyOutcome::Compared { succeeded, .. } => (current(), Answer::Held(succeeded)),
+        ApplyOutcome::Written { .. } => (current(), Answer::Held(true)),
+        ApplyOutcome::Refused(ApplyRefusal::LeasesMany) => {
+            let status =
+                Status::resource_exhausted("etcdserver: too many leases");
+            return Err(status.into());
+        }
+        _ => return Err(super::unexpected_outcome().into()),
+    })
+}
+
+async fn look_at(
+    group: &Arc<Group>,
+    look: EtcdLook,
+    deadline: Instant,
+) -> Result<(i64, Answer), Unserved> {
+    if look.linearizable {
+        group.read_barrier(deadline).await?;
+    }
+    let looked = group.etcd(|revisions| {
+        let moment = match look.revision {
+            ..=0 => Ok(revisions.moment()),
+            // For a future revision, the caller waits from the current timestamp on.
+            asked if asked > revisions.current() => Ok(revisions.moment()),
+            asked => revisions.moment_of(asked),
+        };
+        // The caller detects a compacted revision by comparing it with `compacted`.
+        let looked = EtcdLooked {
+            compacted: revisions.compacted(),
+            revision: revisions.at(Revision(look.moment)),
+            moment: moment.map_or(0, |moment| moment.0),
+            leader: group.leader().map_or(0, |node| node.0),
+            index: group.applied().index,
+        };
+        (revisions.current(), Answer::Looked(looked))
+    });
+    Ok(looked)
+}
+
+async fn leases(
+    group: &Arc<Group>,
+    prefix: &Bytes,
+    look: EtcdLeaseLook,
+    deadline: Instant,
+) -> Result<(i64, Answer), Unserved> {
+    group.read_barrier(deadline).await?;
+    if !group.is_leader() {
+        let hint = group.leader();
+        return Err(Unserved::Elsewhere { hint });
+    }
+    let ids = match look.id {
+        0 => group.lease_ids(),
+        id => vec![LeaseId(id)],
+    };
+    let shown = ids.into_iter().filter_map(|id| {
+        let (lease, left) = group.lease(id)?;
+        let name = LeaseName {
+            id,
+            granted: lease.granted,
+        };
+        let keys = if look.keys {
+            group.lease_keys(name)
+        } else {
+            Vec::new()
+        };
+        let user_key = |key: Bytes| key.slice(prefix.len().min(key.len())..);
+        Some(EtcdLease {
+            id: id.0,
+            ttl: lease.ttl,
+            remaining: u64::try_from(left.as_micros()).unwrap_or(u64::MAX),
+            keys: keys.into_iter().map(user_key).collect(),
+        })
+    });
+    let leases = EtcdLeases {
+        leases: shown.collect(),
+    };
+    Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
+}
+
+/// Reads a range. Unless the request is serializable, the result includes all previously acknowledged writes.
+/// The response ends, with `more` set, once its rows reach `bytes_max`.
+async fn range(
+    admission: &Admission,
+    group: &Arc<Group>,
+    prefix: &Bytes,
+    request: &RangeRequest,
+    answer: RangeAnswer<'_>,
+    bytes_max: usize,
+    deadline: Instant,
+) -> Result<RangeResponse, Unserved> {
+    if !request.serializable {
+        group.read_barrier(deadline).await?;
+    }
+    loop {
+        let (current, moment) = group.etcd(|revisions| (revisions.current(), revisions.moment()));
+        if request.revision <= 0
+            && request.range_end.is_empty()
+            && let Some(response) = one(group, prefix, &request.key, answer.clone(), current)?
+        {
+            return Ok(response);
+        }
+        let at = match request.revision {
+            ..=0 => moment,
+            asked => group
+                .etcd(|revisions| revisions.moment_of(asked))
+                .map_err(errors::refused)?,
+        };
+        group.count_request(None);
+        let mut walk = Walk::new(group, prefix, request, answer.clone(), at);
+        let mut assembling = admission.assembling();
+        loop {
+            let step = walk.step();
+            // Pages skip this accounting: their size is bounded, and their stream was admitted as a whole.
+            if bytes_max > PAGE_BYTES {
+                hold_range(&mut assembling, walk.answer.held_bytes())?;
+            }
+            match step {
+                Ok(true) if walk.bytes >= bytes_max && !request.range_end.is_empty() => {
+                    return Ok(RangeResponse {
+                        more: true,
+                        ..walk.answer.finish(current)
+                    });
+                }
+                Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
+                Ok(true) => tokio::task::yield_now().await,
+                Ok(false) => return Ok(walk.answer.finish(current)),
+                // The revision was compacted during the read: resolve the requested revision again.
+                Err(Unserved::Elsewhere { .. }) => break,
+                Err(unserved) => return Err(unserved),
+            }
+        }
+    }
+}
+
+/// Reads the latest version of one key. Returns `None` if the store's revision changed during the read, in
+/// which case the caller reads at a fixed timestamp instead.
+fn one(
+    group: &Group,
+    prefix: &Bytes,
+    key: &Bytes,
+    mut answer: RangeAnswer<'_>,
+    before: i64,
+) -> Result<Option<RangeResponse>, EngineError> {
+    let stored = [&prefix[..], &key[..]].concat();
+    group.count_request(Some(&stored));
+    let version = group.table().get(&stored)?;
+    // This takes the state machine's lock, so the revision includes every write that apply has made visible.
+    if group.etcd(Revisions::current) != before {
+        return Ok(None);
+    }
+    if let Some(version) = version {
+        answer.take(key_value(key.clone(), version)?);
+    }
+    Ok(Some(answer.finish(before)))
+}
+
+/// A page-by-page scan of a key range at one timestamp.
+struct Walk<'a> {
+    group: &'a Group,
+    prefix: &'a Bytes,
+    next: Option<Bytes>,
+    end: Bytes,
+    at: Revision,
+    /// The total size of the rows read for the response.
+    bytes: usize,
+    keeps_values: bool,
+    answer: RangeAnswer<'a>,
+}
+
+impl<'a> Walk<'a> {
+    fn new(
+        group: &'a Group,
+        prefix: &'a Bytes,
+        request: &RangeRequest,
+        answer: RangeAnswer<'a>,
+        at: Revision,
+    ) -> Walk<'a> {
+        let span = Span::of(&request.key, &request.range_end);
+        let (start, end) = span.stored(prefix);
+        Walk {
+            group,
+            prefix,
+            // The store is empty before its first change.
+            next: (!span.is_empty() && at > Revision::ZERO).then_some(start),
+            end,
+            at,
+            bytes: 0,
+            keeps_values: !request.keys_only,
+            answer,
+        }
+    }
+
+    /// Reads one page. Returns false if it was the last.
+    fn step(&mut self) -> Result<bool, Unserved> {
+        let Some(start) = self.next.take() else {
+            return Ok(false);
+        };
+        let keys_only = self.answer.only_counts();
+        let page = self.group.table().scan(&ScanRequest {
+            start,
+            end: self.end.clone(),
+            reverse: false,
+            at: Some(self.at.0),
+            rows_max: self.answer.wants().min(PAGE_ROWS),
+            bytes_max: PAGE_BYTES,
+            keys_only,
+        });
+        let page = page.map_err(|error| match error {
+            EngineError::BelowFloor { .. } => Unserved::Elsewhere { hint: None },
+            other => Unserved::from(other),
+        })?;
+        for (key, version) in page.rows {
+            if keys_only {
+                self.answer.count();
+                continue;
+            }
+            let key = key.slice(self.prefix.len().min(key.len())..);
+            let row = key_value(key, version)?;
+            self.bytes += row.key.len();
+            if self.keeps_values {
+                self.bytes += row.value.len();
+            }
+            self.answer.take(row);
+        }
+        self.next = page.resume.filter(|_| self.answer.wants() > 0);
+        Ok(self.next.is_some())
+    }
+}

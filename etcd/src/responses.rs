@@ -1,0 +1,102 @@
+//! Memory for the responses of etcd's KV service: while a range is read, and until the client has
+//! received a response.
+
+use bytes::Bytes;
+use quorate_gateway::LARGE_ANSWER_BYTES;
+use quorate_gateway::request::admission::Assembling;
+use quorate_gateway::request::response::held;
+use quorate_proto::etcd::etcdserverpb::response_op::Response;
+use quorate_proto::etcd::mvccpb::KeyValue;
+use quorate_types::Effect;
+use tonic::Status;
+
+use super::edge::refused;
+use super::{EtcdStore, errors};
+
+/// Maximum bytes of rows that one `Range` call holds. `RangeStream` has no such limit.
+const RANGE_MAX_BYTES: usize = 512 << 20;
+/// The response to an applied change is never dropped for load up to this size: one previous value.
+const APPLIED_MAX_BYTES: usize = 2 << 20;
+
+/// Accounts for the `held_bytes` of a range that is being read.
+///
+/// # Errors
+///
+/// `OUT_OF_RANGE` above [`RANGE_MAX_BYTES`]; "too many requests" if other responses use the memory.
+pub(super) fn hold_range(assembling: &mut Assembling, held_bytes: usize) -> Result<(), Status> {
+    if held_bytes > RANGE_MAX_BYTES {
+        return Err(Status::out_of_range(format!(
+            "etcdserver: the response exceeds the limit of {RANGE_MAX_BYTES} bytes; read the range in pages with a limit, or use RangeStream"
+        )));
+    }
+    assembling.resize(held_bytes).map_err(refused)
+}
+
+/// Collects the rows of a response. Returns whether its request changed a key.
+fn rows_of<'a>(response: &'a mut Response, rows: &mut Vec<&'a mut KeyValue>) -> bool {
+    match response {
+        Response::ResponseRange(range) => {
+            rows.extend(&mut range.kvs);
+            false
+        }
+        Response::ResponsePut(put) => {
+            rows.extend(&mut put.prev_kv);
+            true
+        }
+        Response::ResponseDeleteRange(delete) => {
+            rows.extend(&mut delete.prev_kvs);
+            delete.deleted > 0
+        }
+        Response::ResponseTxn(txn) => {
+            let mut has_changed = false;
+            for inner in txn.responses.iter_mut().flat_map(|one| &mut one.response) {
+                has_changed |= rows_of(inner, rows);
+            }
+            has_changed
+        }
+    }
+}
+
+impl EtcdStore {
+    /// Counts the keys of a lease against the node's limit until the client has received them.
+    ///
+    /// # Errors
+    ///
+    /// As [`hold_range`].
+    pub(super) fn hold_keys(&self, keys: &mut [Bytes]) -> Result<(), Status> {
+        let bytes: usize = keys.iter().map(Bytes::len).sum();
+        if let Some(first) = keys.first_mut().filter(|_| bytes >= LARGE_ANSWER_BYTES) {
+            let admission = self.gateway.admission();
+            hold_range(&mut admission.assembling(), bytes)?;
+            let room = admission.answer(bytes, Effect::None).map_err(refused)?;
+            *first = held(std::mem::take(first), room);
+        }
+        Ok(())
+    }
+
+    /// Counts a large response to a change against the node's limit until the client has received it.
+    ///
+    /// # Errors
+    ///
+    /// "too many requests" if the limit is reached and nothing was changed. A change that was applied
+    /// loses only a response above [`APPLIED_MAX_BYTES`], with an error that says so.
+    pub(super) fn hold_response(&self, response: &mut Response) -> Result<(), Status> {
+        let mut rows = Vec::new();
+        let has_changed = rows_of(response, &mut rows);
+        let bytes: usize = rows.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        let is_exempt = bytes < LARGE_ANSWER_BYTES || has_changed && bytes <= APPLIED_MAX_BYTES;
+        let Some(first) = rows.first_mut().filter(|_| !is_exempt) else {
+            return Ok(());
+        };
+        let room = self.gateway.admission().answer(bytes, Effect::None);
+        let room = room.map_err(|error| {
+            if has_changed {
+                errors::response_lost(&error)
+            } else {
+                refused(error)
+            }
+        })?;
+        first.key = held(std::mem::take(&mut first.key), room);
+        Ok(())
+    }
+}

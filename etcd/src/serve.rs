@@ -1,0 +1,151 @@
+//! The server for the etcd port.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::middleware::{from_fn, from_fn_with_state};
+use axum::routing::get;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use metrics_exporter_prometheus::PrometheusHandle;
+use quorate_gateway::Gateway;
+use quorate_gateway::access::door::Door;
+use quorate_gateway::server::grpc::{ServeError, serve_routes, watch_health};
+use quorate_gateway::server::secure::Listener;
+use quorate_gateway::server::unsent::count_unsent;
+use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
+use quorate_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
+use quorate_proto::etcd::etcdserverpb::kv_server::KvServer;
+use quorate_proto::etcd::etcdserverpb::lease_server::LeaseServer;
+use quorate_proto::etcd::etcdserverpb::maintenance_server::MaintenanceServer;
+use quorate_proto::etcd::etcdserverpb::watch_server::WatchServer;
+use quorate_proto::etcd::v3electionpb::election_server::ElectionServer;
+use quorate_proto::etcd::v3lockpb::lock_server::LockServer;
+use quorate_types::limits::MESSAGE_MAX_BYTES;
+use tonic::service::Routes;
+use tonic_health::ServingStatus;
+use tonic_health::server::{HealthReporter, health_reporter};
+
+use super::auth::AuthService;
+use super::cluster::ClusterService;
+use super::edge::refused;
+use super::election::ElectionService;
+use super::json::JsonGateway;
+use super::kv::KvService;
+use super::lease::LeaseService;
+use super::lock::LockService;
+use super::maintenance::MaintenanceService;
+use super::metrics::{self, Sources};
+use super::refusals::with_words;
+use super::watch::WatchService;
+use super::{EtcdStore, find, traffic};
+
+/// Options for the etcd port.
+#[derive(Clone, Debug)]
+pub struct EtcdOptions {
+    /// The name of the keyspace that etcd clients use.
+    pub keyspace: String,
+    /// The interval between progress notifications on an idle watch that requested them. Raised to
+    /// [`PROGRESS_INTERVAL_MIN`] if it is shorter.
+    pub progress_interval: Duration,
+    /// The node's metrics. Some are also exported under etcd's names.
+    pub metrics: PrometheusHandle,
+}
+
+/// The default interval between watch progress notifications. Same as in etcd.
+pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10 * 60);
+/// The minimum interval between watch progress notifications. Same as in etcd.
+pub const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Serves etcd clients on a listener, over gRPC and the JSON gateway. Once `stopped` completes, it waits for
+/// the calls in flight and returns.
+///
+/// # Errors
+///
+/// [`ServeError::Transport`], [`ServeError::Descriptors`].
+pub fn serve_etcd(
+    gateway: Gateway,
+    options: EtcdOptions,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(serve(gateway, options, listener, stopped))
+}
+
+async fn serve(
+    gateway: Gateway,
+    options: EtcdOptions,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> Result<(), ServeError> {
+    let (reporter, health) = health_reporter();
+    tokio::spawn(report_health(
+        gateway.clone(),
+        options.keyspace.clone(),
+        reporter,
+    ));
+    let admission = gateway.admission().clone();
+    let store = EtcdStore::new(gateway, options.keyspace, listener.is_secure());
+    let kv = KvServer::new(KvService(store.clone()))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(usize::MAX);
+    let watch = WatchServer::new(WatchService {
+        store: store.clone(),
+        progress_interval: options.progress_interval.max(PROGRESS_INTERVAL_MIN),
+    });
+    let watch = watch.max_encoding_message_size(usize::MAX);
+    let routes = Routes::new(kv)
+        .add_service(watch)
+        .add_service(LeaseServer::new(LeaseService(store.clone())))
+        .add_service(LockServer::new(LockService(store.clone())))
+        .add_service(ElectionServer::new(ElectionService(store.clone())))
+        .add_service(ClusterServer::new(ClusterService(store.clone())))
+        .add_service(MaintenanceServer::new(MaintenanceService::new(
+            store.clone(),
+        )))
+        .add_service(AuthServer::new(AuthService(store.clone())))
+        .add_service(health);
+    let door = Door {
+        gateway: store.gateway.clone(),
+        etcd_keyspace: (&*store.keyspace).into(),
+        refused,
+    };
+    let sources = Sources {
+        store: store.clone(),
+        traffic: Arc::default(),
+        node: options.metrics,
+    };
+    let counted = from_fn_with_state(sources.traffic.clone(), traffic::count);
+    let routes = Routes::from(
+        door.clone()
+            .before(routes)
+            .into_axum_router()
+            .layer(counted),
+    );
+    let json = JsonGateway::new(store, door, routes.clone())
+        .map_err(|error| ServeError::Descriptors(error.into()))?;
+    let router = routes.into_axum_router();
+    let router = router.route("/metrics", get(metrics::show).with_state(sources));
+    let router = router.fallback(move |request| json.clone().serve(request));
+    let router = count_unsent(router.layer(from_fn(with_words)), &admission);
+    serve_routes("etcd", router.into(), true, listener, stopped).await
+}
+
+/// Keeps the gRPC health service up to date. As in etcd, it reports only the whole server (the empty service
+/// name).
+async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthReporter) {
+    let is_ready = |gateway: &Gateway| {
+        let has_keyspace = find(&gateway.node().catalog(), &keyspace).is_ok();
+        has_keyspace && gateway.ready().is_ok() && gateway.clock_is_near().is_ok()
+    };
+    let tell = |ready| {
+        let reporter = reporter.clone();
+        let status = if ready {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
+        async move { reporter.set_service_status("", status).await }.boxed()
+    };
+    watch_health(gateway, is_ready, tell).await;
+}

@@ -1,0 +1,147 @@
+//! The gateway's asynchronous operations as boxed futures, for other crates.
+//!
+//! An `async fn` is compiled again, with everything that it awaits, in each crate that awaits it. These
+//! functions are not generic and return a `dyn Future`, so each operation is compiled only here, at this
+//! crate's optimization level. A call costs one allocation.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quorate_cluster::access::change::Change;
+use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_cluster::version::ClusterVersion;
+use quorate_eventual::{EventualError, WriteDone, WriteRequest};
+use quorate_proto::internal::Catalog;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_raft::UpdateError;
+use quorate_types::RangeId;
+use tokio::time::Instant;
+
+use crate::access::Asker;
+use crate::admin::advice::Overview;
+use crate::admin::repair::Repair;
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::watch::{Asked, Page, Watched};
+
+/// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
+type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
+
+/// A gateway whose operations return boxed futures. See [`Gateway::boxed`].
+#[derive(Clone, Copy, Debug)]
+pub struct Boxed<'a>(&'a Gateway);
+
+impl Gateway {
+    /// Returns the asynchronous operations in the form in which other crates should await them.
+    pub fn boxed(&self) -> Boxed<'_> {
+        Boxed(self)
+    }
+}
+
+/// Defines methods of [`Boxed`] that box the future of the `Gateway` method with the same name.
+macro_rules! boxed {
+    ($(fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $output:ty;)*) => {
+        impl<'a> Boxed<'a> {$(
+            #[doc = concat!("`Gateway::", stringify!($name), "` as a boxed future.")]
+            pub fn $name(self, $($argument: $kind),*) -> BoxFuture<'a, $output> {
+                Box::pin(self.0.$name($($argument),*))
+            }
+        )*}
+    };
+}
+
+boxed! {
+    fn serve(request: Request, context: Context) -> Result<Response, GatewayError>;
+    fn serve_for(
+        asker: &'a Asker,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError>;
+    fn execute_through_splits(request: Request, context: Context) -> Result<Response, GatewayError>;
+    fn write_through_splits(
+        request: WriteRequest,
+        context: &'a Context,
+    ) -> Result<WriteDone, EventualError>;
+    fn next_page(
+        watched: &'a Watched,
+        range: RangeId,
+        asked: &'a Asked,
+    ) -> Result<Page, GatewayError>;
+    fn learn_keyspace(name: &'a str) -> ();
+    fn login(
+        asker: &'a Asker,
+        user: &'a str,
+        password: String,
+    ) -> Result<v1::LoginResponse, GatewayError>;
+    fn change_of(
+        asker: &'a Asker,
+        asked: v1::change_access_request::Change,
+    ) -> Result<Change, GatewayError>;
+    fn change(
+        deadline: Instant,
+        name: &'a str,
+        change: CatalogChange<'a>,
+    ) -> Result<Arc<CatalogView>, GatewayError>;
+    fn change_everywhere(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
+    fn change_topology(
+        deadline: Instant,
+        field: &'static str,
+        change: CatalogChange<'a>,
+    ) -> Result<Arc<CatalogView>, GatewayError>;
+    fn create_keyspace(
+        request: v1::CreateKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateKeyspaceResponse, GatewayError>;
+    fn alter_keyspace(
+        request: v1::AlterKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::AlterKeyspaceResponse, GatewayError>;
+    fn drop_keyspace(
+        request: v1::DropKeyspaceRequest,
+        deadline: Instant,
+    ) -> Result<v1::DropKeyspaceResponse, GatewayError>;
+    fn known_keyspaces(
+        asker: &'a Asker,
+        request: &'a v1::ListKeyspacesRequest,
+    ) -> Result<v1::ListKeyspacesResponse, GatewayError>;
+    fn create_index(
+        request: v1::CreateIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateIndexResponse, GatewayError>;
+    fn drop_index(
+        request: v1::DropIndexRequest,
+        deadline: Instant,
+    ) -> Result<v1::DropIndexResponse, GatewayError>;
+    fn list_indexes(
+        request: v1::ListIndexesRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListIndexesResponse, GatewayError>;
+    fn status() -> v1::StatusResponse;
+    fn status_for(asker: &'a Asker) -> v1::StatusResponse;
+    fn overview(asker: &'a Asker) -> Overview;
+    fn hot_key_beside(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
+    fn ranges(request: &'a v1::RangesRequest) -> Result<v1::RangesResponse, GatewayError>;
+    fn move_range(
+        request: &'a v1::MoveRangeRequest,
+        deadline: Instant,
+    ) -> Result<v1::MoveRangeResponse, GatewayError>;
+    fn split_range(
+        request: &'a v1::SplitRangeRequest,
+        deadline: Instant,
+    ) -> Result<v1::SplitRangeResponse, GatewayError>;
+    fn merge_range(
+        request: &'a v1::MergeRangeRequest,
+        deadline: Instant,
+    ) -> Result<v1::MergeRangeResponse, GatewayError>;
+    fn drain_node(
+        request: &'a v1::DrainNodeRequest,
+        deadline: Instant,
+    ) -> Result<v1::DrainNodeResponse, GatewayError>;
+    fn remove_node(
+        request: &'a v1::RemoveNodeRequest,
+        deadline: Instant,
+    ) -> Result<v1::RemoveNodeResponse, GatewayError>;
+    fn finish_upgrade(deadline: Instant) -> Result<ClusterVersion, GatewayError>;
+    fn repair_next(repair: &'a mut Repair) -> Option<v1::RepairProgress>;
+}

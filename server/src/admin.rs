@@ -1,0 +1,421 @@
+//! The `Admin` gRPC service: a thin adapter over the gateway.
+
+use std::pin::Pin;
+
+use futures::Stream;
+use quorate_gateway::Gateway;
+use quorate_gateway::access::{Asker, Demands};
+use quorate_gateway::request::deadline;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_proto::v1;
+use quorate_proto::v1::admin_server::Admin;
+use quorate_raft::{ReplaceError, ReplaceStep, UpdateError};
+use quorate_types::{Effect, NodeId};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use crate::links::link_step;
+use crate::links::{create_link, drop_link, list_links};
+
+/// Maximum number of progress messages of a node replacement that are buffered for the client.
+const REPLACE_STEPS_MAX: usize = 64;
+
+/// The `Admin` service of one node.
+#[derive(Clone, Debug)]
+pub struct AdminService {
+    gateway: Gateway,
+}
+
+impl AdminService {
+    /// Creates the service for a gateway.
+    pub fn new(gateway: Gateway) -> AdminService {
+        AdminService { gateway }
+    }
+}
+
+impl AdminService {
+    /// Checks the caller's permissions for a request, before any work is done.
+    fn permit<T: Demands>(&self, request: &Request<T>) -> Result<(), GatewayError> {
+        let asker = Asker::of_call(request.extensions());
+        self.gateway.permit(&asker, request.get_ref())
+    }
+}
+
+pub(crate) fn deadline_of<T>(request: &Request<T>) -> Result<Instant, GatewayError> {
+    deadline::of_call(request.metadata(), Instant::now())
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn create_keyspace(
+        &self,
+        request: Request<v1::CreateKeyspaceRequest>,
+    ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .create_keyspace(request.into_inner(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn alter_keyspace(
+        &self,
+        request: Request<v1::AlterKeyspaceRequest>,
+    ) -> Result<Response<v1::AlterKeyspaceResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .alter_keyspace(request.into_inner(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn drop_keyspace(
+        &self,
+        request: Request<v1::DropKeyspaceRequest>,
+    ) -> Result<Response<v1::DropKeyspaceResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .drop_keyspace(request.into_inner(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn list_keyspaces(
+        &self,
+        request: Request<v1::ListKeyspacesRequest>,
+    ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
+        let asker = Asker::of_call(request.extensions());
+        let listed = self
+            .gateway
+            .boxed()
+            .known_keyspaces(&asker, request.get_ref());
+        let listed = listed.await?;
+        Ok(Response::new(listed))
+    }
+
+    async fn create_index(
+        &self,
+        request: Request<v1::CreateIndexRequest>,
+    ) -> Result<Response<v1::CreateIndexResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .create_index(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<v1::DropIndexRequest>,
+    ) -> Result<Response<v1::DropIndexResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .drop_index(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn list_indexes(
+        &self,
+        request: Request<v1::ListIndexesRequest>,
+    ) -> Result<Response<v1::ListIndexesResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .list_indexes(request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn create_link(
+        &self,
+        request: Request<v1::CreateLinkRequest>,
+    ) -> Result<Response<v1::CreateLinkResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let answer = create_link(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn list_links(
+        &self,
+        request: Request<v1::ListLinksRequest>,
+    ) -> Result<Response<v1::ListLinksResponse>, Status> {
+        let answer = list_links(&self.gateway, deadline_of(&request)?);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn drop_link(
+        &self,
+        request: Request<v1::DropLinkRequest>,
+    ) -> Result<Response<v1::DropLinkResponse>, Status> {
+        let answer = drop_link(&self.gateway, request.get_ref(), deadline_of(&request)?);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn link_step(
+        &self,
+        request: Request<v1::LinkStepRequest>,
+    ) -> Result<Response<v1::LinkStepResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = link_step(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn status(
+        &self,
+        request: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
+        let asker = Asker::of_call(request.extensions());
+        Ok(Response::new(self.gateway.boxed().status_for(&asker).await))
+    }
+
+    async fn advise(
+        &self,
+        request: Request<v1::AdviseRequest>,
+    ) -> Result<Response<v1::AdviseResponse>, Status> {
+        let asker = Asker::of_call(request.extensions());
+        Ok(Response::new(
+            self.gateway.boxed().overview(&asker).await.advice,
+        ))
+    }
+
+    async fn ranges(
+        &self,
+        request: Request<v1::RangesRequest>,
+    ) -> Result<Response<v1::RangesResponse>, Status> {
+        self.permit(&request)?;
+        let name = &request.get_ref().keyspace;
+        self.gateway.boxed().learn_keyspace(name).await;
+        // Check again, because the catalog may have been refreshed.
+        self.permit(&request)?;
+        Ok(Response::new(
+            self.gateway.boxed().ranges(request.get_ref()).await?,
+        ))
+    }
+
+    async fn ring(
+        &self,
+        _request: Request<v1::RingRequest>,
+    ) -> Result<Response<v1::RingResponse>, Status> {
+        Ok(Response::new(self.gateway.ring()))
+    }
+
+    async fn hand_over(
+        &self,
+        _request: Request<v1::HandOverRequest>,
+    ) -> Result<Response<v1::HandOverResponse>, Status> {
+        let (led, handed_over) = self.gateway.node().hand_over().await;
+        let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
+        Ok(Response::new(v1::HandOverResponse {
+            node: self.gateway.node_id().0,
+            led: count(led),
+            handed_over: count(handed_over),
+        }))
+    }
+
+    async fn move_range(
+        &self,
+        request: Request<v1::MoveRangeRequest>,
+    ) -> Result<Response<v1::MoveRangeResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .move_range(request.get_ref(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn split_range(
+        &self,
+        request: Request<v1::SplitRangeRequest>,
+    ) -> Result<Response<v1::SplitRangeResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .split_range(request.get_ref(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn merge_range(
+        &self,
+        request: Request<v1::MergeRangeRequest>,
+    ) -> Result<Response<v1::MergeRangeResponse>, Status> {
+        self.permit(&request)?;
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .merge_range(request.get_ref(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<v1::DrainNodeRequest>,
+    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .drain_node(request.get_ref(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let answer = self
+            .gateway
+            .boxed()
+            .remove_node(request.get_ref(), deadline)
+            .await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<v1::FinishUpgradeRequest>,
+    ) -> Result<Response<v1::FinishUpgradeResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        let version = self.gateway.boxed().finish_upgrade(deadline).await?;
+        Ok(Response::new(v1::FinishUpgradeResponse {
+            cluster_version: version.0,
+        }))
+    }
+
+    async fn explain(
+        &self,
+        request: Request<v1::ExplainRequest>,
+    ) -> Result<Response<v1::ExplainResponse>, Status> {
+        self.permit(&request)?;
+        let name = &request.get_ref().keyspace;
+        self.gateway.boxed().learn_keyspace(name).await;
+        // Check again, because the catalog may have been refreshed.
+        self.permit(&request)?;
+        let mut answer = self.gateway.explain(request.get_ref())?;
+        if let Some(key) = &request.get_ref().key {
+            answer.hot_key = self.gateway.boxed().hot_key_beside(key, &answer).await;
+        }
+        Ok(Response::new(answer))
+    }
+
+    type RepairStream = Pin<Box<dyn Stream<Item = Result<v1::RepairProgress, Status>> + Send>>;
+
+    async fn repair(
+        &self,
+        request: Request<v1::RepairRequest>,
+    ) -> Result<Response<Self::RepairStream>, Status> {
+        self.permit(&request)?;
+        let ranges = self.gateway.ranges_to_repair(&request.get_ref().keyspace)?;
+        let gateway = self.gateway.clone();
+        // If the client disconnects, the repair stops before the next range.
+        let steps = futures::stream::unfold((gateway, ranges), |(gateway, mut ranges)| async {
+            let step = gateway.boxed().repair_next(&mut ranges).await?;
+            Some((Ok(step), (gateway, ranges)))
+        });
+        Ok(Response::new(Box::pin(steps)))
+    }
+
+    type ReplaceNodeStream =
+        Pin<Box<dyn Stream<Item = Result<v1::ReplaceNodeProgress, Status>> + Send>>;
+
+    async fn replace_node(
+        &self,
+        request: Request<v1::ReplaceNodeRequest>,
+    ) -> Result<Response<Self::ReplaceNodeStream>, Status> {
+        let request = request.into_inner();
+        if request.node == 0 {
+            return Err(GatewayError::field("node", "specify the node to replace").into());
+        }
+        let (old, with) = (NodeId(request.node), NodeId(request.with));
+        let with = (request.with > 0).then_some(with);
+        let (sender, steps) = mpsc::channel(REPLACE_STEPS_MAX);
+        // The replacement continues if the client disconnects, because half of one is useless.
+        tokio::spawn(replace(self.gateway.clone(), old, with, sender));
+        Ok(Response::new(Box::pin(ReceiverStream::new(steps))))
+    }
+}
+
+async fn replace(
+    gateway: Gateway,
+    old: NodeId,
+    with: Option<NodeId>,
+    told: mpsc::Sender<Result<v1::ReplaceNodeProgress, Status>>,
+) {
+    let (sender, mut steps) = mpsc::channel::<ReplaceStep>(REPLACE_STEPS_MAX);
+    let replacing = gateway.node().replace_node(old, with, sender);
+    tokio::pin!(replacing);
+    let mut result = None;
+    loop {
+        tokio::select! {
+            step = steps.recv() => match step {
+                // The client may have disconnected.
+                Some(step) => { let _ = told.try_send(Ok(progress(step))); }
+                None => break,
+            },
+            ended = &mut replacing, if result.is_none() => result = Some(ended),
+        }
+        // The call owns the sender, so once it has returned, only the queued steps remain.
+        if result.is_some() {
+            while let Ok(step) = steps.try_recv() {
+                let _ = told.try_send(Ok(progress(step)));
+            }
+            break;
+        }
+    }
+    if let Some(Err(error)) = result {
+        let _ = told.send(Err(refusal(error).into())).await;
+    }
+}
+
+fn progress(step: ReplaceStep) -> v1::ReplaceNodeProgress {
+    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    v1::ReplaceNodeProgress {
+        with: step.with.0,
+        ranges_total: count(step.total),
+        ranges_done: count(step.done),
+        step: step.step,
+    }
+}
+
+fn refusal(error: ReplaceError) -> GatewayError {
+    match &error {
+        ReplaceError::Unknown(_) | ReplaceError::Alive(_) => {
+            GatewayError::field("node", error.to_string())
+        }
+        ReplaceError::NoSpare => GatewayError::field("with", error.to_string()),
+        ReplaceError::Catalog(UpdateError::Refused(_)) => GatewayError::Internal {
+            what: error.to_string(),
+            effect: Effect::Unknown,
+        },
+        ReplaceError::Catalog(UpdateError::TimedOut) | ReplaceError::Range { .. } => {
+            let what = format!("{error}; run it again to resume");
+            GatewayError::Interrupted { what }
+        }
+    }
+}

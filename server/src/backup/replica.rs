@@ -1,0 +1,252 @@
+//! The backup and restore steps that a replica performs, and their routing to a replica. Each step is safe to
+//! repeat.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_eventual::VisiblePlace;
+use quorate_gateway::Gateway;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::errors::range::stored;
+use quorate_gateway::request::request_ids::unnamed;
+use quorate_gateway::routing::attempt::{Policy, Prefer};
+use quorate_gateway::routing::leader::Unserved;
+use quorate_proto::internal::{
+    BackupAnswer, BackupCall, backup_answer::Answer, backup_call::Call, command::Operation,
+};
+use quorate_proto::saved::saved_values;
+use quorate_proto::v1;
+use quorate_raft::{Group, PageWanted};
+use quorate_storage::engine::EngineError;
+use quorate_types::causal::{Dots, KeyState};
+use quorate_types::{Actor, Mode, NodeId, RangeId, Revision, position_of, user_interval};
+use tokio::time::Instant;
+
+/// Maximum time for a replica to catch up before another one is tried.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// The interval between checks of whether the log has absorbed the eventual writes.
+const SETTLE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Converts a key of an `eventual` keyspace to a backup row.
+pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> v1::SavedRow {
+    v1::SavedRow {
+        key: key.slice(keyspace.options.partitioning.prefix_bytes()..),
+        values: saved_values(state.live()),
+        ..v1::SavedRow::default()
+    }
+}
+
+/// Runs a step on one node. Returns `None` if the node did not perform it, or did not respond.
+pub(super) async fn backup_at(
+    gateway: &Gateway,
+    node: NodeId,
+    range: RangeId,
+    call: &Call,
+    spares_leader: bool,
+    deadline: Instant,
+) -> Result<Option<Answer>, GatewayError> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let call = BackupCall {
+        timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+        spares_leader,
+        call: Some(call.clone()),
+    };
+    let answer = if node == gateway.node_id() {
+        backup_here(gateway, range, call).await
+    } else {
+        gateway
+            .ask_peer(node, range, call, left)
+            .await
+            .unwrap_or_default()
+    };
+    match answer.answer {
+        Some(Answer::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
+        answer => Ok(answer),
+    }
+}
+
+/// Runs a step on any replica that can perform it, trying the leader first.
+pub(super) async fn backup_at_any(
+    gateway: &Gateway,
+    range: &RangeView,
+    call: &Call,
+    deadline: Instant,
+) -> Result<Answer, GatewayError> {
+    let mut search = gateway.search(range, Policy::until(Prefer::Leader, deadline));
+    while let Some(node) = search.next().await {
+        if let Some(answer) = backup_at(gateway, node, range.id, call, false, deadline).await? {
+            return Ok(answer);
+        }
+        if !gateway.node().catalog().serves(range.id) {
+            return Err(GatewayError::RangeMoved { range: range.id });
+        }
+    }
+    Err(GatewayError::NoLeader {
+        range: range.id,
+        missing: gateway.missing(range),
+        hint: None,
+    })
+}
+
+/// Runs a step on this node's replica.
+pub(crate) async fn backup_here(
+    gateway: &Gateway,
+    range: RangeId,
+    call: BackupCall,
+) -> BackupAnswer {
+    let answer = match backup_step(gateway, range, call).await {
+        Ok(answer) => Some(answer),
+        Err(Unserved::Refused(error)) => Some(Answer::Error(error.into())),
+        Err(Unserved::Elsewhere { .. } | Unserved::NotNow(_) | Unserved::Unknown) => None,
+    };
+    BackupAnswer { answer }
+}
+
+async fn backup_step(
+    gateway: &Gateway,
+    range: RangeId,
+    call: BackupCall,
+) -> Result<Answer, Unserved> {
+    let elsewhere = || Unserved::Elsewhere { hint: None };
+    let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.into());
+    let catalog = gateway.node().catalog();
+    let (keyspace, range) = catalog.range(range).ok_or_else(elsewhere)?;
+    let group = gateway
+        .node()
+        .group(range.id)
+        .filter(|group| !(call.spares_leader && group.is_leader()));
+    match (call.call, group) {
+        (Some(Call::Read(read)), _) if keyspace.options.mode == Mode::Eventual => {
+            visible_rows(gateway, keyspace, range, read.seen)
+                .map(Answer::Page)
+                .ok_or_else(elsewhere)
+        }
+        (Some(Call::Read(read)), Some(group)) => {
+            let patience = Instant::now() + group.time_for(CATCH_UP_MAX);
+            group
+                .close_at(Revision(read.through), deadline.min(patience))
+                .await?;
+            page(&group, keyspace, range, &read).await.map(Answer::Page)
+        }
+        (Some(Call::Load(load)), Some(group)) if group.is_leader() => {
+            group
+                .propose(unnamed(Operation::Load(Box::new(load))), deadline)
+                .await?;
+            Ok(Answer::Loaded(true))
+        }
+        (Some(Call::Settle(_)), Some(group)) => {
+            let taken_in = match keyspace.options.mode {
+                Mode::Mixed => gateway
+                    .eventual()
+                    .taken_in(range.id)
+                    .map_err(|_| elsewhere())?,
+                Mode::Strong | Mode::Eventual => Dots::new(),
+            };
+            settle(&group, &taken_in, deadline)
+                .await
+                .map(Answer::Settled)
+        }
+        (Some(Call::Read(_) | Call::Load(_) | Call::Settle(_)) | None, _) => Err(elsewhere()),
+    }
+}
+
+/// Returns the writes that a range of an `eventual` keyspace received after the cursor `seen`. If those
+/// are not available, returns the current cursor with `begins_copy` set, to start a full copy.
+fn visible_rows(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    seen: Option<v1::ReplicaCursor>,
+) -> Option<v1::SavedPage> {
+    let mut subscriber = gateway.eventual().subscribe(range.id).ok()?;
+    let now = subscriber.now();
+    let page = |place: VisiblePlace, rows: Option<Vec<v1::SavedRow>>| v1::SavedPage {
+        seen: Some(v1::ReplicaCursor {
+            node: place.actor.disk,
+            start: place.actor.start,
+            number: place.number,
+        }),
+        begins_copy: rows.is_none(),
+        rows: rows.unwrap_or_default(),
+        ..v1::SavedPage::default()
+    };
+    let v1::ReplicaCursor {
+        node: disk,
+        start,
+        number,
+    } = seen.unwrap_or_default();
+    let mut place = VisiblePlace {
+        actor: Actor { disk, start },
+        number,
+    };
+    if place.actor != now.actor || place.number > now.number {
+        return Some(page(now, None));
+    }
+    let mut rows = Vec::new();
+    while place.number < now.number {
+        let found = subscriber.read(place, &range.interval, (usize::MAX, usize::MAX));
+        if found.missed > 0 {
+            return Some(page(now, None));
+        }
+        rows.extend(
+            found
+                .writes
+                .iter()
+                .map(|write| row_of(keyspace, &write.key, &write.state)),
+        );
+        place = found.place;
+    }
+    Some(page(place, Some(rows)))
+}
+
+async fn page(
+    group: &Group,
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    request: &v1::ReadRowsRequest,
+) -> Result<v1::SavedPage, Unserved> {
+    let from = request.from.clone().unwrap_or_default();
+    let asked = user_interval(keyspace.id, None, &from.position, &request.end);
+    let keys = &asked.intersect(&range.interval);
+    let wanted = PageWanted {
+        request,
+        keys,
+        partitioning: keyspace.options.partitioning,
+    };
+    let mut page = match group.saved_page(wanted).await {
+        Ok(page) if !group.has_ended() => page,
+        Ok(_)
+        | Err(EngineError::Ended { .. } | EngineError::Dropped { .. } | EngineError::Closed) => {
+            return Err(Unserved::Elsewhere { hint: None });
+        }
+        Err(error) => return Err(Unserved::Refused(stored(error))),
+    };
+    if page.next.is_none() && keys.end != asked.end {
+        page.next = Some(v1::RowCursor {
+            position: position_of(&keys.end),
+            revision: 0,
+            range: range.id.0,
+        });
+    }
+    Ok(page)
+}
+
+async fn settle(
+    group: &Group,
+    taken_in: &Dots,
+    deadline: Instant,
+) -> Result<v1::SettleResponse, Unserved> {
+    let until = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
+    group.read_barrier(until).await?;
+    loop {
+        let is_unsure = !group.uncommitted(None, taken_in).is_empty();
+        if !is_unsure || Instant::now() >= until {
+            return Ok(v1::SettleResponse {
+                revision: group.last_committed().0,
+                is_unsure,
+            });
+        }
+        tokio::time::sleep(SETTLE_PAUSE).await;
+    }
+}

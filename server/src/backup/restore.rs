@@ -1,0 +1,292 @@
+//! The writes of a restore: creating a closed keyspace, loading its pages, sealing and opening it, and adding
+//! users.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use prost::Message;
+use quorate_cluster::access::change::with_users_restored;
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
+use quorate_cluster::restores::{Restore, with_restore, with_restore_begun};
+use quorate_cluster::splits::set_splitting;
+use quorate_gateway::Gateway;
+use quorate_gateway::admin::keyspaces::splitting;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::any_keyspace;
+use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
+use quorate_proto::v1;
+use quorate_types::{
+    Api, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
+};
+use tokio::time::Instant;
+
+use super::meant;
+use crate::backup::replica::backup_at_any;
+use crate::backup::save::has_keys;
+
+/// Creates the keyspace to restore into. Fails with `KEYSPACE_EXISTS` if one with this name has keys.
+pub(super) async fn begin_restore(
+    gateway: &Gateway,
+    request: v1::BeginRestoreRequest,
+    deadline: Instant,
+) -> Result<v1::BeginRestoreResponse, GatewayError> {
+    let saved = request.keyspace.unwrap_or_default();
+    validate_keyspace_name(&saved.name)?;
+    let catalog = gateway
+        .node()
+        .confirmed_catalog(deadline)
+        .await
+        .ok_or(GatewayError::CatalogUnknown)?;
+    let there = catalog.keyspace(&saved.name);
+    if let Some(there) = there.filter(|there| !there.is_being_filled())
+        && !gives_way(gateway, there, request.dry_run, deadline).await?
+    {
+        return Err(GatewayError::KeyspaceExists { name: saved.name });
+    }
+    if request.dry_run {
+        return Ok(v1::BeginRestoreResponse::default());
+    }
+    let replaced = there.map(|there| there.id.0);
+    let made = gateway
+        .boxed()
+        .change(deadline, &saved.name, &|base| {
+            with_restore_begun(base, &saved, &request.authors, replaced)
+        })
+        .await?;
+    gateway
+        .node()
+        .await_catalog_everywhere(made.epoch(), deadline)
+        .await;
+    let known = made.wire().access.iter().flat_map(|access| &access.authors);
+    let numbers: BTreeMap<&String, u32> = known.zip(1..).collect();
+    Ok(v1::BeginRestoreResponse {
+        incarnation: any_keyspace(&made, &saved.name)?.incarnation,
+        authors: request
+            .authors
+            .iter()
+            .map(|name| numbers.get(name).copied().unwrap_or(0))
+            .collect(),
+    })
+}
+
+/// Whether an existing keyspace is empty and can be replaced. Unless `only_look` is set, an empty
+/// keyspace is closed and checked again, because a write between the first check and the replacement
+/// would be lost.
+async fn gives_way(
+    gateway: &Gateway,
+    there: &KeyspaceView,
+    only_look: bool,
+    deadline: Instant,
+) -> Result<bool, GatewayError> {
+    let mut is_closed = there.is_closed();
+    let mut has_keys = has_keys(gateway, there, deadline).await?;
+    if !has_keys && !only_look {
+        let closed = gateway
+            .boxed()
+            .change(deadline, &there.name, &|base| {
+                with_restore(base, there, Some(&Restore::default()))
+            })
+            .await?;
+        gateway
+            .node()
+            .await_catalog_everywhere(closed.epoch(), deadline)
+            .await;
+        (is_closed, has_keys) = (true, has_keys(gateway, there, deadline).await?);
+    }
+    if has_keys && is_closed {
+        let before = there.restore.as_ref().filter(|_| !there.is_closed());
+        gateway
+            .boxed()
+            .change(deadline, &there.name, &|base| {
+                with_restore(base, there, before)
+            })
+            .await?;
+    }
+    Ok(!has_keys)
+}
+
+/// Loads a page, sending each range the part that belongs to it.
+pub(super) async fn load_rows(
+    gateway: &Gateway,
+    request: v1::LoadRowsRequest,
+    deadline: Instant,
+) -> Result<v1::LoadRowsResponse, GatewayError> {
+    let catalog = gateway.node().catalog();
+    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    if !keyspace.is_being_filled() {
+        return Err(GatewayError::field("keyspace", "no restore fills it"));
+    }
+    let page = request.page.unwrap_or_default();
+    let newest = page.rows.iter().map(|row| row.revision).max();
+    gateway.not_in_future(Revision(newest.unwrap_or(0)))?;
+    let mut shares = shares(keyspace, page);
+    let mode = keyspace.options.mode;
+    let mut loading = Vec::new();
+    for range in &keyspace.ranges {
+        let Some(share) = shares.remove(&range.id) else {
+            continue;
+        };
+        let load = Load {
+            number: request.number,
+            is_mixed: mode == Mode::Mixed,
+            ..share
+        };
+        loading.push(async move {
+            if mode == Mode::Eventual {
+                let room = gateway
+                    .node()
+                    .hold_writer(load.encoded_len(), deadline)
+                    .await;
+                room.map_err(|_| GatewayError::TimedOut)?;
+                return Ok(gateway
+                    .eventual()
+                    .load(range.id, load.rows, deadline)
+                    .await?);
+            }
+            backup_at_any(gateway, range, &Call::Load(load), deadline)
+                .await
+                .map(drop)
+        });
+    }
+    try_join_all(loading).await?;
+    Ok(v1::LoadRowsResponse {})
+}
+
+/// Advances all ranges past the backup's revisions and the current time, then opens the keyspace to
+/// clients.
+pub(super) async fn end_restore(
+    gateway: &Gateway,
+    request: v1::EndRestoreRequest,
+    deadline: Instant,
+) -> Result<v1::EndRestoreResponse, GatewayError> {
+    let catalog = gateway
+        .node()
+        .confirmed_catalog(deadline)
+        .await
+        .ok_or(GatewayError::CatalogUnknown)?;
+    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    let Some(mut restore) = keyspace
+        .restore
+        .clone()
+        .filter(|_| keyspace.is_being_filled())
+    else {
+        return Ok(v1::EndRestoreResponse {});
+    };
+    let splitting = splitting(&request.split)?.unwrap_or_default();
+    gateway.not_in_future(Revision(request.through))?;
+    restore.ended = Revision(gateway.node().now().0.max(request.through + 1));
+    let is_etcd = keyspace.options.api == Api::Etcd;
+    let seal = Seal {
+        revision: restore.ended.0,
+        // etcd clients see all earlier revisions as compacted.
+        floor: if is_etcd { u64::MAX } else { request.floor },
+        etcd_revision: if is_etcd {
+            request.etcd_revision.clamp(1, i64::MAX / 2)
+        } else {
+            0
+        },
+        is_alone: keyspace.ranges.len() == 1,
+    };
+    if keyspace.options.mode != Mode::Eventual {
+        let call = &Call::Load(Load {
+            seal: Some(seal),
+            ..Load::default()
+        });
+        try_join_all(
+            keyspace
+                .ranges
+                .iter()
+                .map(|range| backup_at_any(gateway, range, call, deadline)),
+        )
+        .await?;
+    }
+    let open = |base: &_| {
+        let mut next = with_restore(base, keyspace, Some(&restore))?;
+        set_splitting(&mut next, &keyspace.name, splitting)?;
+        Ok(next)
+    };
+    let opened = gateway.boxed().change(deadline, &keyspace.name, &open);
+    gateway
+        .node()
+        .await_catalog_everywhere(opened.await?.epoch(), deadline)
+        .await;
+    Ok(v1::EndRestoreResponse {})
+}
+
+/// Adds the saved users and roles whose names are not taken.
+pub(super) async fn restore_users(
+    gateway: &Gateway,
+    request: v1::RestoreUsersRequest,
+    deadline: Instant,
+) -> Result<v1::RestoreUsersResponse, GatewayError> {
+    let saved = CatalogAccess::decode(request.users)
+        .map_err(|error| GatewayError::field("users", error.to_string()))?;
+    let saved = CatalogAccess {
+        enabled: request.check_rights,
+        ..saved
+    };
+    let count = |catalog: &CatalogView| {
+        catalog
+            .wire()
+            .access
+            .as_ref()
+            .map_or(0, |access| access.users.len())
+    };
+    let (before, key) = (
+        count(&gateway.node().catalog()),
+        gateway.random_bytes::<32>(),
+    );
+    let changed = gateway
+        .boxed()
+        .change_topology(deadline, "users", &|base| {
+            with_users_restored(base, &saved, &key)
+        })
+        .await?;
+    gateway
+        .node()
+        .await_catalog_everywhere(changed.epoch(), deadline)
+        .await;
+    Ok(v1::RestoreUsersResponse {
+        users: u32::try_from(count(&changed).saturating_sub(before)).unwrap_or(u32::MAX),
+    })
+}
+
+/// Splits a page by range, and encodes its keys.
+fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Load> {
+    let mut shares: BTreeMap<RangeId, Load> = BTreeMap::new();
+    for row in page.rows {
+        let (range, key) = keyspace.route(&row.key);
+        shares
+            .entry(range.id)
+            .or_default()
+            .rows
+            .push(v1::SavedRow { key, ..row });
+    }
+    for lease in page.leases {
+        let (range, _) = keyspace.route(&LeaseId(lease.id).home_key());
+        shares.entry(range.id).or_default().leases.push(lease);
+    }
+    let Some(sweep) = page.sweep else {
+        return shares;
+    };
+    let swept = user_interval(keyspace.id, None, &sweep.start, &sweep.end);
+    for range in keyspace
+        .ranges
+        .iter()
+        .filter(|range| range.interval.overlaps(&swept))
+    {
+        let keys = swept.intersect(&range.interval);
+        let kept = sweep
+            .kept
+            .iter()
+            .map(|position| key_at(keyspace.id, position));
+        let kept = kept.filter(|key| keys.contains(key)).collect();
+        shares.entry(range.id).or_default().sweep = Some(v1::Sweep {
+            start: keys.start,
+            end: keys.end,
+            kept,
+            revision: sweep.revision,
+        });
+    }
+    shares
+}

@@ -1,0 +1,224 @@
+//! The reads of a backup: the catalog, and pages of ranges.
+
+use futures::future::join_all;
+use quorate_cluster::access::Permission;
+use quorate_cluster::access::view::Need;
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_eventual::{ScanRequest, Wanted};
+use quorate_gateway::Gateway;
+use quorate_gateway::access::Asker;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
+use quorate_proto::v1;
+use quorate_types::limits::SCAN_ROWS_MAX;
+use quorate_types::{Copies, Mode, Revision, key_at, position_of};
+use tokio::time::Instant;
+
+use super::meant;
+use super::replica::row_of;
+use crate::backup::replica::{backup_at, backup_at_any};
+
+/// The page size limit for `eventual` keyspaces. The row that exceeds it is the last of its page.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the catalog. Users are included only if the caller has admin permission on everything.
+pub(super) async fn survey(
+    gateway: &Gateway,
+    asker: &Asker,
+    deadline: Instant,
+) -> Result<v1::SurveyResponse, GatewayError> {
+    gateway.clock_is_near()?;
+    // Read the time first, so that the catalog includes every keyspace that has a key at that time.
+    let now = gateway.node().now().0;
+    let catalog = gateway
+        .node()
+        .confirmed_catalog(deadline)
+        .await
+        .ok_or(GatewayError::CatalogUnknown)?;
+    let mut saved = catalog.saved();
+    if gateway
+        .permit_one(asker, &Need::Everything(Permission::Admin))
+        .is_err()
+    {
+        saved.users = None;
+    }
+    let nodes = catalog
+        .nodes()
+        .iter()
+        .filter(|node| !node.removed && !node.draining);
+    Ok(v1::SurveyResponse {
+        now,
+        catalog: Some(saved),
+        nodes: u32::try_from(nodes.count()).unwrap_or(u32::MAX),
+    })
+}
+
+/// Waits for a range's writes to be committed. In a `mixed` range it asks all replicas, because any one
+/// of them may be the only one that has acknowledged an eventual write.
+pub(super) async fn settle_range(
+    gateway: &Gateway,
+    request: v1::SettleRequest,
+    deadline: Instant,
+) -> Result<v1::SettleResponse, GatewayError> {
+    let catalog = gateway.node().catalog();
+    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    let range = keyspace.route_encoded(&key_at(keyspace.id, &request.position));
+    let call = &Call::Settle(true);
+    let mut answers = match keyspace.options.mode {
+        Mode::Eventual => Vec::new(),
+        Mode::Strong | Mode::Mixed => {
+            vec![
+                backup_at_any(gateway, range, call, deadline)
+                    .await
+                    .map(Some),
+            ]
+        }
+    };
+    if keyspace.options.mode == Mode::Mixed {
+        let asked = range
+            .replicas
+            .iter()
+            .map(|node| backup_at(gateway, *node, range.id, call, false, deadline));
+        answers.extend(join_all(asked).await);
+    }
+    let mut all = v1::SettleResponse::default();
+    for answer in answers {
+        if let Some(Answer::Settled(one)) = answer? {
+            all.revision = all.revision.max(one.revision);
+            all.is_unsure |= one.is_unsure;
+        } else {
+            all.is_unsure = true;
+        }
+    }
+    Ok(all)
+}
+
+/// Reads the next page from the range that contains the request's start position.
+pub(super) async fn read_rows(
+    gateway: &Gateway,
+    request: v1::ReadRowsRequest,
+    deadline: Instant,
+) -> Result<v1::SavedPage, GatewayError> {
+    let catalog = gateway.node().catalog();
+    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    gateway.not_in_future(Revision(request.through))?;
+    let from = request.from.clone().unwrap_or_default();
+    let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
+    if keyspace.options.mode == Mode::Eventual && from.range != 0 {
+        return joined_rows(gateway, keyspace, range, &from.position, deadline).await;
+    }
+    let Answer::Page(mut page) = read_at_follower(gateway, range, request, deadline).await? else {
+        return Err(GatewayError::internal("an answer of another kind"));
+    };
+    if page.begins_copy {
+        page.next = Some(v1::RowCursor {
+            range: range.id.0,
+            ..from
+        });
+    }
+    Ok(page)
+}
+
+/// Reads a page, from a follower if possible. All gateways try replicas in the same order, because the
+/// replica that served the previous read has the recent changes in memory.
+async fn read_at_follower(
+    gateway: &Gateway,
+    range: &RangeView,
+    request: v1::ReadRowsRequest,
+    deadline: Instant,
+) -> Result<Answer, GatewayError> {
+    let mut nodes = range.replicas.clone();
+    nodes.sort_by_key(|node| request.seen.is_some_and(|seen| seen.node == node.0));
+    let call = &Call::Read(request);
+    for node in nodes.into_iter().rev() {
+        if let Some(answer) = backup_at(gateway, node, range.id, call, true, deadline).await? {
+            return Ok(answer);
+        }
+    }
+    backup_at_any(gateway, range, call, deadline).await
+}
+
+/// Reads a page of an `eventual` range, merged from all replicas, or from a quorum if some are
+/// unreachable.
+async fn joined_rows(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    range: &RangeView,
+    position: &[u8],
+    deadline: Instant,
+) -> Result<v1::SavedPage, GatewayError> {
+    let request = ScanRequest {
+        range: range.id,
+        start: key_at(keyspace.id, position),
+        end: range.interval.end.clone(),
+        reverse: false,
+        rows_max: SCAN_ROWS_MAX,
+        bytes_max: PAGE_BYTES_MAX,
+        copies: if gateway.missing(range).is_empty() {
+            Copies::All
+        } else {
+            Copies::Quorum
+        },
+        wanted: Wanted::default(),
+        deadline,
+    };
+    let found = gateway.eventual().scan(request).await?;
+    let rows = found
+        .rows
+        .iter()
+        .map(|(key, state)| row_of(keyspace, key, state));
+    Ok(v1::SavedPage {
+        rows: rows.filter(|row| !row.values.is_empty()).collect(),
+        next: found.resume.map(|key| v1::RowCursor {
+            position: position_of(&key),
+            revision: 0,
+            range: range.id.0,
+        }),
+        ..v1::SavedPage::default()
+    })
+}
+
+/// Whether a keyspace currently has any key.
+pub(super) async fn has_keys(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    deadline: Instant,
+) -> Result<bool, GatewayError> {
+    let named = Some(v1::KeyspaceRef {
+        name: keyspace.name.clone(),
+        incarnation: keyspace.incarnation,
+    });
+    for range in &keyspace.ranges {
+        let position = position_of(&range.interval.start);
+        let settle = v1::SettleRequest {
+            keyspace: named.clone(),
+            position: position.clone(),
+        };
+        let mut read = v1::ReadRowsRequest {
+            keyspace: named.clone(),
+            from: Some(v1::RowCursor {
+                position,
+                ..v1::RowCursor::default()
+            }),
+            end: position_of(&range.interval.end),
+            through: settle_range(gateway, settle, deadline).await?.revision,
+            ..v1::ReadRowsRequest::default()
+        };
+        while read.from.is_some() {
+            let page = read_rows(gateway, read.clone(), deadline).await?;
+            let mut keys = page.rows.chunk_by(|one, other| one.key == other.key);
+            if page.next.as_ref().is_some_and(|next| next.revision > 0) {
+                // The last key's newest version is on the next page.
+                keys.next_back();
+            }
+            if keys
+                .filter_map(<[_]>::last)
+                .any(|newest| !newest.values.is_empty())
+            {
+                return Ok(true);
+            }
+            read.from = page.next;
+        }
+    }
+    Ok(false)
+}

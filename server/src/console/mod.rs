@@ -1,0 +1,65 @@
+//! The web console for operators, served on the HTTP port. Its files are embedded in the binary and load no
+//! external resources.
+//!
+//! `files` serves the static page, which contains no cluster data. The page fetches its data from `data`,
+//! with the caller's permissions. `origin` refuses requests from other origins. Configuration and flags are
+//! implemented in the client library, so for those the console acts as a client of its own node (`request`).
+
+mod configuration;
+mod data;
+mod files;
+mod flags;
+mod keys;
+pub(crate) mod origin;
+mod query;
+mod question;
+mod ranges;
+mod shown;
+
+use axum::Router;
+use axum::http::HeaderValue;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
+};
+use axum::middleware::map_response;
+use axum::response::Response;
+use axum::routing::get;
+use quorate_gateway::Gateway;
+
+pub(crate) use self::data::PAGES as DATA_PAGES;
+pub(crate) use self::files::PATHS as FILE_PATHS;
+
+/// The content security policy: the page may load only its own files and call only its own node, and may not
+/// be framed.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-resource-policy");
+
+/// Returns the console's routes.
+pub(crate) fn router(gateway: Gateway) -> Router {
+    let files = FILE_PATHS.iter().fold(Router::new(), |router, path| {
+        router.route(path, get(files::show))
+    });
+    let data = data::router(gateway);
+    files.merge(data).layer(map_response(guarded))
+}
+
+/// Adds security headers that restrict the browser to what the page needs.
+async fn guarded(mut answer: Response) -> Response {
+    let headers = answer.headers_mut();
+    let always = [
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (X_FRAME_OPTIONS, "DENY"),
+        (REFERRER_POLICY, "no-referrer"),
+        (CROSS_ORIGIN_RESOURCE_POLICY, "same-origin"),
+    ];
+    for (name, value) in always {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    let unless_said = headers.entry(CACHE_CONTROL);
+    unless_said.or_insert(HeaderValue::from_static("no-store"));
+    answer
+}

@@ -1,0 +1,106 @@
+//! Assembles the routes of the gRPC port: Quorate's services, health and reflection.
+
+use futures::FutureExt;
+use quorate_gateway::access::door::Door;
+use quorate_gateway::server::grpc::{data_services, watch_health};
+use quorate_gateway::server::unsent::count_unsent;
+use quorate_gateway::{Gateway, KvService, LeaseService, ServeError, WatchService};
+use quorate_proto::FILE_DESCRIPTOR_SET;
+use quorate_proto::v1::admin_server::AdminServer;
+use quorate_proto::v1::backup_server::BackupServer;
+use quorate_proto::v1::kv_server::KvServer;
+use quorate_proto::v1::lease_server::LeaseServer;
+use quorate_proto::v1::watch_server::WatchServer;
+use quorate_types::limits::MESSAGE_MAX_BYTES;
+use tonic::Status;
+use tonic::service::Routes;
+use tonic_health::server::{HealthReporter, health_reporter};
+
+use crate::admin::AdminService;
+use crate::backup::BackupService;
+
+/// All services of a gateway: `Kv`, `Admin`, `Lease`, `Watch`, `Access`, `Backup`, health, and reflection (v1
+/// and v1alpha). The caller may add others.
+///
+/// # Errors
+///
+/// [`ServeError::Reflection`].
+pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
+    let (reporter, health) = health_reporter();
+    tokio::spawn(report_health(gateway.clone(), reporter));
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+    };
+    let failed = |error| ServeError::Reflection(Box::new(error));
+    let routes = own_services(gateway)
+        .add_service(health)
+        .add_service(reflection().build_v1().map_err(failed)?)
+        .add_service(reflection().build_v1alpha().map_err(failed)?);
+    let router = door_of(gateway).before(routes).into_axum_router();
+    Ok(count_unsent(router, gateway.admission()).into())
+}
+
+/// Quorate's own services with the auth middleware, for in-process callers that act on behalf of a user.
+pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
+    door_of(gateway).before(own_services(gateway)).prepare()
+}
+
+fn own_services(gateway: &Gateway) -> Routes {
+    let admin = AdminServer::new(AdminService::new(gateway.clone()))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(MESSAGE_MAX_BYTES);
+    let backup = BackupServer::new(BackupService(gateway.clone()))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(MESSAGE_MAX_BYTES);
+    data_services(gateway)
+        .add_service(backup)
+        .add_service(admin)
+}
+
+fn door_of(gateway: &Gateway) -> Door {
+    Door {
+        gateway: gateway.clone(),
+        etcd_keyspace: "".into(),
+        refused: Status::from,
+    }
+}
+
+/// Keeps the health service up to date, until the node stops.
+async fn report_health(gateway: Gateway, reporter: HealthReporter) {
+    let is_ready = |gateway: &Gateway| gateway.ready().is_ok();
+    let tell = |ready| {
+        let reporter = reporter.clone();
+        async move { set_health(&reporter, ready).await }.boxed()
+    };
+    watch_health(gateway, is_ready, tell).await;
+}
+
+async fn set_health(reporter: &HealthReporter, ready: bool) {
+    use tonic_health::ServingStatus;
+    let status = if ready {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    };
+    reporter.set_service_status("", status).await;
+    if ready {
+        reporter.set_serving::<KvServer<KvService>>().await;
+        reporter.set_serving::<AdminServer<AdminService>>().await;
+        reporter.set_serving::<WatchServer<WatchService>>().await;
+        reporter.set_serving::<LeaseServer<LeaseService>>().await;
+    } else {
+        reporter.set_not_serving::<KvServer<KvService>>().await;
+        reporter
+            .set_not_serving::<AdminServer<AdminService>>()
+            .await;
+        reporter
+            .set_not_serving::<WatchServer<WatchService>>()
+            .await;
+        reporter
+            .set_not_serving::<LeaseServer<LeaseService>>()
+            .await;
+    }
+}

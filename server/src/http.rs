@@ -1,0 +1,259 @@
+//! The HTTP port: the console, metrics, health, readiness, and the state of the local replicas.
+//!
+//! Liveness and readiness are open to all, because probes have no certificate. With TLS, the other pages
+//! require a client certificate. With access control enabled, they require a user, as `page_rules`
+//! defines.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{StatusCode, Uri};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::serve::{IncomingStream, Listener as Incoming};
+use axum::{Json, Router};
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, StreamExt};
+use metrics_exporter_prometheus::PrometheusHandle;
+use quorate_cluster::access::view::Need;
+use quorate_gateway::Gateway;
+use quorate_gateway::access::Asker;
+use quorate_gateway::access::rules::Rule;
+use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission};
+use quorate_gateway::monitoring;
+use quorate_gateway::server::secure::{Connection, Listener};
+use quorate_proto::internal::ReplicaReport;
+use quorate_tls::Caller;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::console;
+use crate::page_rules::rule_of_page;
+
+/// The target of this module's log events. Operators' log filters name it, so it must not change.
+const LOG_TARGET: &str = "quorate_gateway::server::http";
+/// Maximum time that a readiness probe waits for replicas to catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of open connections on the HTTP port.
+const HTTP_CONNECTIONS_MAX: usize = 256;
+/// Pause after a failed accept, for example when file descriptors are exhausted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Clone)]
+struct Shared {
+    gateway: Gateway,
+    metrics: PrometheusHandle,
+    /// Whether the node has caught up since it started. Once is enough: a busy node always lags a little.
+    has_caught_up: Arc<AtomicBool>,
+}
+
+/// The HTTP routes of one node.
+pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
+    Router::new()
+        .route("/metrics", get(show_metrics))
+        .route("/healthz", get(show_health))
+        .route("/readyz", get(show_readiness))
+        .route("/debug/ranges", get(show_ranges))
+        .with_state(Shared {
+            gateway: gateway.clone(),
+            metrics,
+            has_caught_up: Arc::default(),
+        })
+        .merge(monitoring::router())
+        .merge(console::router(gateway))
+}
+
+/// Serves the HTTP routes until `stopped`.
+///
+/// # Errors
+///
+/// An I/O error of the listener.
+pub fn serve_http(
+    gateway: Gateway,
+    metrics: PrometheusHandle,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, io::Result<()>> {
+    let door = PageDoor {
+        gateway: gateway.clone(),
+        is_secure: listener.is_secure(),
+    };
+    let pages = router(gateway, metrics).layer(from_fn_with_state(door, for_those_who_may));
+    Box::pin(async move {
+        let listener = Connections {
+            address: listener.local_addr()?,
+            incoming: listener.connections("http", HTTP_CONNECTIONS_MAX).boxed(),
+        };
+        let pages = pages.into_make_service_with_connect_info::<PageCaller>();
+        let served = axum::serve(listener, pages).with_graceful_shutdown(stopped);
+        served.await
+    })
+}
+
+/// Adapts the port's stream of connections to axum's listener trait.
+struct Connections {
+    address: SocketAddr,
+    incoming: BoxStream<'static, io::Result<Connection>>,
+}
+
+impl Incoming for Connections {
+    type Io = Connection;
+    type Addr = Option<SocketAddr>;
+
+    async fn accept(&mut self) -> (Connection, Option<SocketAddr>) {
+        loop {
+            match self.incoming.next().await {
+                Some(Ok(connection)) => {
+                    let address = connection.caller().address;
+                    return (connection, address);
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(target: LOG_TARGET, %error, "failed to accept a connection");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+                // A listener's stream never ends.
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<Option<SocketAddr>> {
+        Ok(Some(self.address))
+    }
+}
+
+/// The client of an HTTP request.
+#[derive(Clone, Debug)]
+struct PageCaller(Caller);
+
+impl Connected<IncomingStream<'_, Connections>> for PageCaller {
+    fn connect_info(stream: IncomingStream<'_, Connections>) -> PageCaller {
+        PageCaller(stream.io().caller())
+    }
+}
+
+/// The state of the auth middleware for HTTP pages.
+#[derive(Clone)]
+struct PageDoor {
+    gateway: Gateway,
+    is_secure: bool,
+}
+
+/// The auth middleware for pages that are not public. With access control enabled, it checks the user's
+/// permissions. Otherwise, with TLS, it requires a client certificate.
+async fn for_those_who_may(
+    State(door): State<PageDoor>,
+    ConnectInfo(PageCaller(caller)): ConnectInfo<PageCaller>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let path = request.uri().path();
+    let is_of_console = console::DATA_PAGES.iter().any(|(page, _)| *page == path);
+    let rule = rule_of_page(path);
+    let need = match rule {
+        Rule::Open => return next.run(request).await,
+        Rule::Everything(permission) => Need::Everything(permission),
+        Rule::User | Rule::Request | Rule::EtcdKeyspace(_) => Need::User,
+    };
+    let catalog = door.gateway.node().catalog();
+    let is_checked = catalog.access().is_enabled();
+    let asker = Asker::of(Some(&caller), request.headers());
+    if is_checked && let Err(error) = door.gateway.permit_one(&asker, &need) {
+        let is_unknown = error.code() == Code::Unauthenticated;
+        let code = if is_unknown {
+            StatusCode::UNAUTHORIZED
+        } else {
+            StatusCode::FORBIDDEN
+        };
+        return (code, format!("{error}\n")).into_response();
+    }
+    let is_guarded = is_checked || door.is_secure;
+    if is_of_console
+        && let Some(why) = console::origin::refused(request.headers(), &catalog, is_guarded)
+    {
+        return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
+    }
+    if is_checked || caller.certificate.is_some() || !door.is_secure {
+        request.extensions_mut().insert(asker);
+        request.extensions_mut().insert(caller);
+        return next.run(request).await;
+    }
+    let refused = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
+                   client.USER.key`\n";
+    (StatusCode::FORBIDDEN, refused).into_response()
+}
+
+async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
+    observe_admission(shared.gateway.admission());
+    metrics::gauge!("quorate_catalog_age_seconds").set(shared.gateway.node().catalog_age());
+    shared.metrics.run_upkeep();
+    (
+        [("content-type", METRICS_CONTENT_TYPE)],
+        shared.metrics.render(),
+    )
+}
+
+/// The liveness probe, which always succeeds.
+async fn show_health() -> &'static str {
+    "ok\n"
+}
+
+async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, String) {
+    let asks = |check| {
+        uri.query()
+            .is_some_and(|query| query.split('&').any(|it| it == check))
+    };
+    let mut ready = shared.gateway.ready();
+    if asks("linearizable") {
+        ready = ready.and_then(|()| shared.gateway.serves_linearizable());
+    }
+    if ready.is_ok() && asks("caught-up") && !shared.has_caught_up.load(Ordering::Relaxed) {
+        match shared
+            .gateway
+            .node()
+            .range_behind(Instant::now() + CATCH_UP_MAX)
+            .await
+        {
+            Some(range) => {
+                ready = Err(format!(
+                    "the replica of range {range} has not caught up yet"
+                ))
+            }
+            None => shared.has_caught_up.store(true, Ordering::Relaxed),
+        }
+    }
+    match ready {
+        Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
+}
+
+async fn show_ranges(State(shared): State<Shared>) -> Json<Value> {
+    let node = shared.gateway.node();
+    let report = node.local_report(false, "").await;
+    let ranges: Vec<Value> = report.replicas.iter().map(range_shown).collect();
+    Json(json!({ "node": node.node_id().0, "ranges": ranges }))
+}
+
+fn range_shown(report: &ReplicaReport) -> Value {
+    let replica = report.replica.clone().unwrap_or_default();
+    json!({
+        "range": report.range,
+        "leader": report.leader,
+        "role": replica.role,
+        "term": replica.term,
+        "applied": replica.applied,
+        "committed": replica.committed,
+        "durable": replica.durable,
+        "quiet": replica.quiet,
+        "revision": report.revision,
+        "closed": report.closed,
+    })
+}

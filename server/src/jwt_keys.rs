@@ -1,0 +1,75 @@
+//! Loads the `--jwt-keys` file at startup, and reloads it whenever it changes.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_gateway::{Gateway, JwtKeys, JwtOptions};
+use quorate_types::chain;
+
+/// The target of this module's log events. Operators' log filters name it, so it must not change.
+const LOG_TARGET: &str = "quorate::jwt_keys";
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of bytes read from the file.
+const FILE_MAX_BYTES: u64 = 1 << 20;
+
+/// The issuer whose JWTs a node accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JwtSource {
+    /// Path to a JSON Web Key Set.
+    pub file: PathBuf,
+    /// The claims that tokens must have.
+    pub options: JwtOptions,
+}
+
+/// Returns the file's raw contents and the parsed keys.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or contains no keys.
+pub fn read(file: &Path) -> io::Result<(Vec<u8>, JwtKeys)> {
+    let mut bytes = Vec::new();
+    File::open(file)?
+        .take(FILE_MAX_BYTES)
+        .read_to_end(&mut bytes)?;
+    let keys = JwtKeys::parse(&bytes).map_err(io::Error::other)?;
+    Ok((bytes, keys))
+}
+
+/// Keeps the gateway's keys in sync with the file until the gateway stops. If the file is invalid, the error
+/// is logged and the previous keys stay in use.
+pub fn follow(gateway: Gateway, source: JwtSource) {
+    let mut last = take_up(&gateway, &source, None);
+    tokio::spawn(async move {
+        while !gateway.is_stopping() {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+            let (gateway, source) = (gateway.clone(), source.clone());
+            let looking = move || take_up(&gateway, &source, Some(&last));
+            let Ok(found) = tokio::task::spawn_blocking(looking).await else {
+                return;
+            };
+            last = found;
+        }
+    });
+}
+
+/// The file's contents, or an error message.
+type Found = Result<Vec<u8>, String>;
+
+fn take_up(gateway: &Gateway, source: &JwtSource, last: Option<&Found>) -> Found {
+    let (found, keys) = match read(&source.file) {
+        Ok((bytes, keys)) => (Ok(bytes), Some(keys)),
+        Err(error) => (Err(chain(&error)), None),
+    };
+    if last != Some(&found) {
+        let file = source.file.display();
+        if let Some(keys) = keys {
+            gateway.accept_jwts(source.options.clone(), keys);
+            tracing::info!(target: LOG_TARGET, %file, "loaded JWT keys");
+        } else if let Err(problem) = &found {
+            tracing::error!(target: LOG_TARGET, %file, "failed to reload JWT keys, keeping the previous ones: {problem}");
+        }
+    }
+    found
+}

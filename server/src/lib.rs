@@ -1,0 +1,31 @@
+//! A complete node: the gateway, the etcd port, and the services that operators use.
+//!
+//! Start at [`server`], which opens a node's data directory and serves its ports. Simulations and tests
+//! supply their own disks and network, and call [`start_gateway`].
+//!
+//! `grpc` and `http` assemble the routes of the two ports. `admin` and `backup` are gRPC services, `console`
+//! is the web console, and `links` replicates keyspaces between clusters. Reads and writes of keys are
+//! implemented in `quorate-gateway`.
+
+#![recursion_limit = "256"]
+
+pub mod address;
+mod admin;
+pub mod audit;
+mod backup;
+pub mod certificates;
+mod console;
+mod grpc;
+mod http;
+pub mod jwt_keys;
+mod links;
+mod node_load;
+mod notify;
+mod page_rules;
+pub mod server;
+mod start;
+
+pub use grpc::routes;
+pub use http::{router, serve_http};
+pub use page_rules::http_paths;
+pub use start::start_gateway;

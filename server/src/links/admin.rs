@@ -1,0 +1,302 @@
+//! Operator commands for links: create, list with progress, and drop or promote.
+
+use std::time::Duration;
+
+use prost::Message;
+use quorate_cluster::catalog::{CatalogView, with_keyspace};
+use quorate_cluster::links::{may_link, with_link, without_link};
+use quorate_gateway::Gateway;
+use quorate_gateway::admin::keyspaces::{defaults, refusal};
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::known;
+use quorate_proto::options::from_wire;
+use quorate_proto::v1::link::Kind;
+use quorate_proto::v1::{self, link_step_request::Step};
+use quorate_types::{Api, KeyspaceOptions, Mode, chain};
+use tokio::time::Instant;
+
+use super::memory::Memory;
+use super::side::{Side, credentials_folder};
+
+/// The part of a request's timeout that is reserved for this cluster, in case the other one does not respond.
+const OWN_TIME: Duration = Duration::from_millis(500);
+/// The pause before retrying an update of a link's state that conflicted with its worker.
+const END_PAUSE: Duration = Duration::from_millis(10);
+
+/// Creates a link, and also its keyspace if this cluster does not have it yet.
+///
+/// # Errors
+///
+/// `FIELD_INVALID`, with the other cluster's error or the reason why the keyspaces are incompatible.
+pub(crate) async fn create_link(
+    gateway: &Gateway,
+    request: v1::CreateLinkRequest,
+    deadline: Instant,
+) -> Result<v1::CreateLinkResponse, GatewayError> {
+    let (catalog, name) = (gateway.node().catalog(), request.keyspace.as_str());
+    known(&catalog)?;
+    may_link(catalog.wire(), &request.name, name).map_err(refusal)?;
+    let mut link = v1::Link {
+        name: request.name,
+        keyspace: name.to_owned(),
+        endpoints: request.endpoints,
+        id: gateway.node().random().max(1),
+        ..v1::Link::default()
+    };
+    let described = ask_other_cluster(gateway, &link, Step::Describe(true), deadline).await?;
+    let theirs = v1::KeyspaceOptions::decode(described.options).ok();
+    let theirs = theirs.and_then(|it| from_wire(&it, KeyspaceOptions::default()).ok());
+    let theirs = theirs.ok_or_else(|| {
+        GatewayError::field(
+            "endpoints",
+            "the other cluster's keyspace has options that this one does not know",
+        )
+    })?;
+    link.incarnation = described.incarnation;
+    link.set_kind(if theirs.mode == Mode::Strong {
+        Kind::Copy
+    } else {
+        Kind::BothWays
+    });
+    if let Some(problem) = misfit(&catalog, &link, &theirs, request.overwrite) {
+        return Err(GatewayError::field("keyspace", problem));
+    }
+    let options = options_here(&catalog, theirs);
+    // A copy and its link are created in one catalog change, so that the copy cannot accept a write in
+    // between.
+    let mut is_to_make = catalog.keyspace(name).is_none();
+    if link.kind() == Kind::BothWays {
+        if std::mem::take(&mut is_to_make) {
+            gateway
+                .boxed()
+                .change(deadline, name, &|base| with_keyspace(base, name, &options))
+                .await?;
+        }
+        let incarnation = Side::here(gateway, &link).incarnation;
+        ask_other_cluster(
+            gateway,
+            &link,
+            Step::Join(v1::Link {
+                incarnation,
+                ..link.clone()
+            }),
+            deadline,
+        )
+        .await?;
+    }
+    gateway
+        .boxed()
+        .change(deadline, name, &|base| {
+            if !is_to_make {
+                return with_link(base, &link);
+            }
+            let mut next = with_link(&with_keyspace(base, name, &options)?, &link)?;
+            next.epoch = base.epoch + 1;
+            Ok(next)
+        })
+        .await?;
+    Ok(v1::CreateLinkResponse { link: Some(link) })
+}
+
+async fn ask_other_cluster(
+    gateway: &Gateway,
+    link: &v1::Link,
+    step: Step,
+    deadline: Instant,
+) -> Result<v1::LinkStepResponse, GatewayError> {
+    let asked = async { Side::there(gateway, link)?.step(step).await };
+    let answered = tokio::time::timeout_at(deadline - OWN_TIME, asked).await;
+    let problem = match answered {
+        Ok(Ok(answer)) => return Ok(answer),
+        Ok(Err(error)) => chain(&error),
+        Err(_) => format!(
+            "no node of the other cluster answers node {} at {}",
+            gateway.node_id(),
+            link.endpoints.join(",")
+        ),
+    };
+    let folder = credentials_folder(gateway, link);
+    let problem = if folder.exists() {
+        problem
+    } else {
+        format!(
+            "{problem}; if that cluster has TLS, each node here takes its `ca.crt`, and a certificate or \
+             `token`, from `links/{}` in its folder",
+            link.name
+        )
+    };
+    Err(GatewayError::field("endpoints", problem))
+}
+
+/// Lists all links, with the progress of those that this cluster runs.
+///
+/// # Errors
+///
+/// See [`GatewayError`].
+pub(crate) async fn list_links(
+    gateway: &Gateway,
+    deadline: Instant,
+) -> Result<v1::ListLinksResponse, GatewayError> {
+    let catalog = gateway.node().catalog();
+    known(&catalog)?;
+    let mut links = Vec::new();
+    for link in Vec::from_iter(catalog.links()) {
+        let memory = match link.kind() {
+            Kind::Joined => None,
+            Kind::BothWays | Kind::Copy | Kind::Unspecified => {
+                Some(Memory::open(gateway, link, deadline).await?)
+            }
+        };
+        links.push(status(link, memory));
+    }
+    Ok(v1::ListLinksResponse { links })
+}
+
+/// Drops a link. Once this returns, the link makes no more writes to a copy.
+///
+/// # Errors
+///
+/// `FIELD_INVALID` if the link does not exist or cannot be ended in the requested way.
+pub(crate) async fn drop_link(
+    gateway: &Gateway,
+    request: &v1::DropLinkRequest,
+    deadline: Instant,
+) -> Result<v1::DropLinkResponse, GatewayError> {
+    let (catalog, name) = (gateway.node().catalog(), &request.name);
+    let refused = |problem: String| Err(GatewayError::field("name", problem));
+    let Some(link) = catalog.links().find(|link| link.name == *name) else {
+        return refused(format!("no link `{name}`; `quorate link list` shows all"));
+    };
+    let keyspace = &link.keyspace;
+    let memory = match (link.kind() == Kind::Copy, request.promote) {
+        (true, true) => Some(end_copy(gateway, link, request.force, deadline).await?),
+        (false, false) => None,
+        (true, false) => {
+            return refused(format!(
+                "`{keyspace}` is a copy: `quorate link promote {name}` has it take writes, `quorate keyspace drop {keyspace}` drops it with its link"
+            ));
+        }
+        (false, true) => {
+            return refused(format!(
+                "`{keyspace}` takes writes in both clusters already: `quorate link drop {name}` ends the link"
+            ));
+        }
+    };
+    gateway
+        .boxed()
+        .change(deadline, keyspace, &|base| Ok(without_link(base, link)))
+        .await?;
+    let left = match link.kind() {
+        Kind::BothWays => ask_other_cluster(gateway, link, Step::Leave(true), deadline)
+            .await
+            .err(),
+        Kind::Copy | Kind::Joined | Kind::Unspecified => None,
+    };
+    Ok(v1::DropLinkResponse {
+        status: Some(status(link, memory)),
+        left_there: left.map(|error| error.to_string()).unwrap_or_default(),
+    })
+}
+
+/// Permanently stops the worker of a copy's link, by marking the link's state as ended.
+async fn end_copy(
+    gateway: &Gateway,
+    link: &v1::Link,
+    force: bool,
+    deadline: Instant,
+) -> Result<Memory, GatewayError> {
+    loop {
+        let mut memory = Memory::open(gateway, link, deadline).await?;
+        let progress = &mut memory.progress;
+        if !force
+            && !progress.is_ended
+            && (progress.complete == 0 || progress.complete < progress.whole_from)
+        {
+            let problem = format!(
+                "`{}` is still being filled or mended, and has keys of different moments: wait, or take it as it is with --force",
+                link.keyspace
+            );
+            return Err(GatewayError::field("name", problem));
+        }
+        progress.is_ended = true;
+        if memory.save().await.is_ok() {
+            memory.await_last_transaction().await;
+            return Ok(memory);
+        }
+        tokio::time::sleep(END_PAUSE).await;
+    }
+}
+
+fn status(link: &v1::Link, memory: Option<Memory>) -> v1::LinkStatus {
+    v1::LinkStatus {
+        link: Some(link.clone()),
+        lag_ms: memory
+            .as_ref()
+            .and_then(Memory::lag)
+            .map(|lag| lag.as_millis() as u64),
+        progress: memory.map(|memory| memory.progress),
+    }
+}
+
+/// Returns the options of a keyspace created for a link. A copy must accept every write that its source
+/// accepted.
+fn options_here(catalog: &CatalogView, theirs: KeyspaceOptions) -> KeyspaceOptions {
+    let usual = defaults(catalog, None);
+    if theirs.mode != Mode::Strong {
+        return KeyspaceOptions {
+            replication: usual.replication,
+            ..theirs
+        };
+    }
+    KeyspaceOptions {
+        mode: theirs.mode,
+        conflict: theirs.conflict,
+        partitioning: theirs.partitioning,
+        history: theirs.history,
+        key_max_bytes: theirs.key_max_bytes,
+        value_max_bytes: theirs.value_max_bytes,
+        ..usual
+    }
+}
+
+/// Returns the reason why the two clusters' keyspaces cannot be linked, if there is one.
+fn misfit(
+    catalog: &CatalogView,
+    link: &v1::Link,
+    theirs: &KeyspaceOptions,
+    overwrite: bool,
+) -> Option<String> {
+    let (name, is_copy) = (&link.keyspace, link.kind() == Kind::Copy);
+    if is_copy && theirs.history.is_zero() {
+        return Some(format!(
+            "a copy follows its source's history: `quorate keyspace alter {name} --history 5m` there"
+        ));
+    }
+    let keyspace = catalog.keyspace(name)?;
+    let own = &keyspace.options;
+    let shape = |it: &KeyspaceOptions| {
+        format!(
+            "mode {}, conflict {}, partitioning {}",
+            it.mode, it.conflict, it.partitioning
+        )
+    };
+    if keyspace.incarnation == link.incarnation {
+        Some("the endpoints are those of this cluster".to_owned())
+    } else if own.api != Api::Quorate || shape(own) != shape(theirs) {
+        Some(format!(
+            "`{name}` has {} here, and {} there: drop it on one side, and link from there",
+            shape(own),
+            shape(theirs)
+        ))
+    } else if is_copy && !overwrite {
+        Some(format!(
+            "`{name}` is here already: --overwrite makes it a copy, and deletes the keys that the other cluster lacks"
+        ))
+    } else if is_copy && (own.ttl_default.is_some() || own.history.is_zero()) {
+        Some(format!(
+            "a copy has history, and no ttl of its own: `quorate keyspace alter {name} --ttl 0 --history 5m`"
+        ))
+    } else {
+        None
+    }
+}

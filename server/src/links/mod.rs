@@ -1,0 +1,151 @@
+//! Links: replication of a keyspace between two independent clusters.
+//!
+//! One of the two clusters runs a link, on the leader of its meta range. It follows watches for changes, and
+//! compares both sides (`compare`) to find those that the watches missed. A strong keyspace is replicated to
+//! a read-only copy (`copy`). Other keyspaces are replicated in both directions (`bidirectional`), and
+//! `pairs` decides which changes each side applies. `side` sends steps to either cluster, `steps` serves
+//! them, `state` holds the durable state, and `admin` has the operator commands.
+
+mod admin;
+mod both_ways;
+mod compare;
+mod copy;
+mod memory;
+mod pairs;
+mod side;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use quorate_client::ClientError;
+use quorate_gateway::request::context::Context;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::response::Answer;
+use quorate_gateway::{Gateway, WeakGateway};
+use quorate_proto::v1::link::Kind;
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::{RangeId, chain};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+pub(crate) use self::admin::{create_link, drop_link, list_links};
+use self::memory::Memory;
+use self::side::Side;
+pub(crate) use self::steps::link_step;
+
+/// The target of this module's log events. Operators' log filters name it, so it must not change.
+const LOG_TARGET: &str = "quorate_gateway::links";
+/// The interval between checks of which links this node should run.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause before a failed link restarts.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The timeout of one step in either cluster.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An error that interrupts a link. The link restarts from its saved progress.
+#[derive(Debug, thiserror::Error)]
+enum LinkError {
+    #[error(transparent)]
+    Here(#[from] GatewayError),
+    #[error("request to the other cluster failed")]
+    There(#[from] ClientError),
+    #[error("{0}")]
+    Other(String),
+}
+
+/// Runs the links whenever this node leads the meta range, until the gateway stops.
+pub(crate) async fn watch(gateway: WeakGateway) {
+    let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
+        return;
+    };
+    let (mut tasks, mut working) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+    loop {
+        if working.is_empty()
+            && catalogs
+                .wait_for(|it| it.links().next().is_some())
+                .await
+                .is_err()
+        {
+            return;
+        }
+        let Some(gateway) = gateway.upgrade().filter(|it| !it.is_stopping()) else {
+            return;
+        };
+        let catalog = gateway.node().catalog();
+        let leads = gateway
+            .node()
+            .group(RangeId::META)
+            .is_some_and(|it| it.is_leader());
+        let wanted = || {
+            catalog
+                .links()
+                .filter(|link| leads && link.kind() != Kind::Joined)
+        };
+        working.retain(|id, task| {
+            let stays = wanted().any(|link| link.id == *id) && !task.is_finished();
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for link in wanted() {
+            let begin = || tasks.spawn(work(gateway.clone(), link.clone()));
+            working.entry(link.id).or_insert_with(begin);
+        }
+        while tasks.try_join_next().is_some() {}
+        drop(gateway);
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
+/// Runs one link until the task is aborted. After a failure, it records the error and retries.
+async fn work(gateway: Gateway, link: v1::Link) {
+    let _lag = memory::LagShown(link.name.clone());
+    loop {
+        match Memory::take_over(&gateway, &link).await {
+            Ok(mut memory) => {
+                let Err(error) = carry(&gateway, &link, &mut memory).await;
+                let problem = chain(&error);
+                if memory.progress.problem.is_empty() {
+                    tracing::warn!(
+                        target: LOG_TARGET, link = link.name,
+                        problem,
+                        "link failed; retrying"
+                    );
+                }
+                memory.progress.problem = problem;
+                // If saving fails because another node took over, that node reports the link's status.
+                let _ = memory.save().await;
+            }
+            Err(error) => {
+                tracing::debug!(target: LOG_TARGET, link = link.name, %error, "failed to take over link")
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn carry(
+    gateway: &Gateway,
+    link: &v1::Link,
+    memory: &mut Memory,
+) -> Result<Infallible, LinkError> {
+    let sides = [Side::here(gateway, link), Side::there(gateway, link)?];
+    match link.kind() {
+        Kind::Copy => copy::carry(&sides, memory).await,
+        Kind::BothWays | Kind::Joined | Kind::Unspecified => both_ways::carry(&sides, memory).await,
+    }
+}
+
+/// Executes a request that a link itself issues.
+async fn for_link<T: Answer>(
+    gateway: &Gateway,
+    request: Request,
+    deadline: Instant,
+) -> Result<T, GatewayError> {
+    let context = Context::new(Instant::now(), deadline);
+    let response = Box::pin(gateway.boxed().execute_through_splits(request, context)).await?;
+    T::unpack(response).ok_or_else(|| GatewayError::internal("an answer of another kind"))
+}

@@ -1,0 +1,207 @@
+//! A link worker's interface to one of the two clusters: it runs steps and watches for changes.
+//!
+//! Each node reads the credentials for the other cluster from `links/NAME` in its data directory: `ca.crt`
+//! with a user's certificate and key for TLS, and `token` with an access token.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+use quorate_client::{Client, ClientOptions, TlsOptions, WatchBatch, WatchKind, WatchOptions};
+use quorate_gateway::Gateway;
+use quorate_proto::v1::{self, link_step_request::Step};
+use quorate_types::Revision;
+use tokio::time::Instant;
+
+use super::{LinkError, STEP_TIMEOUT};
+use crate::links::steps::link_step;
+
+/// The interval between a watch's progress notifications.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time that a watch tries to reach another node before the link restarts.
+const WATCH_PATIENCE: Duration = Duration::from_secs(3);
+
+/// One of a link's two clusters.
+pub(super) struct Side {
+    pub(super) gateway: Gateway,
+    /// The client for the other cluster. `None` for this cluster.
+    client: Option<Client>,
+    pub(super) keyspace: String,
+    pub(super) incarnation: u64,
+    link: u64,
+}
+
+/// This cluster at index 0, and the other at index 1.
+pub(super) type Sides = [Side; 2];
+
+/// A key that has changed.
+pub(super) struct Changed {
+    pub(super) key: Bytes,
+    /// The revision of the change. It and the new `value` are used only for strong keyspaces.
+    pub(super) revision: u64,
+    pub(super) value: Option<v1::LinkValue>,
+}
+
+/// The contents of one watch message.
+#[derive(Default)]
+pub(super) struct Heard {
+    pub(super) changed: Vec<Changed>,
+    /// The other cluster has reported all changes up to this revision. `None` for a message from this
+    /// cluster.
+    pub(super) complete: Option<u64>,
+    /// Whether the watch skipped some changes.
+    pub(super) has_gap: bool,
+}
+
+pub(super) type Changes = BoxStream<'static, Result<Heard, LinkError>>;
+
+/// Returns the directory that holds this node's credentials for the other cluster.
+pub(super) fn credentials_folder(gateway: &Gateway, link: &v1::Link) -> PathBuf {
+    gateway.node().dir().join("links").join(&link.name)
+}
+
+impl Side {
+    pub(super) fn here(gateway: &Gateway, link: &v1::Link) -> Side {
+        let catalog = gateway.node().catalog();
+        Side {
+            gateway: gateway.clone(),
+            client: None,
+            keyspace: link.keyspace.clone(),
+            incarnation: catalog
+                .keyspace(&link.keyspace)
+                .map_or(0, |it| it.incarnation),
+            link: link.id,
+        }
+    }
+
+    /// Creates the side for the other cluster. It connects on first use, starting with a random endpoint.
+    pub(super) fn there(gateway: &Gateway, link: &v1::Link) -> Result<Side, LinkError> {
+        let mut endpoints = link.endpoints.clone();
+        let first = gateway.node().random() as usize % endpoints.len().max(1);
+        endpoints.rotate_left(first);
+        let options = ClientOptions {
+            endpoints,
+            keyspace: link.keyspace.clone(),
+            timeout: STEP_TIMEOUT,
+            ..ClientOptions::default()
+        };
+        let folder = credentials_folder(gateway, link);
+        let client = if folder.join("ca.crt").exists() {
+            Client::connect_with_tls(options, TlsOptions::new(&folder))?
+        } else {
+            Client::connect(options)?
+        };
+        let path = folder.join("token");
+        let unread =
+            |why: &dyn std::fmt::Display| LinkError::Other(format!("{}: {why}", path.display()));
+        let client = match std::fs::read(&path) {
+            Ok(token) => {
+                let token = quorate_documents::into_text(token).map_err(|error| unread(&error))?;
+                client.with_access_token(token.trim())?
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => client,
+            Err(error) => return Err(unread(&error)),
+        };
+        Ok(Side {
+            client: Some(client),
+            incarnation: link.incarnation,
+            ..Side::here(gateway, link)
+        })
+    }
+
+    pub(super) async fn step(&self, step: Step) -> Result<v1::LinkStepResponse, LinkError> {
+        let request = v1::LinkStepRequest {
+            keyspace: self.keyspace.clone(),
+            incarnation: self.incarnation,
+            link: self.link,
+            step: Some(step),
+        };
+        match &self.client {
+            Some(client) => Ok(client.admin().link_step(request).await?),
+            None => Ok(link_step(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?),
+        }
+    }
+
+    /// Watches for changes from a revision, or from now. With `tentative`, changes are reported as soon as
+    /// they are visible. The watch of this cluster ignores both arguments: it is always tentative and starts
+    /// now.
+    pub(super) async fn changes(
+        &self,
+        from: Option<Revision>,
+        tentative: bool,
+    ) -> Result<Changes, LinkError> {
+        let Some(client) = &self.client else {
+            return self.own_changes();
+        };
+        let options = WatchOptions {
+            from,
+            tentative,
+            progress_interval: Some(PROGRESS_INTERVAL),
+            patience: Some(WATCH_PATIENCE),
+            ..WatchOptions::default()
+        };
+        let watch = client.watch(options).await?;
+        let messages = stream::unfold(watch, |mut watch| async move {
+            let batch = watch.next_batch().await;
+            Some((batch.map(heard).map_err(LinkError::from), watch))
+        });
+        Ok(messages.boxed())
+    }
+
+    fn own_changes(&self) -> Result<Changes, LinkError> {
+        let request = v1::WatchRequest {
+            keyspace: self.keyspace.clone(),
+            tentative: true,
+            ..v1::WatchRequest::default()
+        };
+        let messages = self
+            .gateway
+            .watch(request, self.gateway.watches().open(None)?)?;
+        let heard = |message: v1::WatchResponse| {
+            let entries = message.events.into_iter().filter_map(|event| event.entry);
+            let changed = entries.map(|entry| Changed {
+                key: entry.key,
+                revision: 0,
+                value: None,
+            });
+            Heard {
+                changed: changed.collect(),
+                complete: None,
+                has_gap: message.tentative_skipped > 0,
+            }
+        };
+        let ended =
+            |why: &str| LinkError::Other(format!("the local watch ended {why}"));
+        let messages = messages
+            .map(move |message| message.map(heard).map_err(|status| ended(status.message())));
+        Ok(messages.chain(stream::iter([Err(ended(""))])).boxed())
+    }
+}
+
+fn heard(batch: WatchBatch) -> Heard {
+    let changed = batch.events.into_iter().map(|event| Changed {
+        key: event.entry.key,
+        revision: event.entry.revision.0,
+        value: (event.kind == WatchKind::Put).then(|| v1::LinkValue {
+            payload: event.entry.value,
+            timestamp: event.entry.revision.0,
+            expiry: event.entry.expires_at.map_or(0, |at| at.0),
+        }),
+    });
+    Heard {
+        changed: changed.collect(),
+        complete: Some(batch.complete.0),
+        has_gap: batch.skipped > 0,
+    }
+}
+
+/// Returns the next message, or `None` if none arrives in time.
+pub(super) async fn hear(
+    changes: &mut Changes,
+    within: Duration,
+) -> Result<Option<Heard>, LinkError> {
+    let next = tokio::time::timeout(within, changes.next()).await;
+    next.ok().flatten().transpose()
+}

@@ -1,0 +1,384 @@
+//! Serves the steps that a link runs in a cluster: hashing keys, reading keys and applying changes.
+//!
+//! Reads and writes of the eventual store use a majority of the primaries, so a link always reads its own
+//! writes.
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::links::{with_link, without_link};
+use quorate_eventual::{
+    EventualError, ReadRequest, ScanRequest, SeenBefore, Wanted, WriteRequest, WriteRung,
+};
+use quorate_gateway::Gateway;
+use quorate_gateway::request::context::Context;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_gateway::request::key::keyspace;
+use quorate_gateway::request::validate;
+use quorate_proto::options::to_wire;
+use quorate_proto::v1::link::Kind;
+use quorate_proto::v1::link_step_request::{Step, Sum};
+use quorate_proto::v1::link_step_response::{Key, Row, Written};
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::causal::{Dots, KeyState, Part, Update};
+use quorate_types::{
+    Ack, Author, Copies, KeyInterval, Mode, Timestamp, decode_key, key_at, position_of,
+};
+use tokio::time::Instant;
+
+use super::pairs::ADDS_MAX;
+use super::pairs::{dot_to_wire, hash_of, hash_of_values};
+use crate::links::for_link;
+
+/// Maximum keys per page, and the size in bytes at which a page or a read response ends.
+const PAGE_KEYS: usize = 1_024;
+const PAGE_BYTES: usize = 4 << 20;
+/// Maximum number of pages that one step checksums.
+const SUM_PAGES_MAX: usize = 4;
+/// Maximum number of keys read or written concurrently.
+const AT_ONCE: usize = 32;
+/// The bytes by which a part of a typed key may exceed the value size limit, for its field names and origin.
+const PART_BYTES_MAX: usize = 64 << 10;
+
+/// Keys with their hashes, and the start of the next page (empty after the last page).
+type Page = (Vec<Row>, Bytes);
+
+/// Serves one step of a link.
+///
+/// # Errors
+///
+/// `FIELD_INVALID` if the keyspace does not belong to the link. See also [`GatewayError`].
+pub(crate) async fn link_step(
+    gateway: &Gateway,
+    request: v1::LinkStepRequest,
+    deadline: Instant,
+) -> Result<v1::LinkStepResponse, GatewayError> {
+    gateway.boxed().learn_keyspace(&request.keyspace).await;
+    let catalog = gateway.node().catalog();
+    let keyspace = keyspace(&catalog, &request.keyspace)?;
+    if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
+        let problem =
+            "it was dropped or restored since it was linked: drop the link, and make a new one";
+        return Err(GatewayError::field("keyspace", problem));
+    }
+    let link = keyspace
+        .link
+        .as_ref()
+        .filter(|link| link.id == request.link && link.kind() != Kind::Copy);
+    let mut answer = v1::LinkStepResponse::default();
+    match request
+        .step
+        .ok_or_else(|| GatewayError::field("step", "none is named"))?
+    {
+        Step::Describe(_) => {
+            answer.options = to_wire(&keyspace.options).encode_to_vec().into();
+            answer.incarnation = keyspace.incarnation;
+        }
+        Step::Join(link) => {
+            let joined = v1::Link {
+                keyspace: keyspace.name.clone(),
+                kind: Kind::Joined.into(),
+                endpoints: Vec::new(),
+                ..link
+            };
+            gateway
+                .boxed()
+                .change(deadline, &keyspace.name, &|base| with_link(base, &joined))
+                .await?;
+        }
+        Step::Leave(_) => {
+            if let Some(link) = link {
+                gateway
+                    .boxed()
+                    .change(deadline, &keyspace.name, &|base| {
+                        Ok(without_link(base, link))
+                    })
+                    .await?;
+            }
+        }
+        Step::List(list) => {
+            (answer.rows, answer.resume) =
+                hashes(gateway, keyspace, list.start, &list.end, deadline).await?;
+        }
+        Step::Sum(sum) => answer.sums = sums(gateway, keyspace, sum, deadline).await?,
+        Step::Read(read) => {
+            let reads =
+                stream::iter(read.positions).map(|at| held_at(gateway, keyspace, at, deadline));
+            let (mut reads, mut bytes) = (reads.buffered(AT_ONCE), 0);
+            while bytes < PAGE_BYTES
+                && let Some(key) = reads.try_next().await?
+            {
+                bytes += key.encoded_len();
+                answer.keys.push(key);
+            }
+        }
+        Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
+            let problem =
+                "this cluster has dropped its end: drop the other one too, or make a new link";
+            return Err(GatewayError::field("link", problem));
+        }
+        Step::Write(write) => {
+            let writes = stream::iter(write.changes)
+                .map(|change| take_change(gateway, keyspace, change, deadline));
+            answer.written = writes.buffered(AT_ONCE).try_collect().await?;
+        }
+    }
+    answer.now = gateway.node().now().0;
+    Ok(answer)
+}
+
+/// Returns one page of key hashes from `start` up to, but excluding, `end`.
+async fn hashes(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    start: Bytes,
+    end: &Bytes,
+    deadline: Instant,
+) -> Result<Page, GatewayError> {
+    if keyspace.options.mode == Mode::Strong {
+        return strong_hashes(gateway, keyspace, start, end, deadline).await;
+    }
+    let wanted = KeyInterval {
+        start: key_at(keyspace.id, &start),
+        end: if end.is_empty() {
+            Bytes::new()
+        } else {
+            key_at(keyspace.id, end)
+        },
+    };
+    let range = keyspace.route_encoded(&wanted.start);
+    let keys = wanted.intersect(&range.interval);
+    let page = gateway.eventual().scan(ScanRequest {
+        range: range.id,
+        start: keys.start,
+        end: keys.end.clone(),
+        reverse: false,
+        rows_max: PAGE_KEYS,
+        bytes_max: PAGE_BYTES,
+        copies: Copies::Quorum,
+        wanted: Wanted::default(),
+        deadline,
+    });
+    let (page, now) = (page.await?, gateway.node().now());
+    let rows = page.rows.iter().filter_map(|(key, state)| {
+        let (position, state) = (position_of(key), visible(keyspace, state, now));
+        let values = state.live().map(|(_, value)| value);
+        let hash = hash_of_values(&position, keyspace.options.conflict.is_typed(), values)?;
+        Some(Row { position, hash })
+    });
+    let is_last = keys.end == wanted.end
+        || keyspace
+            .ranges
+            .last()
+            .is_some_and(|last| last.id == range.id);
+    let resume = page.resume.clone().or(Some(keys.end).filter(|_| !is_last));
+    Ok((rows.collect(), position_of(&resume.unwrap_or_default())))
+}
+
+async fn strong_hashes(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    start: Bytes,
+    end: &Bytes,
+    deadline: Instant,
+) -> Result<Page, GatewayError> {
+    let mut scan = v1::ScanRequest {
+        keyspace: keyspace.name.clone(),
+        start,
+        end: end.clone(),
+        limit: PAGE_KEYS as u32,
+        ..v1::ScanRequest::default()
+    };
+    loop {
+        let page: v1::ScanResponse =
+            for_link(gateway, Request::Scan(scan.clone()), deadline).await?;
+        let resume = match page.entries.last() {
+            _ if page.next_page_token.is_empty() => Bytes::new(),
+            Some(last) => [&last.key[..], &[0]].concat().into(),
+            None => {
+                scan.page_token = page.next_page_token;
+                continue;
+            }
+        };
+        let rows = page.entries.into_iter().map(|entry| Row {
+            hash: hash_of(&entry.key, 0, &entry.value),
+            position: entry.key,
+        });
+        return Ok((
+            rows.collect(),
+            if resume == end { Bytes::new() } else { resume },
+        ));
+    }
+}
+
+/// Returns the checksums of the leading spans that [`SUM_PAGES_MAX`] pages cover completely.
+async fn sums(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    asked: Sum,
+    deadline: Instant,
+) -> Result<Vec<u64>, GatewayError> {
+    let (mut start, ends) = (asked.start, asked.ends);
+    let Some(last) = ends.last() else {
+        return Ok(Vec::new());
+    };
+    let span_of = |position: &Bytes| ends.partition_point(|end| !end.is_empty() && end <= position);
+    let mut sums = vec![0_u64; ends.len()];
+    for _ in 0..SUM_PAGES_MAX {
+        let (rows, resume) = hashes(gateway, keyspace, start, last, deadline).await?;
+        for row in rows {
+            if let Some(sum) = sums.get_mut(span_of(&row.position)) {
+                *sum = sum.wrapping_add(row.hash);
+            }
+        }
+        if resume.is_empty() {
+            return Ok(sums);
+        }
+        start = resume;
+    }
+    sums.truncate(span_of(&start));
+    Ok(sums)
+}
+
+async fn held_at(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    position: Bytes,
+    deadline: Instant,
+) -> Result<Key, GatewayError> {
+    if keyspace.options.mode == Mode::Strong {
+        let get = v1::GetRequest {
+            keyspace: keyspace.name.clone(),
+            key: position,
+            ..v1::GetRequest::default()
+        };
+        let got: v1::GetResponse = for_link(gateway, Request::Get(get), deadline).await?;
+        let value = got.entry.filter(|_| got.found).map(|entry| v1::LinkValue {
+            payload: entry.value,
+            timestamp: entry.revision,
+            expiry: entry.expires_at,
+        });
+        return Ok(Key {
+            value,
+            ..Key::default()
+        });
+    }
+    let key = key_at(keyspace.id, &position);
+    let read = gateway.eventual().read(ReadRequest {
+        range: keyspace.route_encoded(&key).id,
+        key,
+        copies: Copies::Quorum,
+        wanted: Wanted::default(),
+        deadline,
+    });
+    let state = visible(keyspace, &read.await?.state, gateway.node().now()).encode();
+    Ok(Key { state, value: None })
+}
+
+/// Applies a change to one key. The first added value replaces the removed ones in a single write, so
+/// that a counter's folded amount is never counted together with the amount that it supersedes.
+async fn take_change(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    change: v1::LinkChange,
+    deadline: Instant,
+) -> Result<Written, GatewayError> {
+    let refused = |why: &dyn std::fmt::Display| Written {
+        dots: Vec::new(),
+        refused: why.to_string(),
+    };
+    let key = key_at(keyspace.id, &change.position);
+    let replaces = match fits(keyspace, &key, &change) {
+        Ok(replaces) => replaces,
+        Err(error) => return Ok(refused(&error)),
+    };
+    let held = gateway
+        .node()
+        .hold_writer(change.encoded_len(), deadline)
+        .await;
+    held.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
+    let context = Context::new(Instant::now(), deadline);
+    let write = |value: Option<&v1::LinkValue>, seen: Dots| {
+        let request = WriteRequest {
+            range: keyspace.route_encoded(&key).id,
+            key: key.clone(),
+            update: value.map_or(Update::Delete, |it| Update::Linked(it.payload.clone())),
+            seen: Some(seen),
+            session: SeenBefore::default(),
+            sent_at: None,
+            expiry: value
+                .filter(|it| it.expiry > 0)
+                .map(|it| Timestamp(it.expiry)),
+            timestamp: value.map_or_else(|| gateway.node().clock(), |it| Timestamp(it.timestamp)),
+            author: Author::NONE,
+            name: None,
+            digest: 0,
+            strong: Vec::new(),
+            rungs: vec![WriteRung {
+                copies: Copies::Quorum,
+                strict: true,
+                ack: Ack::Disk,
+                deadline,
+            }],
+        };
+        gateway.boxed().write_through_splits(request, &context)
+    };
+    let mut writes = vec![write(change.adds.first(), replaces)];
+    for value in change.adds.iter().skip(1) {
+        writes.push(write(Some(value), Dots::new()));
+    }
+    match try_join_all(writes).await {
+        Ok(done) => Ok(Written {
+            dots: done
+                .iter()
+                .take(change.adds.len())
+                .map(|it| dot_to_wire(it.dot))
+                .collect(),
+            refused: String::new(),
+        }),
+        Err(error @ EventualError::Write(_)) => Ok(refused(&error)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns a key's state without its expired values, which then count as replaced.
+fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
+    let live = state.visible(keyspace.options.conflict, now).into_iter();
+    KeyState::of(live.cloned(), state.context().clone())
+}
+
+/// Validates a change against the keyspace's limits, and returns the dots that it replaces.
+fn fits(
+    keyspace: &KeyspaceView,
+    key: &Bytes,
+    change: &v1::LinkChange,
+) -> Result<Dots, GatewayError> {
+    let options = &keyspace.options;
+    let decoded = decode_key(&options.partitioning, key);
+    let (_, user_key) =
+        decoded.ok_or_else(|| GatewayError::field("position", "it is none of a key"))?;
+    validate::key("key", &user_key, options)?;
+    let is_typed = options.conflict.is_typed();
+    let max_bytes = options.value_max_bytes as usize + if is_typed { PART_BYTES_MAX } else { 0 };
+    if change.adds.len() > ADDS_MAX {
+        let problem = format!("one change adds at most {ADDS_MAX} values");
+        return Err(GatewayError::field("adds", problem));
+    }
+    for v1::LinkValue { payload, .. } in &change.adds {
+        if payload.len() > max_bytes {
+            let problem = format!(
+                "{} bytes are above the keyspace's limit of {}",
+                payload.len(),
+                options.value_max_bytes
+            );
+            return Err(GatewayError::field("value", problem));
+        }
+        if is_typed && let Err(error) = Part::decode(payload) {
+            return Err(GatewayError::field("value", error.to_string()));
+        }
+    }
+    Dots::from_bytes(&change.replaces)
+        .map_err(|error| GatewayError::field("replaces", error.to_string()))
+}

@@ -1,0 +1,107 @@
+//! Notifies the service manager of the node's state, as required by systemd's `Type=notify`.
+//!
+//! The manager passes a socket in `NOTIFY_SOCKET`. If that is unset, nothing is sent. `server` decides when
+//! to notify.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+/// The target of this module's log events. Operators' log filters name it, so it must not change.
+const LOG_TARGET: &str = "quorate::notify";
+/// Names the socket: a path, or, behind an `@`, an abstract name.
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+
+/// A state to report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The node is serving its ports.
+    Ready,
+    /// The node is shutting down, on request or after a failure.
+    Stopping,
+}
+
+impl Progress {
+    fn message(self) -> &'static [u8] {
+        match self {
+            Self::Ready => b"READY=1",
+            Self::Stopping => b"STOPPING=1",
+        }
+    }
+}
+
+/// Sends a notification if a socket is configured. Failures are only logged.
+pub fn tell(progress: Progress) {
+    let Some(name) = std::env::var_os(SOCKET_VARIABLE) else {
+        return;
+    };
+    if let Err(error) = send(&name, progress) {
+        let name = name.display();
+        tracing::warn!(target: LOG_TARGET, %error, "failed to notify {SOCKET_VARIABLE}={name} of state {progress:?}");
+    }
+}
+
+fn send(name: &OsStr, progress: Progress) -> io::Result<()> {
+    let socket = UnixDatagram::unbound()?;
+    // Never block the node on a full socket buffer.
+    socket.set_nonblocking(true)?;
+    socket.send_to_addr(progress.message(), &address(name)?)?;
+    Ok(())
+}
+
+fn address(name: &OsStr) -> io::Result<SocketAddr> {
+    match name.as_bytes().strip_prefix(b"@") {
+        Some(name) => abstract_address(name),
+        None => SocketAddr::from_pathname(name),
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
+    <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn check(name: &OsStr) {
+        let listener = UnixDatagram::bind_addr(&address(name).unwrap()).unwrap();
+        let mut heard = [0; 64];
+        for (progress, message) in [
+            (Progress::Ready, "READY=1"),
+            (Progress::Stopping, "STOPPING=1"),
+        ] {
+            send(name, progress).unwrap();
+            let length = listener.recv(&mut heard).unwrap();
+            assert_eq!(std::str::from_utf8(&heard[..length]).unwrap(), message);
+        }
+    }
+
+    #[test]
+    fn a_socket_with_a_path_is_told() {
+        let folder = tempfile::tempdir().unwrap();
+        check(folder.path().join("notify").as_os_str());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_socket_with_an_abstract_name_is_told() {
+        check(format!("@quorate-notify-{}", std::process::id()).as_ref());
+    }
+
+    #[test]
+    fn nobody_there_is_an_error_and_no_wait() {
+        let folder = tempfile::tempdir().unwrap();
+        let name = folder.path().join("nobody");
+        assert!(send(name.as_os_str(), Progress::Ready).is_err());
+    }
+}

@@ -1,0 +1,729 @@
+//! Assembles and runs one node: opens its data directory, log and engine, starts its Raft groups, and serves
+//! its ports until shutdown.
+//!
+//! This is the only place where the components are wired together. Each is implemented in its own crate.
+
+use std::error::Error;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_cluster::catalog::CatalogView;
+use quorate_cluster::environment::{Clock, OffsetClock, Randomness, SystemClock, SystemRandomness};
+use quorate_cluster::transport::{GrpcTransport, PeerService, TransportOptions};
+use quorate_etcd::EtcdOptions;
+use quorate_eventual::{EventualError, EventualNode, EventualOptions};
+use quorate_gateway::{
+    AuditPolicy, Gateway, GatewayOptions, Limits, Listener, PrometheusHandle, ServeError,
+    start_eventual,
+};
+use quorate_proto::internal::CatalogNode;
+use quorate_raft::{DiskSpace, RaftNode, RaftNodeOptions, Seams, StartError};
+use quorate_storage::disk::{Disk, FaultDisk, FolderLock, RealDisk};
+use quorate_storage::engine::{Engine, EngineError, EngineOptions};
+use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
+use quorate_tls::{Acceptor, CertsError, Credentials, Holder, Port};
+use quorate_types::{ClientId, NodeId, chain, stable_hash};
+use thiserror::Error;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::address::{HostPort, is_outside_loopback};
+use crate::audit::log::{AuditLog, Limits as AuditLimits};
+use crate::certificates;
+use crate::jwt_keys::{self, JwtSource};
+use crate::node_load;
+use crate::notify::{self, Progress};
+use crate::start::start_gateway;
+
+/// The target of this module's log events. Operators' log filters name it, so it must not change.
+const LOG_TARGET: &str = "quorate::server";
+/// Clients' requests in work when a node stops get so long to be answered.
+const DRAIN_CLIENTS_MAX: Duration = Duration::from_millis(150);
+/// Additional time for the gRPC server to stop, after peer calls have been ended.
+const DRAIN_MAX: Duration = Duration::from_millis(500);
+/// Maximum size of the log's cache.
+const LOG_CACHE_MAX_BYTES: u64 = 16 << 20;
+/// Polling interval of the clock offset file.
+const CLOCK_OFFSET_LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// Relative to the node's data directory.
+const AUDIT_FOLDER: &str = "audit";
+/// Size of the engine's page cache.
+const ENGINE_CACHE_BYTES: usize = 64 << 20;
+
+/// A peer given on the command line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerOptions {
+    /// The peer's node ID.
+    pub id: u64,
+    /// The peer's gRPC address.
+    pub address: HostPort,
+    /// The peer's region, or empty if it has none.
+    pub region: String,
+    /// The peer's failure domain.
+    pub zone: String,
+    /// The peer's weight on the ring.
+    pub weight: u32,
+}
+
+/// The startup options of a node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ServerOptions {
+    /// This node's ID, starting at 1.
+    pub id: u64,
+    /// Path to the data directory.
+    pub dir: PathBuf,
+    /// The gRPC listen address.
+    pub listen: HostPort,
+    /// The gRPC address advertised to others. Defaults to `listen`.
+    pub advertise: Option<HostPort>,
+    /// The HTTP listen address, for metrics and health checks.
+    pub http_listen: HostPort,
+    /// The listen address for etcd clients, or `None` to disable the etcd API.
+    pub etcd_listen: Option<HostPort>,
+    /// The keyspace served to etcd clients.
+    pub etcd_keyspace: String,
+    /// Interval between progress notifications on idle etcd watches.
+    pub etcd_progress_interval: Duration,
+    /// The other nodes.
+    pub peers: Vec<PeerOptions>,
+    /// Relay addresses through which to dial nodes, by node ID.
+    pub detours: Vec<(u64, HostPort)>,
+    /// A file with an offset in milliseconds to apply to this node's clock.
+    pub clock_offset_file: Option<PathBuf>,
+    /// A file that lists disk faults to inject. If set, the disk also holds back unsynced writes.
+    pub disk_fault_file: Option<PathBuf>,
+    /// Log entries that each range retains for lagging followers, or `None` for the default.
+    pub kept_entries: Option<u64>,
+    /// This node's region, or empty if it has none.
+    pub region: String,
+    /// Rate limit for snapshots, repair and hinted handoff to other regions.
+    pub region_bytes_per_second: u64,
+    /// This node's failure domain.
+    pub zone: String,
+    /// This node's weight on the ring.
+    pub weight: u32,
+    /// The cluster's name.
+    pub cluster: String,
+    /// Whether to join an existing cluster instead of bootstrapping one with the peers.
+    pub join: bool,
+    /// Whether non-loopback addresses are allowed without certificates.
+    pub insecure: bool,
+    /// The directory with this node's certificate, or `None` to serve without TLS.
+    pub certs_dir: Option<PathBuf>,
+    /// Whether to shut down gracefully when standard input is closed.
+    pub stdin_watch: bool,
+    /// Time without a leader before a follower starts an election.
+    pub election_ms: u64,
+    /// Failure detector threshold above which a silent node is considered down.
+    pub phi_max: f64,
+    /// Memory limit for the engine's tables.
+    pub engine_memory_max_bytes: u64,
+    /// Size above which a range is split, if its keyspace splits automatically.
+    pub range_max_bytes: u64,
+    /// Requests per second above which a range is split, if its keyspace splits automatically.
+    pub range_max_requests: u64,
+    /// Maximum total size of in-flight requests.
+    pub in_flight_max_bytes: u64,
+    /// Selects the requests to record in the audit log.
+    pub audit: AuditPolicy,
+    /// The issuer whose JWTs are accepted, if any.
+    pub jwt: Option<JwtSource>,
+}
+
+/// An error that prevents a node from starting, or stops it.
+#[derive(Debug, Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
+pub enum ServerError {
+    /// A certificate or key is unusable.
+    #[error(transparent)]
+    Certificates(#[from] CertsError),
+    /// A non-loopback address was given without TLS.
+    #[error("{address} is reachable from other machines ({found}), and this node has no certificate")]
+    Exposed {
+        /// The address as configured.
+        address: HostPort,
+        /// The IP address that it resolves to.
+        found: IpAddr,
+    },
+    /// Binding a listener failed.
+    #[error("cannot listen on {address}")]
+    Listen {
+        /// The address as configured.
+        address: HostPort,
+        #[source]
+        source: io::Error,
+    },
+    /// Another running node has locked the data directory.
+    #[error("directory {dir} is in use by another process")]
+    FolderInUse { dir: PathBuf },
+    /// An I/O error in the data directory.
+    #[error("cannot use directory {dir}")]
+    Folder {
+        dir: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// Opening the log failed.
+    #[error("failed to open the log in {dir}")]
+    Log {
+        dir: PathBuf,
+        #[source]
+        source: LogError,
+    },
+    /// Opening the engine failed.
+    #[error("failed to open the engine in {dir}")]
+    Engine {
+        dir: PathBuf,
+        #[source]
+        source: EngineError,
+    },
+    /// Starting the Raft groups failed.
+    #[error("failed to start the node")]
+    Start(#[from] StartError),
+    /// Starting the eventual store failed.
+    #[error("failed to start the eventual store")]
+    Eventual(#[source] EventualError),
+    /// Installing the metrics recorder failed.
+    #[error("metrics: {0}")]
+    Metrics(String),
+    /// A listener failed while the node was running.
+    #[error("failed to serve a port")]
+    Serve(#[from] ServeError),
+    /// The disk has failed, so the node must not acknowledge any more writes.
+    #[error("the node stops serving: {0}")]
+    DiskFailed(String),
+    /// Data on disk does not match its checksum.
+    #[error("the node stops serving: {0}")]
+    DataLost(String),
+    /// Installing the signal handlers failed.
+    #[error("cannot install the signal handlers")]
+    Signals(#[source] io::Error),
+}
+
+impl ServerError {
+    /// Whether acknowledged data on this node is corrupt, so that the node must be replaced.
+    pub fn is_data_loss(&self) -> bool {
+        matches!(self, Self::DataLost(_)) || is_damage(self)
+    }
+}
+
+/// Whether an error or one of its causes is a checksum mismatch.
+fn is_damage(error: &(dyn Error + 'static)) -> bool {
+    let log = error.downcast_ref::<LogError>();
+    let engine = error.downcast_ref::<EngineError>();
+    // `source()` does not return the error wrapped by an `io::Error`.
+    let wrapped = error
+        .downcast_ref::<io::Error>()
+        .and_then(io::Error::get_ref);
+    log.is_some_and(|log| matches!(log, LogError::Damaged { .. }))
+        || engine.is_some_and(|engine| {
+            matches!(
+                engine,
+                EngineError::Damaged { .. } | EngineError::Corrupt { .. }
+            )
+        })
+        || wrapped.is_some_and(|wrapped| is_damage(wrapped))
+        || error.source().is_some_and(is_damage)
+}
+
+/// The components of a running node.
+struct Node {
+    raft: RaftNode,
+    eventual: EventualNode,
+    gateway: Gateway,
+    _lock: Box<dyn FolderLock>,
+}
+
+/// Runs one node until SIGTERM or SIGINT, or until standard input is closed if it is watched.
+///
+/// # Errors
+///
+/// [`ServerError`] if the node fails to start or fails while running.
+pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
+    let mut metrics = None;
+    while serve(&options, &mut metrics).await? == Ended::OldCopy {
+        set_aside(&options.dir)?;
+    }
+    Ok(())
+}
+
+/// The reason for a clean shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ended {
+    /// Shutdown was requested.
+    Stopped,
+    /// The data directory is an outdated copy, so the node restarts with an empty one.
+    OldCopy,
+}
+
+/// Moves outdated data into a subdirectory, without deleting anything.
+fn set_aside(dir: &Path) -> Result<(), ServerError> {
+    let names = (1..).map(|number: u32| dir.join(format!("old-copy-{number}")));
+    let aside = names.into_iter().find(|name| !name.exists());
+    let aside = aside.unwrap_or_else(|| dir.join("old-copy"));
+    let moved = std::fs::create_dir(&aside).and_then(|()| {
+        let parts = ["log", "engine"].into_iter();
+        let mut there = parts.filter(|part| dir.join(part).exists());
+        there.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
+    });
+    moved.map_err(|source| ServerError::Folder {
+        dir: dir.to_owned(),
+        source,
+    })?;
+    let aside = aside.display();
+    tracing::warn!(target: LOG_TARGET, "moved an old copy of this node's data to {aside}, which can be deleted");
+    Ok(())
+}
+
+/// Serves until the node shuts down. The metrics recorder is installed once per process.
+async fn serve(
+    options: &ServerOptions,
+    recorder: &mut Option<PrometheusHandle>,
+) -> Result<Ended, ServerError> {
+    let credentials = match &options.certs_dir {
+        Some(dir) => Some(Credentials::open(dir, Holder::Node)?),
+        None => None,
+    };
+    let listen = async |address, port| {
+        let acceptor = credentials.clone().map(|it| Acceptor::new(it, port));
+        let listener = listen(address, options.may_be_exposed()).await?;
+        Ok::<_, ServerError>(Listener::new(listener, acceptor))
+    };
+    let grpc = listen(&options.listen, Port::Grpc).await?;
+    let http = listen(&options.http_listen, Port::Pages).await?;
+    let etcd = match &options.etcd_listen {
+        Some(address) => Some(listen(address, Port::Etcd).await?),
+        None => None,
+    };
+    let metrics = match recorder {
+        Some(metrics) => metrics.clone(),
+        None => {
+            let installed = quorate_gateway::install_recorder();
+            let installed = installed.map_err(|error| ServerError::Metrics(error.to_string()))?;
+            recorder.insert(installed).clone()
+        }
+    };
+    if let Some(credentials) = &credentials {
+        let reached_at = options.advertise.as_ref().unwrap_or(&options.listen);
+        certificates::watch::check_host(credentials, reached_at);
+        certificates::watch::start(credentials.clone()).map_err(ServerError::Signals)?;
+    }
+    let transport = transport_options(options, credentials.clone());
+    let node = start(options, transport.clone()).await?;
+    if let Some(credentials) = credentials {
+        tokio::spawn(follow_rights(credentials, node.raft.watch_catalog()));
+    }
+    let (stop, stopped) = watch::channel(false);
+    let (stop_peers, peers_stopped) = watch::channel(false);
+    let until = |mut stopped: watch::Receiver<bool>| -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // An error means that the sender is gone, so stop as well.
+            let _ = stopped.wait_for(|stop| *stop).await;
+        })
+    };
+    let dir = options.dir.clone();
+    node.raft.set_disk_space(move || disk_space(&dir));
+    let load = node_load::start(options.dir.clone());
+    node.raft.set_load(move || *load.borrow());
+    node.gateway.tell_nodes_wanted();
+    let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
+    let routes = peers.add_to(crate::routes(&node.gateway)?);
+    let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
+        routes,
+        grpc,
+        until(stopped.clone()),
+    ));
+    let pages = crate::serve_http(
+        node.gateway.clone(),
+        metrics.clone(),
+        http,
+        until(stopped.clone()),
+    );
+    let pages = tokio::spawn(pages);
+    let etcd =
+        etcd.map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
+    tracing::info!(target: LOG_TARGET, id = options.id, listen = %options.listen, http = %options.http_listen, "serving");
+    notify::tell(Progress::Ready);
+    if options.advertise.is_none() && options.listen.is_wildcard() {
+        tracing::warn!(
+            target: LOG_TARGET, listen = %options.listen,
+            "this node has no address to advertise; set one with --advertise HOST:PORT"
+        );
+    }
+    let ended = tokio::select! {
+        told = told_to_stop(options.stdin_watch) => {
+            told.map(|()| Ended::Stopped).map_err(ServerError::Signals)
+        }
+        failed = disk_failed(&node.raft) => Err(failed),
+        () = node.raft.is_to_begin_anew() => Ok(Ended::OldCopy),
+        served = &mut serving => match served {
+            Ok(Err(error)) => Err(error.into()),
+            Ok(Ok(())) | Err(_) => Ok(Ended::Stopped),
+        },
+    };
+    tracing::info!(target: LOG_TARGET, "stopping");
+    // A node that restarts in place must not report a shutdown, or it would be killed for not exiting.
+    if !matches!(ended, Ok(Ended::OldCopy)) {
+        notify::tell(Progress::Stopping);
+    }
+    if ended.is_ok() {
+        node.raft.hand_over().await;
+    }
+    node.gateway.stop();
+    stop.send_replace(true);
+    // Responses to forwarded requests arrive on the peers' calls, so those are ended last.
+    if tokio::time::timeout(DRAIN_CLIENTS_MAX, &mut serving)
+        .await
+        .is_err()
+    {
+        stop_peers.send_replace(true);
+        if tokio::time::timeout(DRAIN_MAX, &mut serving).await.is_err() {
+            serving.abort();
+        }
+    }
+    pages.abort();
+    if let Some(etcd) = etcd {
+        etcd.abort();
+    }
+    node.eventual.stop();
+    node.raft.stop().await;
+    ended
+}
+
+/// Admits clients without a certificate, which use tokens, while access control is enabled. Runs until the
+/// node stops.
+async fn follow_rights(
+    credentials: Arc<Credentials>,
+    mut catalogs: watch::Receiver<Arc<CatalogView>>,
+) {
+    loop {
+        let is_checked = catalogs.borrow_and_update().access().is_enabled();
+        credentials.admit_unproved(is_checked);
+        if catalogs.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The free and total space of a directory's file system, or zeros if the OS does not report them.
+fn disk_space(dir: &Path) -> DiskSpace {
+    rustix::fs::statvfs(dir).map_or_else(
+        |_| DiskSpace::default(),
+        |disk| DiskSpace {
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        },
+    )
+}
+
+/// Starts serving the etcd API.
+fn serve_etcd(
+    options: &ServerOptions,
+    node: &Node,
+    metrics: PrometheusHandle,
+    listener: Listener,
+    stopped: BoxFuture<'static, ()>,
+) -> tokio::task::JoinHandle<Result<(), ServeError>> {
+    let endpoint = options.etcd_listen.as_ref();
+    let endpoint = endpoint.map(|address| options.reached_at(address).to_string());
+    node.raft.set_etcd_endpoint(endpoint.unwrap_or_default());
+    let etcd = EtcdOptions {
+        keyspace: options.etcd_keyspace.clone(),
+        progress_interval: options.etcd_progress_interval,
+        metrics,
+    };
+    tokio::spawn(quorate_etcd::serve_etcd(
+        node.gateway.clone(),
+        etcd,
+        listener,
+        stopped,
+    ))
+}
+
+/// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
+/// addresses.
+pub(crate) async fn listen(
+    address: &HostPort,
+    may_be_exposed: bool,
+) -> Result<TcpListener, ServerError> {
+    let failed = |source| ServerError::Listen {
+        address: address.clone(),
+        source,
+    };
+    let mut refused = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for found in address.resolve().await.map_err(failed)? {
+        if is_outside_loopback(found.ip()) && !may_be_exposed {
+            return Err(ServerError::Exposed {
+                address: address.clone(),
+                found: found.ip(),
+            });
+        }
+        match TcpListener::bind(found).await {
+            Ok(listener) => return Ok(listener),
+            Err(error) => refused = error,
+        }
+    }
+    Err(failed(refused))
+}
+
+impl ServerOptions {
+    /// Whether non-loopback addresses are allowed. With certificates they are, as clients must authenticate.
+    pub fn may_be_exposed(&self) -> bool {
+        self.insecure || self.certs_dir.is_some()
+    }
+
+    /// The address at which others reach a listener: its own, or the advertised host for a wildcard address.
+    fn reached_at(&self, address: &HostPort) -> HostPort {
+        match &self.advertise {
+            Some(advertised) if address.is_wildcard() => advertised.at_port(address.port()),
+            Some(_) | None => address.clone(),
+        }
+    }
+}
+
+fn transport_options(
+    options: &ServerOptions,
+    credentials: Option<Arc<Credentials>>,
+) -> TransportOptions {
+    TransportOptions {
+        node: NodeId(options.id),
+        cluster: options.cluster.clone(),
+        detours: options
+            .detours
+            .iter()
+            .map(|(id, relay)| (NodeId(*id), relay.to_string()))
+            .collect(),
+        credentials,
+    }
+}
+
+/// A 16-byte hash that identifies the cluster name in files.
+fn cluster_tag(name: &str) -> [u8; 16] {
+    let mut tag = [0; 16];
+    tag[..8].copy_from_slice(&stable_hash(name.as_bytes()).to_be_bytes());
+    let salted = [name.as_bytes(), b"/quorate"].concat();
+    tag[8..].copy_from_slice(&stable_hash(&salted).to_be_bytes());
+    tag
+}
+
+async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<Node, ServerError> {
+    let disk = disk(options)?;
+    let lock = take_folder(&disk, options)?;
+    let dir = options.dir.join("log");
+    let identity = LogIdentity {
+        cluster: cluster_tag(&options.cluster),
+        node: options.id,
+    };
+    let log_options = LogOptions {
+        cache_bytes_max: LOG_CACHE_MAX_BYTES,
+        ..LogOptions::default()
+    };
+    let log = NodeLog::open(disk.clone(), &dir, identity, log_options)
+        .map_err(|source| ServerError::Log { dir, source })?;
+    let dir = options.dir.join("engine");
+    let engine_options = EngineOptions {
+        memory_bytes_max: usize::try_from(options.engine_memory_max_bytes).unwrap_or(usize::MAX),
+        cache_bytes: ENGINE_CACHE_BYTES,
+        ..EngineOptions::default()
+    };
+    let engine = Engine::open(disk.clone(), &dir, engine_options)
+        .map_err(|source| ServerError::Engine { dir, source })?;
+    let randomness = Arc::new(SystemRandomness);
+    let seams = Seams {
+        clock: clock(options),
+        randomness: randomness.clone(),
+        transport: GrpcTransport::new(transport),
+        disk,
+    };
+    let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
+    let limits = Limits {
+        request_bytes_max: usize::try_from(options.in_flight_max_bytes).unwrap_or(usize::MAX),
+        ..Limits::default()
+    };
+    let client = ClientId(randomness.next());
+    let eventual = start_eventual(&raft, EventualOptions::default())
+        .await
+        .map_err(ServerError::Eventual)?;
+    let gateway = start_gateway(
+        raft.clone(),
+        eventual.clone(),
+        GatewayOptions { client, limits },
+    );
+    if let Some(source) = &options.jwt {
+        jwt_keys::follow(gateway.clone(), source.clone());
+    }
+    if !options.audit.is_off() {
+        let dir = options.dir.join(AUDIT_FOLDER);
+        let log = AuditLog::open(&dir, AuditLimits::default());
+        let log = log.map_err(|source| ServerError::Folder { dir, source })?;
+        gateway.audit_to(options.audit.clone(), Arc::new(log));
+    }
+    Ok(Node {
+        raft,
+        eventual,
+        gateway,
+        _lock: lock,
+    })
+}
+
+/// The node's disk, with fault injection if a test requests it.
+fn disk(options: &ServerOptions) -> Result<Arc<dyn Disk>, ServerError> {
+    let Some(orders) = &options.disk_fault_file else {
+        return Ok(RealDisk::shared());
+    };
+    // Use a new seed on each start, to vary which writes reach the disk early.
+    let disk = FaultDisk::new(orders, SystemRandomness.next());
+    let disk = disk.map_err(|source| ServerError::Folder {
+        dir: orders.clone(),
+        source,
+    })?;
+    Ok(Arc::new(disk))
+}
+
+/// The node's clock, with an offset if a test requests it.
+fn clock(options: &ServerOptions) -> Arc<dyn Clock> {
+    let Some(path) = options.clock_offset_file.clone() else {
+        return Arc::new(SystemClock);
+    };
+    let clock = OffsetClock::default();
+    let offset = clock.offset_micros();
+    offset.store(offset_in(&path), Ordering::Relaxed);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(CLOCK_OFFSET_LOOK_PAUSE).await;
+            offset.store(offset_in(&path), Ordering::Relaxed);
+        }
+    });
+    Arc::new(clock)
+}
+
+/// Reads the offset and returns it in microseconds. A missing or unparsable file means no offset.
+fn offset_in(path: &Path) -> i64 {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let millis: i64 = text.trim().parse().unwrap_or(0);
+    millis.saturating_mul(1000)
+}
+
+fn take_folder(
+    disk: &Arc<dyn Disk>,
+    options: &ServerOptions,
+) -> Result<Box<dyn FolderLock>, ServerError> {
+    let dir = options.dir.clone();
+    let folder = |source| ServerError::Folder {
+        dir: dir.clone(),
+        source,
+    };
+    disk.create_dir_all(&dir).map_err(folder)?;
+    disk.lock_folder(&dir)
+        .map_err(|source| match source.kind() {
+            io::ErrorKind::WouldBlock => ServerError::FolderInUse { dir: dir.clone() },
+            _ => folder(source),
+        })
+}
+
+fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
+    let me = CatalogNode {
+        id: options.id,
+        endpoint: options
+            .advertise
+            .as_ref()
+            .unwrap_or(&options.listen)
+            .to_string(),
+        http: options.reached_at(&options.http_listen).to_string(),
+        region: options.region.clone(),
+        zone: options.zone.clone(),
+        weight: options.weight,
+        ..CatalogNode::default()
+    };
+    let mut nodes = vec![me.clone()];
+    nodes.extend(options.peers.iter().map(|peer| CatalogNode {
+        id: peer.id,
+        endpoint: peer.address.to_string(),
+        region: peer.region.clone(),
+        zone: peer.zone.clone(),
+        weight: peer.weight,
+        ..CatalogNode::default()
+    }));
+    nodes.sort_by_key(|node| node.id);
+    let join = options
+        .peers
+        .iter()
+        .map(|peer| (NodeId(peer.id), peer.address.to_string()))
+        .collect();
+    let (bootstrap, join) = if options.join {
+        (Vec::new(), join)
+    } else {
+        (nodes, Vec::new())
+    };
+    let election = options.election_ms.max(50);
+    let usual = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
+    RaftNodeOptions {
+        region_bytes_per_second: options.region_bytes_per_second,
+        range_max_bytes: options.range_max_bytes,
+        range_max_requests: options.range_max_requests,
+        bootstrap,
+        join,
+        heartbeat_ms: (election / 5).max(10),
+        election_min_ms: election * 5 / 6,
+        election_max_ms: election * 3 / 2,
+        phi_max: options.phi_max,
+        kept_entries: options.kept_entries.unwrap_or(usual.kept_entries),
+        purge_entries: options.kept_entries.unwrap_or(usual.purge_entries),
+        flush_entries: options.kept_entries.unwrap_or(usual.flush_entries),
+        ..usual
+    }
+}
+
+async fn told_to_stop(stdin_watch: bool) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        () = stdin_ended(), if stdin_watch => {}
+    }
+    Ok(())
+}
+
+async fn stdin_ended() {
+    let mut stdin = tokio::io::stdin();
+    let mut nothing = [0; 64];
+    // The parent writes nothing, so end of file or an error means that it is gone.
+    while matches!(stdin.read(&mut nothing).await, Ok(read) if read > 0) {}
+}
+
+/// Waits until the log, the engine or a replica fails, and returns the error.
+async fn disk_failed(node: &RaftNode) -> ServerError {
+    let mut log = node.log().on_failure();
+    let mut engine = node.engine().on_failure();
+    let mut replicas = node.on_failure();
+    tokio::select! {
+        failed = log.wait_for(Option::is_some) => match failed.as_deref() {
+            Ok(Some(error)) => told_of_disk(error.as_ref()),
+            Ok(None) | Err(_) => ServerError::DiskFailed("the log is closed".to_owned()),
+        },
+        failed = engine.wait_for(Option::is_some) => match failed.as_deref() {
+            Ok(Some(error)) => told_of_disk(error.as_ref()),
+            Ok(None) | Err(_) => ServerError::DiskFailed("the engine is closed".to_owned()),
+        },
+        failed = replicas.wait_for(Option::is_some) => match failed.as_deref() {
+            Ok(Some(error)) => ServerError::DiskFailed(error.to_string()),
+            Ok(None) | Err(_) => ServerError::DiskFailed("consensus has stopped".to_owned()),
+        },
+    }
+}
+
+fn told_of_disk(error: &(dyn Error + 'static)) -> ServerError {
+    if is_damage(error) {
+        ServerError::DataLost(chain(error))
+    } else {
+        ServerError::DiskFailed(chain(error))
+    }
+}

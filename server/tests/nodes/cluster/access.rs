@@ -1,0 +1,459 @@
+//! Rights of users with a little: what they see and change, and no way around by a wider call.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_cluster::version::ACCESS_VERSION;
+use quorate_etcd::{EtcdOptions, serve_etcd};
+use quorate_gateway::{AuditSink, Limits, recorder, serve_grpc};
+use quorate_proto::v1;
+use quorate_proto::v1::access_client::AccessClient;
+use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::change_access_request::{AddUser, Change, RoleGrant, SetPassword};
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::lease_client::LeaseClient;
+use quorate_proto::v1::watch_client::WatchClient;
+use quorate_server::{routes, serve_http};
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+
+use crate::cluster::world::{PATIENCE, World, eventually, get, strong};
+
+/// A cluster that checks rights, and tokens of users of it.
+pub struct Guarded {
+    pub world: World,
+    pub grpc: SocketAddr,
+    pub etcd: SocketAddr,
+    pub http: SocketAddr,
+    /// May do everything.
+    pub root: String,
+    /// May do everything with keys `own/` of the keyspace `default`, and nothing else.
+    pub little: String,
+    /// May do everything in a keyspace that is not there.
+    pub stranger: String,
+}
+
+/// Shows a token with a request.
+pub fn bearer<T>(request: &mut Request<T>, token: &str) {
+    let value = format!("Bearer {token}").parse().unwrap();
+    request.metadata_mut().insert("authorization", value);
+}
+
+pub fn by<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    bearer(&mut request, token);
+    request
+}
+
+async fn listener() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+impl Guarded {
+    /// Runs a test on a cluster, in real time.
+    pub fn run(seed: u64, test: impl AsyncFnOnce(Guarded)) {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        runtime.block_on(async { test(Guarded::start(seed).await).await });
+    }
+
+    async fn start(seed: u64) -> Guarded {
+        let world = World::start(seed, Limits::default()).await;
+        let of_etcd = v1::KeyspaceOptions {
+            api: "etcd".to_owned(),
+            ..strong("ordered")
+        };
+        world.create("etcd", of_etcd).await;
+        let gateway = &world.gateways[0];
+        let never = || Box::pin(std::future::pending());
+        let (grpc, etcd, http) = (listener().await, listener().await, listener().await);
+        tokio::spawn(serve_grpc(routes(gateway).unwrap(), grpc.0.into(), never()));
+        let metrics = recorder().unwrap().handle();
+        let options = EtcdOptions {
+            metrics: metrics.clone(),
+            keyspace: "etcd".to_owned(),
+            progress_interval: PATIENCE,
+        };
+        tokio::spawn(serve_etcd(gateway.clone(), options, etcd.0.into(), never()));
+        tokio::spawn(serve_http(gateway.clone(), metrics, http.0.into(), never()));
+        eventually("all nodes know of users", || {
+            world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION
+        })
+        .await;
+        let mut guarded = Guarded {
+            world,
+            grpc: grpc.1,
+            etcd: etcd.1,
+            http: http.1,
+            root: String::new(),
+            little: String::new(),
+            stranger: String::new(),
+        };
+        guarded.root = guarded.user("ann", &["root"]).await;
+        guarded.change(Change::AddRole("own".to_owned())).await;
+        guarded.change(Change::Grant(own_keys())).await;
+        guarded.little = guarded.user("bob", &["own"]).await;
+        guarded.change(Change::AddRole("stranger".to_owned())).await;
+        let elsewhere = own_keys().grant.map(|grant| v1::Grant {
+            keyspace: "elsewhere".to_owned(),
+            prefix: "".into(),
+            ..grant
+        });
+        let elsewhere = RoleGrant {
+            role: "stranger".to_owned(),
+            grant: elsewhere,
+        };
+        guarded.change(Change::Grant(elsewhere)).await;
+        guarded.stranger = guarded.user("eve", &["stranger"]).await;
+        guarded.change(Change::Enable(true)).await;
+        guarded
+    }
+
+    pub fn is_of_http_port(&self, path: &str) -> bool {
+        let is_of_console = path == "/" || path.starts_with("/console/");
+        is_of_console
+            || [
+                "/healthz",
+                "/metrics",
+                "/rules",
+                "/dashboards",
+                "/debug/ranges",
+            ]
+            .contains(&path)
+    }
+
+    pub async fn channel(&self) -> Channel {
+        let channel = Channel::from_shared(format!("http://{}", self.grpc)).unwrap();
+        channel.connect().await.unwrap()
+    }
+
+    pub async fn change(&self, change: Change) {
+        let change = Some(change);
+        let request = by(&self.root, v1::ChangeAccessRequest { change });
+        let mut access = AccessClient::new(self.channel().await);
+        access.change_access(request).await.unwrap();
+    }
+
+    /// Makes a user, and a token.
+    pub async fn user(&self, name: &str, roles: &[&str]) -> String {
+        let add = AddUser {
+            name: name.to_owned(),
+            roles: roles.iter().copied().map(str::to_owned).collect(),
+        };
+        self.change(Change::AddUser(add)).await;
+        let request = v1::CreateTokenRequest {
+            user: name.to_owned(),
+            ..v1::CreateTokenRequest::default()
+        };
+        let mut access = AccessClient::new(self.channel().await);
+        let made = access.create_token(by(&self.root, request)).await;
+        made.unwrap().into_inner().secret
+    }
+
+    pub async fn put(&self, token: &str, key: &str, lease: u64) -> Code {
+        let put = v1::PutRequest {
+            keyspace: "default".to_owned(),
+            key: key.to_owned().into(),
+            value: "v".into(),
+            lease,
+            ..v1::PutRequest::default()
+        };
+        let put = KvClient::new(self.channel().await)
+            .put(by(token, put))
+            .await;
+        put.map_or_else(|status| status.code(), |_| Code::Ok)
+    }
+}
+
+fn own_keys() -> RoleGrant {
+    use v1::Permission::{Admin, Read, Write};
+    RoleGrant {
+        role: "own".to_owned(),
+        grant: Some(v1::Grant {
+            keyspace: "default".to_owned(),
+            prefix: "own/".into(),
+            permissions: [Read, Write, Admin].map(|it| it as i32).into(),
+            end: None,
+        }),
+    }
+}
+
+/// The audit log as a test reads it.
+#[derive(Debug, Default)]
+struct Lines(Mutex<Vec<Value>>);
+
+impl AuditSink for Lines {
+    fn write(&self, line: String) {
+        let line = serde_json::from_str(&line).unwrap();
+        self.0.lock().unwrap().push(line);
+    }
+}
+
+#[test]
+fn refusals_and_changes_of_rights_have_one_line_each() {
+    Guarded::run(75, async |guarded| {
+        let lines = Arc::new(Lines::default());
+        guarded.world.gateways[0].audit_to("admin".parse().unwrap(), lines.clone());
+        guarded.put(&guarded.little, "own/k", 0).await;
+        guarded.put(&guarded.little, "other", 0).await;
+        guarded.put("qt_none_0", "own/k", 0).await;
+        let set = SetPassword {
+            user: "bob".to_owned(),
+            password: "not told".to_owned(),
+        };
+        guarded.change(Change::SetPassword(set)).await;
+        let told = std::mem::take(&mut *lines.0.lock().unwrap());
+        let shown: Vec<Value> = told
+            .iter()
+            .map(|line| json!([line["user"], line["call"], line["result"], line["about"]]))
+            .collect();
+        let expected = [
+            json!(["bob", "put", "PERMISSION_DENIED", null]),
+            json!([null, "quorate.v1.Kv/Put", "UNAUTHENTICATED", null]),
+            json!([
+                "ann",
+                "quorate.v1.Access/ChangeAccess",
+                "OK",
+                "set password of user bob"
+            ]),
+        ];
+        assert_eq!(shown, expected);
+        assert!(!format!("{told:?}").contains("not told"));
+    });
+}
+
+#[test]
+fn a_user_has_the_keys_of_the_grants_and_no_way_to_others() {
+    Guarded::run(73, async |guarded| {
+        let little = &*guarded.little;
+        assert_eq!(guarded.put(little, "own/k", 0).await, Code::Ok);
+        assert_eq!(
+            guarded.put(little, "other", 0).await,
+            Code::PermissionDenied
+        );
+        assert_eq!(
+            guarded.put("qt_none_0", "own/k", 0).await,
+            Code::Unauthenticated
+        );
+        assert_eq!(guarded.put(&guarded.root, "other", 0).await, Code::Ok);
+        a_page_token_leads_nowhere_else(&guarded).await;
+        a_lease_takes_no_keys_of_others(&guarded).await;
+        keyspaces_of_others_are_not_told(&guarded).await;
+        a_password_gives_a_session(&guarded).await;
+        // It takes the right away.
+        streams_end_with_their_right(&guarded).await;
+        a_node_that_is_cut_off_judges_by_itself(&guarded).await;
+    });
+}
+
+/// A token of another key: made by whoever may read that, for a scan that looks the same.
+async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
+    for key in ["own/1", "own/2", "a", "z"] {
+        assert_eq!(guarded.put(&guarded.root, key, 0).await, Code::Ok);
+    }
+    let mut kv = KvClient::new(guarded.channel().await);
+    for (reverse, outside) in [(false, &b"a"[..]), (true, b"zz"), (true, b"")] {
+        let first = v1::ScanRequest {
+            keyspace: "default".to_owned(),
+            prefix: "own/".into(),
+            reverse,
+            limit: 1,
+            ..v1::ScanRequest::default()
+        };
+        let page = kv.scan(by(&guarded.little, first.clone())).await.unwrap();
+        let token = page.into_inner().next_page_token;
+        let next = v1::ScanRequest {
+            page_token: forged(&token, outside).into(),
+            limit: 100,
+            ..first
+        };
+        let page = kv
+            .scan(by(&guarded.little, next))
+            .await
+            .unwrap()
+            .into_inner();
+        let is_own = |entry: &v1::KeyValue| entry.key.starts_with(b"own/");
+        assert!(!page.entries.is_empty());
+        assert!(page.entries.iter().all(is_own), "{:?}", page.entries);
+    }
+}
+
+/// Another key in a page token: it ends with that, and a checksum.
+fn forged(token: &[u8], key: &[u8]) -> Vec<u8> {
+    let head_bytes = 10 + 8 + 8 + 2;
+    let mut forged = [&token[..head_bytes], key].concat();
+    let sum = crc32fast::hash(&forged);
+    forged.extend(sum.to_be_bytes());
+    forged
+}
+
+async fn a_lease_takes_no_keys_of_others(guarded: &Guarded) {
+    let mut leases = LeaseClient::new(guarded.channel().await);
+    let mut made = Vec::new();
+    for key in ["own/leased", "foreign"] {
+        let grant = v1::LeaseGrantRequest {
+            keyspace: "default".to_owned(),
+            ttl_ms: 600_000,
+            ..v1::LeaseGrantRequest::default()
+        };
+        let id = leases
+            .grant(by(&guarded.root, grant))
+            .await
+            .unwrap()
+            .into_inner()
+            .id;
+        assert_eq!(guarded.put(&guarded.root, key, id).await, Code::Ok);
+        made.push(id);
+    }
+    for (id, expected) in made.into_iter().zip([Code::Ok, Code::PermissionDenied]) {
+        let show = v1::LeaseShowRequest {
+            keyspace: "default".to_owned(),
+            id,
+            keys: true,
+            ..v1::LeaseShowRequest::default()
+        };
+        let shown = leases.show(by(&guarded.little, show)).await;
+        assert_eq!(shown.map_or_else(|it| it.code(), |_| Code::Ok), expected);
+        let revoke = v1::LeaseRevokeRequest {
+            keyspace: "default".to_owned(),
+            id,
+            request_id: None,
+        };
+        let refused = leases.revoke(by(&guarded.little, revoke)).await.err();
+        assert_eq!(refused.as_ref().map_or(Code::Ok, |it| it.code()), expected);
+        let says = refused
+            .map(|it| it.message().to_owned())
+            .unwrap_or_default();
+        assert!(!says.contains("foreign"), "{says}");
+    }
+    let mut kv = KvClient::new(guarded.channel().await);
+    let kept = kv.get(by(&guarded.root, get("default", "foreign"))).await;
+    assert!(kept.unwrap().into_inner().found);
+}
+
+async fn keyspaces_of_others_are_not_told(guarded: &Guarded) {
+    let mut admin = AdminClient::new(guarded.channel().await);
+    let mut list = async |token: &str, name: &str| {
+        let name = name.to_owned();
+        let listed = admin
+            .list_keyspaces(by(token, v1::ListKeyspacesRequest { name }))
+            .await;
+        let names = |it: tonic::Response<v1::ListKeyspacesResponse>| {
+            let keyspaces = it.into_inner().keyspaces.into_iter();
+            keyspaces.map(|keyspace| keyspace.name).collect::<Vec<_>>()
+        };
+        listed.map(names).map_err(|status| status.code())
+    };
+    assert_eq!(
+        list(&guarded.root, "").await,
+        Ok(vec!["default".to_owned(), "etcd".to_owned()])
+    );
+    assert_eq!(
+        list(&guarded.little, "").await,
+        Ok(vec!["default".to_owned()])
+    );
+    for name in ["etcd", "not-there"] {
+        assert_eq!(
+            list(&guarded.little, name).await,
+            Err(Code::PermissionDenied)
+        );
+    }
+}
+
+async fn a_password_gives_a_session(guarded: &Guarded) {
+    let set = SetPassword {
+        user: "bob".to_owned(),
+        password: "correct".to_owned(),
+    };
+    guarded.change(Change::SetPassword(set)).await;
+    let mut access = AccessClient::new(guarded.channel().await);
+    let mut login = async |user: &str, password: &str| {
+        let request = v1::LoginRequest {
+            user: user.to_owned(),
+            password: password.to_owned(),
+        };
+        access.login(request).await
+    };
+    for (user, password) in [("bob", "wrong"), ("eve", "correct"), ("ann", "")] {
+        let refused = login(user, password).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unauthenticated, "{user}");
+    }
+    let session = login("bob", "correct").await.unwrap().into_inner().secret;
+    assert_eq!(guarded.put(&session, "own/k", 0).await, Code::Ok);
+    assert_eq!(
+        guarded.put(&session, "other", 0).await,
+        Code::PermissionDenied
+    );
+    let other = session.replace("bob", "ann");
+    assert_eq!(guarded.put(&other, "own/k", 0).await, Code::Unauthenticated);
+}
+
+async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
+    guarded.world.isolate(0);
+    let mut access = AccessClient::new(guarded.channel().await);
+    let login = v1::LoginRequest {
+        user: "bob".to_owned(),
+        password: "correct".to_owned(),
+    };
+    let session = access.login(login).await.unwrap().into_inner().secret;
+    assert_eq!(
+        guarded.put(&session, "other", 0).await,
+        Code::PermissionDenied
+    );
+    let shown = access
+        .show_access(by(&session, v1::ShowAccessRequest {}))
+        .await;
+    let shown = shown.unwrap().into_inner();
+    assert_eq!(
+        (shown.enabled, &*shown.user, shown.users.len()),
+        (true, "bob", 1)
+    );
+    let shown = access
+        .show_access(by(&guarded.root, v1::ShowAccessRequest {}))
+        .await;
+    assert_eq!(shown.unwrap().into_inner().users.len(), 3);
+    eventually("its copy to be old", || {
+        guarded.world.nodes[0].catalog_age() > Duration::from_secs(1)
+    })
+    .await;
+    let shown = access
+        .show_access(by(&session, v1::ShowAccessRequest {}))
+        .await;
+    assert!(shown.unwrap().into_inner().receipt.unwrap().catalog_age_ms >= 1000);
+    eventually("the majority's copy to be fresh", || {
+        guarded.world.nodes[1].catalog_age() < Duration::from_millis(500)
+    })
+    .await;
+}
+
+async fn streams_end_with_their_right(guarded: &Guarded) {
+    let watch = v1::WatchRequest {
+        keyspace: "default".to_owned(),
+        prefix: "own/".into(),
+        ..v1::WatchRequest::default()
+    };
+    let mut client = WatchClient::new(guarded.channel().await);
+    let answer = client.watch(by(&guarded.little, watch)).await.unwrap();
+    let mut events = answer.into_inner();
+    events.message().await.unwrap().unwrap();
+    guarded.change(Change::Revoke(own_keys())).await;
+    let ended = tokio::time::timeout(Duration::from_secs(1), async {
+        loop {
+            if let Err(status) = events.message().await {
+                return status;
+            }
+        }
+    });
+    assert_eq!(ended.await.unwrap().code(), Code::PermissionDenied);
+    assert_eq!(
+        guarded.put(&guarded.little, "own/k", 0).await,
+        Code::PermissionDenied
+    );
+}

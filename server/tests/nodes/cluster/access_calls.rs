@@ -1,0 +1,352 @@
+//! Every call of every service and every page, taken from the descriptors, by nobody, by a user with
+//! too little, and by one with enough. Nothing here knows the table of rights: what is not listed below
+//! as open is expected to be refused.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+    Value,
+};
+use quorate_proto::v1::change_access_request::Change;
+use quorate_proto::{ETCD_DESCRIPTOR_SET, FILE_DESCRIPTOR_SET};
+use quorate_server::http_paths;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use crate::cluster::access::{Guarded, bearer};
+
+/// Calls that nobody needs to be known for.
+const OPEN: [&str; 5] = [
+    "/etcdserverpb.Auth/Authenticate",
+    "/grpc.health.v1.Health/Check",
+    "/grpc.health.v1.Health/List",
+    "/grpc.health.v1.Health/Watch",
+    "/quorate.v1.Access/Login",
+];
+/// Calls that every user may make: they tell of nodes, or of the user, or nothing of keys.
+const OF_ALL_USERS: [&str; 10] = [
+    "/etcdserverpb.Auth/AuthStatus",
+    "/etcdserverpb.Cluster/MemberList",
+    "/etcdserverpb.Maintenance/Status",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+    "/quorate.v1.Access/ShowAccess",
+    "/quorate.v1.Admin/Advise",
+    "/quorate.v1.Admin/Ring",
+    "/quorate.v1.Admin/Status",
+    // The sample's handle is of no range.
+    "/quorate.v1.Kv/Outcome",
+];
+const PAGES_OPEN: [&str; 9] = [
+    "/etcdserverpb.Auth/Authenticate",
+    "/healthz",
+    "/readyz",
+    "/version",
+    "/health",
+    "/livez",
+    "/livez/serializable_read",
+    "/readyz/serializable_read",
+    "/readyz/linearizable_read",
+];
+/// The console's files tell nothing. Of its data every user sees the part that the user may.
+const PAGES_OF_ALL_USERS: [&str; 6] = [
+    "/metrics",
+    "/rules",
+    "/dashboards",
+    "/console/data/cluster",
+    "/console/data/keyspaces",
+    "/console/data/ranges",
+];
+/// A call that has said nothing for so long was let in, and waits. Refusals do not wait.
+const WAIT: Duration = Duration::from_secs(2);
+/// What etcd says to a caller without identity, with a code that does not tell.
+const NOBODY: &str = "etcdserver: user name is empty";
+const DEPTH_MAX: usize = 4;
+
+/// What came of a call, as far as rights go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Unknown,
+    Denied,
+    LetIn,
+}
+
+impl From<Code> for Verdict {
+    fn from(code: Code) -> Verdict {
+        match code {
+            Code::Unauthenticated => Verdict::Unknown,
+            Code::PermissionDenied => Verdict::Denied,
+            _ => Verdict::LetIn,
+        }
+    }
+}
+
+#[test]
+fn every_call_is_held_to_its_rights() {
+    Guarded::run(71, async |guarded| {
+        let mut wrong = Vec::new();
+        let mut seen = 0;
+        for method in methods() {
+            let path = path_of(&method);
+            let address = if path.starts_with("/quorate") || path.starts_with("/grpc") {
+                guarded.grpc
+            } else {
+                guarded.etcd
+            };
+            let expected = [
+                expected(&path, &OPEN, &[], Verdict::Unknown),
+                expected(&path, &OPEN, &OF_ALL_USERS, Verdict::Denied),
+                Verdict::LetIn,
+            ];
+            let tokens = [None, Some(&*guarded.stranger), Some(&*guarded.root)];
+            for (token, expected) in tokens.into_iter().zip(expected) {
+                let verdict = call(address, &method, token).await;
+                if verdict != expected {
+                    wrong.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
+                }
+                seen += 1;
+            }
+            enable_again(&guarded, &path).await;
+        }
+        assert_eq!(wrong, Vec::<String>::new());
+        assert!(seen > 200, "{seen}");
+    });
+}
+
+#[test]
+fn every_page_is_held_to_its_rights() {
+    Guarded::run(72, async |guarded| {
+        let pool = DescriptorPool::decode(ETCD_DESCRIPTOR_SET).unwrap();
+        let mut wrong = Vec::new();
+        for (path, call) in http_paths() {
+            let method = call.map(|(service, name)| {
+                let service = pool.get_service_by_name(service)?;
+                service.methods().find(|method| method.name() == name)
+            });
+            let (address, body, like) = match method {
+                None if path.contains("/data/do/") => {
+                    (guarded.http, Some(String::new()), path.clone())
+                }
+                None if guarded.is_of_http_port(&path) => (guarded.http, None, path.clone()),
+                None => (guarded.etcd, None, path.clone()),
+                Some(None) => panic!("{path} stands for no call"),
+                Some(Some(method)) => {
+                    let body = serde_json::to_string(&sample(method.input(), 0)).unwrap();
+                    (guarded.etcd, Some(body), path_of(&method))
+                }
+            };
+            let of_all = [&OF_ALL_USERS[..], &PAGES_OF_ALL_USERS].concat();
+            let expected = [
+                expected(&like, &PAGES_OPEN, &[], Verdict::Unknown),
+                expected(&like, &PAGES_OPEN, &of_all, Verdict::Denied),
+                Verdict::LetIn,
+            ];
+            let tokens = [None, Some(&*guarded.stranger), Some(&*guarded.root)];
+            for (token, expected) in tokens.into_iter().zip(expected) {
+                let verdict = page(address, &path, token, body.as_deref()).await;
+                if verdict != expected {
+                    wrong.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
+                }
+            }
+            enable_again(&guarded, &like).await;
+        }
+        assert_eq!(
+            page(guarded.etcd, "/metrics", None, None).await,
+            Verdict::Unknown
+        );
+        assert_eq!(wrong, Vec::<String>::new());
+    });
+}
+
+/// Undoes the one call after which nobody would be refused.
+async fn enable_again(guarded: &Guarded, path: &str) {
+    if path.ends_with("/AuthDisable") {
+        guarded.change(Change::Enable(true)).await;
+    }
+}
+
+fn expected(path: &str, open: &[&str], of_all: &[&str], otherwise: Verdict) -> Verdict {
+    let is_file = path == "/" || path.starts_with("/console/") && !path.contains("/data/");
+    if open.contains(&path) || of_all.contains(&path) || is_file {
+        Verdict::LetIn
+    } else {
+        otherwise
+    }
+}
+
+/// All calls of all services of both ports.
+pub fn methods() -> Vec<MethodDescriptor> {
+    let sets = [
+        FILE_DESCRIPTOR_SET,
+        ETCD_DESCRIPTOR_SET,
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ];
+    let mut seen = BTreeSet::new();
+    let pools = sets.map(|set| DescriptorPool::decode(set).unwrap());
+    let services = pools.iter().flat_map(DescriptorPool::services);
+    let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
+    methods
+        .filter(|method| seen.insert(path_of(method)))
+        .collect()
+}
+
+pub fn path_of(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+/// A message that names a keyspace and keys, wherever it can.
+fn sample(kind: MessageDescriptor, depth: usize) -> DynamicMessage {
+    let mut message = DynamicMessage::new(kind.clone());
+    let mut chosen = BTreeSet::new();
+    for field in kind.fields() {
+        let choice = field.containing_oneof();
+        let is_first = choice.is_none_or(|choice| chosen.insert(choice.name().to_owned()));
+        if is_first && let Some(value) = value_of(&field, depth) {
+            let value = if field.is_list() {
+                Value::List(vec![value])
+            } else {
+                value
+            };
+            message.set_field(&field, value);
+        }
+    }
+    message
+}
+
+fn value_of(field: &FieldDescriptor, depth: usize) -> Option<Value> {
+    if field.is_map() {
+        return None;
+    }
+    match (field.kind(), field.name()) {
+        // What is about one thing, and about no more than that.
+        (_, "page_token" | "session_token" | "context" | "range_end" | "positions") => None,
+        // An alarm that is made, not one that is looked for.
+        (Kind::Enum(_), "action") => Some(Value::EnumNumber(1)),
+        (Kind::Message(kind), _) if depth < DEPTH_MAX => {
+            Some(Value::Message(sample(kind, depth + 1)))
+        }
+        (Kind::String, _) => Some(Value::String("default".to_owned())),
+        (Kind::Bytes, _) => Some(Value::Bytes(Bytes::from_static(b"k"))),
+        (Kind::Bool, _) => Some(Value::Bool(true)),
+        _ => None,
+    }
+}
+
+async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str>) -> Verdict {
+    let channel = Channel::from_shared(format!("http://{address}")).unwrap();
+    let mut grpc = Grpc::new(channel.connect().await.unwrap());
+    grpc.ready().await.unwrap();
+    // The stream of requests stays open: nobody ends by that.
+    let requests = futures::stream::iter([sample(method.input(), 0)]);
+    let requests = if method.is_client_streaming() {
+        requests.chain(futures::stream::pending()).boxed()
+    } else {
+        requests.boxed()
+    };
+    let mut request = Request::new(requests);
+    if let Some(token) = token {
+        bearer(&mut request, token);
+    }
+    let path = PathAndQuery::try_from(path_of(method)).unwrap();
+    let codec = Dynamic(method.output());
+    let answered = async {
+        let mut answers = grpc.streaming(request, path, codec).await?.into_inner();
+        answers.message().await
+    };
+    match timeout(WAIT, answered).await {
+        Err(_) | Ok(Ok(None)) => Verdict::LetIn,
+        // A login that was let in, and failed.
+        Ok(Err(status)) if status.message().contains("invalid user name or password") => Verdict::LetIn,
+        Ok(Err(status)) if status.message() == NOBODY => Verdict::Unknown,
+        Ok(Err(status)) => status.code().into(),
+        Ok(Ok(Some(answer))) => within(&answer),
+    }
+}
+
+/// Streams of many requests answer each of them.
+fn within(answer: &DynamicMessage) -> Verdict {
+    let text = format!("{answer:?}");
+    if text.contains("UNAUTHENTICATED") {
+        Verdict::Unknown
+    } else if text.contains("PERMISSION_DENIED") || text.contains("etcdserver: permission denied") {
+        Verdict::Denied
+    } else {
+        Verdict::LetIn
+    }
+}
+
+async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option<&str>) -> Verdict {
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    let verb = if body.is_some() { "POST" } else { "GET" };
+    let body = body.unwrap_or_default();
+    let token = token.map_or(String::new(), |token| {
+        format!("authorization: Bearer {token}\r\n")
+    });
+    let request = format!(
+        "{verb} {path}?key=k HTTP/1.1\r\nhost: x\r\nquorate-console: 1\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+        body.len()
+    );
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    // A stream has no end.
+    let _ = timeout(WAIT, socket.read_to_end(&mut answer)).await;
+    let answer = String::from_utf8_lossy(&answer);
+    if answer.starts_with("HTTP/1.1 401") || answer.contains(NOBODY) {
+        Verdict::Unknown
+    } else if answer.starts_with("HTTP/1.1 403") || answer.contains("permission denied") {
+        Verdict::Denied
+    } else {
+        Verdict::LetIn
+    }
+}
+
+/// Messages whose kind is known by a descriptor alone.
+#[derive(Clone)]
+struct Dynamic(MessageDescriptor);
+
+impl Codec for Dynamic {
+    type Encode = DynamicMessage;
+    type Decode = DynamicMessage;
+    type Encoder = Dynamic;
+    type Decoder = Dynamic;
+
+    fn encoder(&mut self) -> Dynamic {
+        self.clone()
+    }
+
+    fn decoder(&mut self) -> Dynamic {
+        self.clone()
+    }
+}
+
+impl Encoder for Dynamic {
+    type Item = DynamicMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: DynamicMessage, bytes: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        prost::Message::encode(&message, bytes).unwrap();
+        Ok(())
+    }
+}
+
+impl Decoder for Dynamic {
+    type Item = DynamicMessage;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
+        Ok(Some(DynamicMessage::decode(self.0.clone(), bytes).unwrap()))
+    }
+}

@@ -1,0 +1,113 @@
+//! Each version of a key knows who wrote it, whichever way the write took.
+
+use quorate_proto::etcd::etcdserverpb as etcd;
+use quorate_proto::v1::change_access_request::Change;
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::{self, operation};
+
+use crate::cluster::access::{Guarded, by};
+use crate::cluster::world::{get, hashed, level};
+
+/// Author and value of each version, the oldest first.
+async fn history(guarded: &Guarded, keyspace: &str, key: &str) -> Vec<String> {
+    let request = v1::HistoryRequest {
+        keyspace: keyspace.to_owned(),
+        key: key.to_owned().into(),
+        ..Default::default()
+    };
+    let mut kv = KvClient::new(guarded.channel().await);
+    let history = kv.history(by(&guarded.root, request)).await.unwrap();
+    let shown = |entry: v1::history_response::Entry| {
+        format!(
+            "{}={}",
+            entry.author,
+            entry.version.unwrap().value.escape_ascii()
+        )
+    };
+    history
+        .into_inner()
+        .entries
+        .into_iter()
+        .rev()
+        .map(shown)
+        .collect()
+}
+
+#[test]
+fn versions_name_their_authors_on_both_paths_and_over_ranges() {
+    Guarded::run(76, async |guarded| {
+        // Ranges are led here and elsewhere, and some have no replica here.
+        guarded.world.create("spread", hashed(8)).await;
+        let keys: Vec<String> = (0..8).map(|number| format!("k{number}")).collect();
+        let (ann, cem) = (&guarded.root, &guarded.user("cem", &["root"]).await);
+        let mut kv = KvClient::new(guarded.channel().await);
+        let put = |key: &String| v1::Operation {
+            operation: Some(operation::Operation::Put(operation::Put {
+                key: key.clone().into(),
+                value: "txn".into(),
+                ..Default::default()
+            })),
+        };
+        let txn = v1::TxnRequest {
+            keyspace: "spread".to_owned(),
+            then: keys.iter().map(put).collect(),
+            ..Default::default()
+        };
+        kv.txn(by(cem, txn)).await.unwrap();
+        for key in &keys {
+            let delete = v1::DeleteRequest {
+                keyspace: "spread".to_owned(),
+                key: key.clone().into(),
+                ..Default::default()
+            };
+            kv.delete(by(ann, delete)).await.unwrap();
+            for (user, value, at) in [
+                (cem, "eventual", "eventual:one"),
+                (ann, "ladder", "linearizable@3000 > eventual:one"),
+                (cem, "put", "linearizable"),
+            ] {
+                let mut consistency = level(at).unwrap();
+                for rung in consistency.rungs.iter_mut().filter(|rung| rung.copies != 0) {
+                    (rung.copies, rung.strict) = (v1::Copies::Quorum.into(), true);
+                }
+                let put = v1::PutRequest {
+                    keyspace: "spread".to_owned(),
+                    key: key.clone().into(),
+                    value: value.into(),
+                    consistency: Some(consistency),
+                    ..Default::default()
+                };
+                kv.put(by(user, put)).await.unwrap();
+                // The log has the write before the next one comes.
+                let fence = Some(v1::Consistency {
+                    fence: true,
+                    ..Default::default()
+                });
+                kv.get(by(
+                    user,
+                    v1::GetRequest {
+                        consistency: fence,
+                        ..get("spread", key)
+                    },
+                ))
+                .await
+                .unwrap();
+            }
+        }
+        let of_etcd = etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
+        let put = etcd::PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            ..Default::default()
+        };
+        of_etcd.unwrap().put(by(cem, put)).await.unwrap();
+
+        guarded.change(Change::RemoveUser("cem".to_owned())).await;
+        guarded.user("dora", &[]).await;
+        for key in &keys {
+            let expected = ["cem=txn", "ann=", "cem=eventual", "ann=ladder", "cem=put"];
+            assert_eq!(history(&guarded, "spread", key).await, expected, "{key}");
+        }
+        assert_eq!(history(&guarded, "etcd", "k").await, ["cem=v"]);
+    });
+}

@@ -1,0 +1,271 @@
+//! Availability while a fault lasts: asymmetric partitions, lost leadership transfers and stalled
+//! disks, on active and on quiesced ranges. `explain` must predict what happens.
+
+use std::time::Duration;
+
+use quorate_cluster::transport::SimulatedNetwork;
+use quorate_gateway::Limits;
+use quorate_proto::v1::{self, pipeline_request::Request};
+use quorate_types::{NodeId, RangeId};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::explain::try_all;
+use crate::cluster::world::{PATIENCE, World, at_level, eventually, get, level, put};
+
+/// A healthy majority must serve again within this time.
+const RECOVERY: Duration = Duration::from_secs(2);
+const KEY: &str = "known";
+const LADDER: &str = "linearizable@200 > eventual:one";
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u64 + 1)
+}
+
+fn range(world: &World, keyspace: &str) -> RangeId {
+    let catalog = world.nodes[0].catalog();
+    catalog.keyspace(keyspace).unwrap().ranges[0].id
+}
+
+/// Starts `nodes` nodes and writes `KEY` in `default`.
+async fn start(seed: u64, nodes: u64) -> World {
+    let world = World::with_nodes(seed, Limits::default(), nodes).await;
+    world.put(0, "default", KEY, "value").await;
+    world
+}
+
+/// Leaves the range active or quiesced, and returns its leader.
+async fn prepare(world: &World, keyspace: &str, is_idle: bool) -> usize {
+    for node in 0..world.nodes.len() {
+        world.put(node, keyspace, KEY, "value").await;
+    }
+    if is_idle {
+        let range = range(world, keyspace);
+        let groups: Vec<_> = world.nodes.iter().flat_map(|it| it.group(range)).collect();
+        eventually("the range quiesces", || {
+            groups.iter().all(|group| group.is_quiet())
+        })
+        .await;
+        // The leader repeats its request once.
+        sleep(Duration::from_secs(1)).await;
+    }
+    world.leader(keyspace, KEY).await
+}
+
+/// Whether any of `nodes` serves a linearizable put within `RECOVERY`.
+async fn serves(world: &World, keyspace: &str, nodes: &[usize]) -> bool {
+    let puts = nodes
+        .iter()
+        .map(|node| Box::pin(world.ask_within(*node, RECOVERY, put(keyspace, KEY, "value"))));
+    futures::future::select_ok(puts).await.is_ok()
+}
+
+/// The levels, on any node, for which `explain` does not predict the response.
+async fn mispredicted(world: &World, case: usize) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for node in 0..world.nodes.len() {
+        wrong.extend(try_all(world, node, case).await.1);
+    }
+    wrong
+}
+
+/// Cuts the directed links between three nodes that are set in `state`. Returns the nodes that are
+/// still connected to another one in both directions.
+fn cut_links(network: &SimulatedNetwork, leader: usize, state: usize) -> Vec<usize> {
+    let mut connected = Vec::new();
+    for pair in 0..3 {
+        let (one, other) = ((leader + pair) % 3, (leader + pair + 1) % 3);
+        let bits = state >> (2 * pair) & 3;
+        if bits & 1 != 0 {
+            network.cut(id(one), id(other));
+        }
+        if bits & 2 != 0 {
+            network.cut(id(other), id(one));
+        }
+        if bits == 0 {
+            connected.extend([one, other]);
+        }
+    }
+    connected
+}
+
+async fn every_link_state(is_idle: bool) {
+    let world = start(7, 3).await;
+    let mut wrong = Vec::new();
+    for state in 1..64 {
+        let leader = prepare(&world, "default", is_idle).await;
+        let connected = cut_links(&world.network, leader, state);
+        if !connected.is_empty() {
+            if !serves(&world, "default", &connected).await {
+                wrong.push(format!("link state {state:06b}: no put was served"));
+            }
+            sleep(RECOVERY).await;
+            wrong.extend(mispredicted(&world, state).await);
+        }
+        world.network.heal();
+        // The failure detector must forget the outage, or it takes longer to notice the next one.
+        sleep(Duration::from_secs(if connected.is_empty() {
+            0
+        } else {
+            7
+        }))
+        .await;
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_connected_nodes_serve_an_active_range_in_every_link_state() {
+    every_link_state(false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_connected_nodes_serve_an_idle_range_in_every_link_state() {
+    every_link_state(true).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_replicas_connected_only_through_one_follower_elect_it() {
+    for is_idle in [false, true] {
+        let world = start(11, 5).await;
+        let options = v1::KeyspaceOptions {
+            replication: 5,
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create("five", options).await;
+        let leader = prepare(&world, "five", is_idle).await;
+        let hub = (leader + 1) % 5;
+        let spokes: Vec<usize> = (0..5).filter(|node| *node != hub).collect();
+        for (position, spoke) in spokes.iter().enumerate() {
+            let others: Vec<NodeId> = spokes[position + 1..].iter().copied().map(id).collect();
+            world.network.partition(&[id(*spoke)], &others);
+        }
+        assert!(serves(&world, "five", &[hub]).await, "idle: {is_idle}");
+        sleep(RECOVERY).await;
+        let explain = v1::ExplainRequest {
+            keyspace: "five".to_owned(),
+            key: None,
+        };
+        for spoke in spokes {
+            assert!(serves(&world, "five", &[spoke]).await, "spoke {spoke}");
+            let levels = world.gateways[spoke].explain(&explain).unwrap().levels;
+            assert!(levels[0].servable, "{:?}", levels[0]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_leadership_transfer_does_not_stop_the_range() {
+    let world = start(13, 3).await;
+    for is_idle in [true, false, true] {
+        let leader = prepare(&world, "default", is_idle).await;
+        let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+        world.isolate(leader);
+        let blip = Instant::now() + Duration::from_millis(100);
+        let moved = group.move_leader(id((leader + 1) % 3), blip).await;
+        assert!(moved.is_err());
+        world.network.heal();
+        assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leadership_transfer_to_the_leader_changes_nothing() {
+    let world = start(13, 3).await;
+    let leader = prepare(&world, "default", true).await;
+    let group = world.nodes[leader].group(range(&world, "default")).unwrap();
+    let term = group.leads_in();
+    let moved = group.move_leader(id(leader), Instant::now() + RECOVERY);
+    moved.await.unwrap();
+    sleep(RECOVERY).await;
+    assert!(serves(&world, "default", &[leader]).await);
+    assert_eq!(group.leads_in(), term);
+}
+
+async fn alarms(world: &World, node: usize) -> Vec<String> {
+    let report = world.nodes[node].local_report(false, "").await;
+    report.node.unwrap().alarms
+}
+
+/// Writes and reads at every level through `node`; each request has 400 ms.
+async fn assert_all_levels_served(world: &World, node: usize, when: &str) {
+    let write = || put("default", KEY, "value");
+    let read = || Request::Get(get("default", KEY));
+    let fenced = Request::Get(v1::GetRequest {
+        consistency: level("linearizable").map(|it| v1::Consistency { fence: true, ..it }),
+        ..get("default", KEY)
+    });
+    let requests = [
+        at_level(write(), LADDER),
+        at_level(write(), "eventual:one"),
+        fenced,
+        at_level(write(), "linearizable"),
+        at_level(read(), "linearizable"),
+        at_level(read(), "bounded:1000"),
+        at_level(read(), "stale"),
+        at_level(read(), LADDER),
+    ];
+    for request in requests {
+        let within = Duration::from_millis(400);
+        let response = world.ask_within(node, within, request.clone()).await;
+        assert!(response.is_ok(), "{when}: {request:?}: {response:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_level_is_served_on_a_node_with_a_stalled_disk() {
+    for is_leader in [true, false] {
+        let world = start(17, 3).await;
+        let leader = prepare(&world, "default", false).await;
+        let stalled = if is_leader { leader } else { (leader + 1) % 3 };
+        world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(8) {
+            let when = format!("leader: {is_leader}, after {:?}", began.elapsed());
+            for node in 0..3 {
+                assert_all_levels_served(&world, node, &when).await;
+            }
+            sleep(Duration::from_millis(150)).await;
+        }
+        assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
+        assert!(world.gateways[stalled].ready().is_err());
+        assert_ne!(world.leader("default", KEY).await, stalled);
+        assert_eq!(mispredicted(&world, 0).await, [""; 0]);
+
+        world.disks[stalled].set_sync_latency(Duration::ZERO);
+        eventually("the node is ready again", || {
+            world.gateways[stalled].ready().is_ok()
+        })
+        .await;
+        sleep(2 * RECOVERY).await;
+        assert_eq!(alarms(&world, stalled).await, [""; 0]);
+        assert_eq!(mispredicted(&world, 1).await, [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_does_not_count_a_disk_that_has_not_synced() {
+    let world = start(19, 3).await;
+    let stalled = (prepare(&world, "default", false).await + 1) % 3;
+    world.disks[stalled].set_sync_latency(Duration::from_secs(25));
+    let write = || at_level(put("default", KEY, "value"), "eventual:one");
+    let response = world.ask_within(stalled, RECOVERY, write()).await.unwrap();
+    let v1::pipeline_response::Response::Put(response) = response else {
+        panic!("{response:?}");
+    };
+    let replicas = response.receipt.unwrap().replicas;
+    assert!(!replicas.is_empty() && !replicas.contains(&id(stalled).0));
+    world.isolate(stalled);
+    assert!(world.ask_within(stalled, RECOVERY, write()).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_are_served_when_every_disk_is_slow() {
+    let world = start(23, 3).await;
+    for disk in &world.disks {
+        disk.set_sync_latency(Duration::from_millis(1_200));
+    }
+    for level in ["eventual:one", LADDER].repeat(3) {
+        let write = at_level(put("default", KEY, "value"), level);
+        world.ask_within(0, PATIENCE, write).await.unwrap();
+    }
+}

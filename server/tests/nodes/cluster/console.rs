@@ -1,0 +1,138 @@
+//! The console's data for a user with rights on a few keys: no more than the same user gets by gRPC.
+
+use quorate_client::{Client, ClientOptions};
+use quorate_cluster::environment::{Clock, SystemClock};
+use quorate_proto::v1;
+use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::Code;
+
+use crate::cluster::access::Guarded;
+
+/// The status of a page, and what it says.
+async fn ask(guarded: &Guarded, page: &str, token: &str) -> (u16, Value) {
+    let mut socket = TcpStream::connect(guarded.http).await.unwrap();
+    let verb = if page.starts_with("do/") {
+        "POST"
+    } else {
+        "GET"
+    };
+    let request = format!(
+        "{verb} /console/data/{page} HTTP/1.1\r\nquorate-console: 1\r\nhost: x\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
+    );
+    socket.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).await.unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, serde_json::from_str(body).unwrap_or_default())
+}
+
+#[test]
+fn a_user_sees_the_keys_of_the_grants_and_counts_of_no_others() {
+    Guarded::run(76, async |guarded| {
+        assert_eq!(guarded.put(&guarded.root, "own/k", 0).await, Code::Ok);
+        assert_eq!(guarded.put(&guarded.root, "other", 0).await, Code::Ok);
+        let little = &*guarded.little;
+        for (page, expected) in [
+            ("keys?keyspace=default&prefix=own%2F", 200),
+            ("keys?keyspace=default&prefix=o", 403),
+            ("keys?keyspace=default", 403),
+            ("key?keyspace=default&key=own%2Fk", 200),
+            ("key?keyspace=default&key=other", 403),
+        ] {
+            assert_eq!(ask(&guarded, page, little).await.0, expected, "{page}");
+        }
+        let (_, found) = ask(&guarded, "key?keyspace=default&key=own%2Fk", little).await;
+        assert_eq!(found["got"]["values"][0]["value"]["text"], "v", "{found}");
+        let (_, ranges) = ask(&guarded, "ranges", little).await;
+        assert_eq!(ranges["ranges"], Value::Array(Vec::new()));
+        let (_, all) = ask(&guarded, "ranges", &guarded.root).await;
+        assert!(all["ranges"].as_array().unwrap().len() > 2, "{all}");
+        let (_, keyspaces) = ask(&guarded, "keyspaces", little).await;
+        assert_eq!(keyspaces["keyspaces"].as_array().unwrap().len(), 1);
+        let (_, cluster) = ask(&guarded, "cluster", little).await;
+        assert_eq!(cluster["served"]["ranges"], 1, "{cluster}");
+    });
+}
+
+#[test]
+fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
+    Guarded::run(77, async |mut guarded| {
+        guarded.change(Change::Enable(false)).await;
+        // The client library names its writes by the real time.
+        let ahead = SystemClock.now().0 - guarded.world.clocks[0].now().0;
+        for clock in &guarded.world.clocks {
+            clock.set_offset(i64::try_from(ahead).unwrap());
+        }
+        // Tokens from before have expired by now.
+        guarded.root = guarded.user("ada", &["root"]).await;
+        guarded.little = guarded.user("ben", &["own"]).await;
+        guarded.change(Change::Enable(true)).await;
+        let options = ClientOptions {
+            endpoints: vec![guarded.grpc.to_string()],
+            ..ClientOptions::default()
+        };
+        let client = Client::connect(options)
+            .unwrap()
+            .with_access_token(&guarded.root)
+            .unwrap();
+        for (prefix, value) in [("own", "1"), ("own", "2"), ("own-not/a b", "1"), ("", "1")] {
+            let config = client.config(prefix).unwrap();
+            let plan = config
+                .plan([("k".into(), value.into())].into(), false)
+                .await
+                .unwrap();
+            config.apply(&plan, "ann", "").await.unwrap();
+        }
+        let (_, listed) = ask(&guarded, "prefixes", &guarded.root).await;
+        assert_eq!(listed["prefixes"], json!(["", "own-not/a b/", "own/"]));
+        let little = &*guarded.little;
+        let (_, last) = ask(&guarded, "steps?prefix=own", little).await;
+        assert_eq!(
+            last["changes"][0]["lines"],
+            json!([["gone", "1"], ["new", "2"]])
+        );
+        let way_back = async |token: &str| {
+            let (_, shown) = ask(&guarded, "steps?prefix=own&step=1&back=1", token).await;
+            format!(
+                "do/roll-back?prefix=own&step=1&seen={}",
+                shown["back"]["seen"].as_str().unwrap()
+            )
+        };
+
+        guarded.change(Change::AddRole("reads".to_owned())).await;
+        let grant = v1::Grant {
+            keyspace: "default".to_owned(),
+            permissions: vec![v1::Permission::Read.into()],
+            ..Default::default()
+        };
+        guarded
+            .change(Change::Grant(RoleGrant {
+                role: "reads".to_owned(),
+                grant: Some(grant),
+            }))
+            .await;
+        let reader = guarded.user("reader", &["reads"]).await;
+        let seen = way_back(&reader).await;
+        assert_eq!(ask(&guarded, &seen, &reader).await.0, 403);
+
+        client.put("own/k", "3").await.unwrap();
+        assert_eq!(ask(&guarded, &seen, little).await.0, 409);
+        assert_eq!(ask(&guarded, &way_back(little).await, little).await.0, 200);
+        assert_eq!(client.get("own/k").await.unwrap().entry.unwrap().value, "1");
+        assert_eq!(
+            client.config("own").unwrap().steps(1).await.unwrap()[0].author,
+            "ben"
+        );
+        assert_eq!(
+            ask(&guarded, "do/switch?key=own%2Fk&seen=1", little)
+                .await
+                .0,
+            409
+        );
+        assert_eq!(ask(&guarded, "do/resolve?key=own%2Fk", little).await.0, 409);
+    });
+}

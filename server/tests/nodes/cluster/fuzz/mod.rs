@@ -1,0 +1,111 @@
+//! Input from outside, made by chance from good samples: nothing panics, nothing takes long, and the node
+//! serves afterwards. `QUORATE_FUZZ=1000` plays so many seeds instead of one, from `QUORATE_SEED` on.
+//!
+//! `parsers` calls our own parsers, `requests` a gateway, `ports` goes over sockets; `messages` makes
+//! protobufs of any kind. `amplifiers` builds inputs that multiply work; `capped` limits a test's memory.
+
+mod amplifiers;
+mod capped;
+mod messages;
+mod parsers;
+mod ports;
+mod requests;
+
+use std::cell::Cell;
+use std::sync::Once;
+
+use quorate_types::dice::Dice;
+
+thread_local! {
+    /// Those of tasks too, which a runtime swallows: all of a test's run on its thread.
+    static PANICS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Plays each seed, and fails where anything has panicked in it.
+fn each_seed(play: impl Fn(u64)) {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            PANICS.set(PANICS.get() + 1);
+            usual(panic);
+        }));
+    });
+    let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
+    let first = number("QUORATE_SEED", 0);
+    for seed in first..first + number("QUORATE_FUZZ", 1) {
+        println!("QUORATE_SEED={seed} cargo test -p quorate-gateway --test cluster fuzz");
+        play(seed);
+    }
+}
+
+/// Fails if a task has panicked, and names the input.
+fn assert_no_panic(input: &impl std::fmt::Debug) {
+    assert_eq!(
+        PANICS.get(),
+        0,
+        "a task has panicked, by or before {input:?}"
+    );
+}
+
+fn pick<'a, T>(dice: &mut Dice, among: &'a [T]) -> &'a T {
+    &among[dice.below(among.len() as u64) as usize]
+}
+
+/// What parsers trip over.
+const SPLINTERS: [&[u8]; 20] = [
+    b"\0",
+    b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+    b"\xff\xff\xff\xff\x0f",
+    b"\x80",
+    b"18446744073709551615",
+    b"9223372036854775808",
+    b"1e999999999",
+    b"-",
+    b"[",
+    b"{",
+    b"}",
+    b"\"",
+    b"\\ud800",
+    b"%",
+    b"\xc3\xa4",
+    b"\xef\xbb\xbf",
+    b"\r\n",
+    b":",
+    b".",
+    b"*a",
+];
+
+/// A sample with up to four changes.
+fn mutated(dice: &mut Dice, sample: &[u8]) -> Vec<u8> {
+    let mut bytes = sample.to_vec();
+    for _ in 0..=dice.below(4) {
+        let start = dice.below(bytes.len() as u64 + 1) as usize;
+        let end = bytes.len().min(start + dice.below(5) as usize);
+        let part = &bytes[start..end];
+        let instead = match dice.below(12) {
+            0 => {
+                bytes.truncate(start);
+                continue;
+            }
+            1 => part.repeat(*pick(dice, &[2, 3, 200, 3000])),
+            2 | 3 => Vec::new(),
+            4..=7 => pick(dice, &SPLINTERS).to_vec(),
+            _ => part.iter().map(|byte| byte ^ 1 << dice.below(8)).collect(),
+        };
+        bytes.splice(start..end, instead);
+    }
+    bytes
+}
+
+/// The negative control.
+#[test]
+#[should_panic(expected = "a task has panicked")]
+fn a_panic_in_a_task_is_noticed() {
+    each_seed(|seed| {
+        crate::cluster::world::in_world(seed, |_| async {
+            let _ = tokio::spawn(async { panic!("planted") }).await;
+            assert_no_panic(&"nothing");
+        });
+    });
+}

@@ -1,0 +1,240 @@
+//! Every call and every page of a node's three ports, before and after a log-in: odd messages, broken
+//! protobufs, JSON, tokens and frames.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use prost::Message;
+use prost_reflect::{DynamicMessage, MethodDescriptor};
+use quorate_gateway::{JwtKeys, JwtOptions};
+use quorate_proto::v1;
+use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use quorate_server::http_paths;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::messages::Maker;
+use super::{assert_no_panic, each_seed, mutated, pick};
+use crate::cluster::access::Guarded;
+use crate::cluster::access_calls::{methods, path_of};
+
+/// For each call and each page.
+const ROUNDS: usize = 8;
+/// Whoever has no answer by then hangs up.
+const WAIT: Duration = Duration::from_millis(40);
+
+/// A call of gRPC as HTTP/2 has it, from the first byte of its connection.
+fn grpc(path: &str, token: &[u8], message: &[u8]) -> Vec<u8> {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let length = (payload.len() as u32).to_be_bytes();
+        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let text = |bytes: &[u8]| {
+        let mut coded = vec![bytes.len().min(127) as u8];
+        if let Some(more) = bytes.len().checked_sub(127) {
+            prost::encoding::encode_varint(more as u64, &mut coded);
+        }
+        [&coded, bytes].concat()
+    };
+    let headers: [(&str, &[u8]); 6] = [
+        (":method", b"POST"),
+        (":scheme", b"http"),
+        (":authority", b"localhost"),
+        (":path", path.as_bytes()),
+        ("content-type", b"application/grpc"),
+        ("authorization", token),
+    ];
+    let headers =
+        headers.map(|(name, value)| [vec![0], text(name.as_bytes()), text(value)].concat());
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    [
+        preface,
+        frame(4, 0, 0, &[]),
+        frame(1, 4, 1, &headers.concat()),
+        frame(0, 1, 1, &body),
+    ]
+    .concat()
+}
+
+fn http(verb: &str, target: &[u8], token: &[u8], body: &[u8]) -> Vec<u8> {
+    let head = format!(
+        " HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {}\r\nauthorization: ",
+        body.len()
+    );
+    [
+        verb.as_bytes(),
+        b" ",
+        target,
+        head.as_bytes(),
+        token,
+        b"\r\n\r\n",
+        body,
+    ]
+    .concat()
+}
+
+async fn send(address: SocketAddr, bytes: &[u8]) {
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    // The node may hang up at any time.
+    let _ = timeout(WAIT, async {
+        socket.write_all(bytes).await?;
+        socket.read_to_end(&mut Vec::new()).await
+    })
+    .await;
+}
+
+/// Makes what callers send.
+struct Caller {
+    maker: Maker,
+    tokens: Vec<String>,
+}
+
+impl Caller {
+    /// Of a user who may read and write everything, by an access token and by JWTs.
+    async fn new(seed: u64, guarded: &Guarded) -> Caller {
+        guarded.change(Change::AddRole("all".to_owned())).await;
+        let permissions = vec![v1::Permission::Read.into(), v1::Permission::Write.into()];
+        let grant = Some(v1::Grant {
+            keyspace: "*".to_owned(),
+            permissions,
+            ..Default::default()
+        });
+        guarded
+            .change(Change::Grant(RoleGrant {
+                role: "all".to_owned(),
+                grant,
+            }))
+            .await;
+        let options = JwtOptions {
+            issuer: "issuer".to_owned(),
+            audience: "quorate".to_owned(),
+            user_claim: "sub".to_owned(),
+        };
+        let keys =
+            JwtKeys::parse(include_bytes!("../../../../../gateway/tests/jwt/keys.json")).unwrap();
+        guarded.world.gateways[0].accept_jwts(options, keys);
+        let mut tokens = vec![guarded.user("app", &["all"]).await; 9];
+        tokens.extend(
+            include_str!("../../../../../gateway/tests/jwt/tokens.txt")
+                .lines()
+                .map(str::to_owned),
+        );
+        tokens.push("qs_00ff_7_1999999999999_app".to_owned());
+        Caller {
+            maker: Maker::new(seed, &["default"]),
+            tokens,
+        }
+    }
+
+    fn now_and_then_broken(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let dice = &mut self.maker.dice;
+        if dice.percent(20) {
+            mutated(dice, bytes)
+        } else {
+            bytes.to_vec()
+        }
+    }
+
+    fn token(&mut self) -> Vec<u8> {
+        let token = pick(&mut self.maker.dice, &self.tokens).clone();
+        self.now_and_then_broken(token.as_bytes())
+    }
+
+    fn message(
+        &mut self,
+        method: &MethodDescriptor,
+        encode: fn(&DynamicMessage) -> Vec<u8>,
+    ) -> Vec<u8> {
+        let message = self.maker.message(&method.input(), 0);
+        self.now_and_then_broken(&encode(&message))
+    }
+
+    /// Sends several at the same time.
+    async fn send(&mut self, address: SocketAddr, make: impl Fn(&mut Caller) -> Vec<u8>) {
+        let one = |_| {
+            let made = make(self);
+            self.now_and_then_broken(&made)
+        };
+        let all: Vec<Vec<u8>> = (0..ROUNDS).map(one).collect();
+        futures::future::join_all(all.iter().map(|bytes| send(address, bytes))).await;
+        assert_no_panic(&all.concat().escape_ascii().to_string());
+    }
+}
+
+#[test]
+fn nothing_that_a_port_is_sent_harms_its_node() {
+    let methods = methods();
+    each_seed(|seed| {
+        Guarded::run(seed, async |guarded| {
+            let mut caller = Caller::new(seed, &guarded).await;
+            for method in &methods {
+                let path = path_of(method);
+                let is_ours = path.starts_with("/quorate") || path.starts_with("/grpc");
+                let address = if is_ours { guarded.grpc } else { guarded.etcd };
+                caller
+                    .send(address, |it| {
+                        grpc(
+                            &path,
+                            &it.token(),
+                            &it.message(method, Message::encode_to_vec),
+                        )
+                    })
+                    .await;
+            }
+            for (path, call) in http_paths() {
+                let address = if guarded.is_of_http_port(&path) {
+                    guarded.http
+                } else {
+                    guarded.etcd
+                };
+                let call = call.map(|(service, name)| format!("/{service}/{name}"));
+                let method = methods.iter().find(|method| Some(path_of(method)) == call);
+                let make = |it: &mut Caller| match method {
+                    Some(method) => http(
+                        "POST",
+                        path.as_bytes(),
+                        &it.token(),
+                        &it.message(method, |message| serde_json::to_vec(message).unwrap()),
+                    ),
+                    None => {
+                        let query = mutated(
+                            &mut it.maker.dice,
+                            b"key=own%2Fa&prefix=own&level=bounded:5s&limit=5",
+                        );
+                        http(
+                            "GET",
+                            &[path.as_bytes(), b"?keyspace=default&", &query].concat(),
+                            &it.token(),
+                            b"",
+                        )
+                    }
+                };
+                caller.send(address, make).await;
+            }
+            // What is sent here is understood where it is not broken.
+            let put = v1::PutRequest {
+                keyspace: "default".to_owned(),
+                key: "framed".into(),
+                ..Default::default()
+            };
+            let mut socket = TcpStream::connect(guarded.grpc).await.unwrap();
+            socket
+                .write_all(&grpc(
+                    "/quorate.v1.Kv/Put",
+                    caller.tokens[9].as_bytes(),
+                    &put.encode_to_vec(),
+                ))
+                .await
+                .unwrap();
+            let arrived =
+                async { while guarded.world.value(0, "default", "framed").await.is_none() {} };
+            timeout(crate::cluster::world::PATIENCE, arrived)
+                .await
+                .unwrap();
+            assert_eq!(guarded.put(&guarded.little, "own/k", 0).await, Code::Ok);
+        });
+    });
+}

@@ -1,0 +1,335 @@
+//! Keys by an index: at each level, page by page, while it is built and while ranges change.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gateway::GatewayError;
+use quorate_proto::v1::index::State;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::Reason;
+use quorate_types::planted::Bug;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::cluster::merges::merge;
+use crate::cluster::splits::{KEYSPACE, split};
+use crate::cluster::transactions::must_be_noticed;
+use crate::cluster::world::{PATIENCE, World, at_level, hashed, in_world, level, put, strong};
+
+pub const INDEX: &str = "by-town";
+
+pub fn by_town() -> v1::Index {
+    v1::Index {
+        name: INDEX.to_owned(),
+        on: "$.town".to_owned(),
+        ..v1::Index::default()
+    }
+}
+
+pub fn in_town(town: &str) -> String {
+    format!(r#"{{"town": "{town}"}}"#)
+}
+
+async fn begin(world: &World, keyspace: &str, index: v1::Index) -> Result<(), GatewayError> {
+    let request = v1::CreateIndexRequest {
+        keyspace: keyspace.to_owned(),
+        index: Some(index),
+    };
+    let asked = world.gateways[2].create_index(request, Instant::now() + PATIENCE);
+    asked.await.map(drop)
+}
+
+/// Makes an index, and gives it once it is ready or has failed.
+pub async fn build(world: &World, keyspace: &str, index: v1::Index) -> v1::Index {
+    let (name, until) = (index.name.clone(), Instant::now() + PATIENCE);
+    begin(world, keyspace, index).await.unwrap();
+    loop {
+        let keyspace = keyspace.to_owned();
+        let asked = world.gateways[3].list_indexes(v1::ListIndexesRequest { keyspace }, until);
+        let mut all = asked.await.unwrap().indexes.into_iter();
+        let index = all.find(|index| index.name == name).unwrap();
+        if matches!(index.state(), State::Ready | State::Failed) {
+            return index;
+        }
+        assert!(Instant::now() < until, "{index:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub async fn drop_index(world: &World, keyspace: &str) -> Result<(), GatewayError> {
+    let request = v1::DropIndexRequest {
+        keyspace: keyspace.to_owned(),
+        name: INDEX.to_owned(),
+    };
+    let asked = world.gateways[1].drop_index(request, Instant::now() + PATIENCE);
+    asked.await.map(drop)
+}
+
+fn text(text: &str) -> Option<v1::Term> {
+    let term = Some(v1::term::Term::Text(text.to_owned().into()));
+    Some(v1::Term { term })
+}
+
+/// The keys of one town; of all, if it is empty.
+pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
+    let span = v1::TermSpan {
+        from: text(town),
+        to: text(town),
+    };
+    v1::QueryRequest {
+        keyspace: keyspace.to_owned(),
+        index: INDEX.to_owned(),
+        terms: Vec::from_iter((!town.is_empty()).then_some(span)),
+        consistency: level(at),
+        ..v1::QueryRequest::default()
+    }
+}
+
+async fn page(
+    world: &World,
+    node: usize,
+    request: v1::QueryRequest,
+) -> Result<v1::QueryResponse, GatewayError> {
+    match world.ask(node, Request::Query(request)).await? {
+        Response::Query(page) => Ok(page),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn rows(page: &v1::QueryResponse) -> Vec<(String, String)> {
+    let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
+    let rows = page.entries.iter();
+    rows.map(|row| (text(&row.value), text(&row.key))).collect()
+}
+
+/// Values and keys of all pages, each asked of the next node.
+pub async fn found(world: &World, mut request: v1::QueryRequest) -> Vec<(String, String)> {
+    let mut all = Vec::new();
+    for number in 0..1000 {
+        let answer = page(world, number % 4, request.clone()).await.unwrap();
+        all.extend(rows(&answer));
+        if answer.next_page_token.is_empty() {
+            return all;
+        }
+        request.page_token = answer.next_page_token;
+    }
+    panic!("a query without end");
+}
+
+/// What a query is to find, of values by their keys.
+fn expected(model: &BTreeMap<String, String>, town: &str) -> Vec<(String, String)> {
+    let rows = model
+        .iter()
+        .map(|(key, value)| (value.clone(), key.clone()));
+    let mut rows: Vec<_> = rows.filter(|row| row.0.contains("town")).collect();
+    rows.retain(|row| town.is_empty() || row.0 == in_town(town));
+    rows.sort();
+    rows
+}
+
+/// Puts, changes and deletes some of forty keys.
+async fn shuffle(world: &World, keyspace: &str, model: &mut BTreeMap<String, String>, turn: usize) {
+    for step in turn * 25..(turn + 1) * 25 {
+        let key = format!("{:02}", step * 7 % 40);
+        let value = match step * step % 11 {
+            0 => "no JSON".to_owned(),
+            1 => {
+                let delete = v1::DeleteRequest {
+                    keyspace: keyspace.to_owned(),
+                    key: key.clone().into(),
+                    ..v1::DeleteRequest::default()
+                };
+                world.ask(step % 4, Request::Delete(delete)).await.unwrap();
+                model.remove(&key);
+                continue;
+            }
+            town => in_town(&format!("t{town}")),
+        };
+        world.put(step % 4, keyspace, &key, &value).await;
+        model.insert(key, value);
+    }
+}
+
+fn at_each_level(seed: u64) {
+    in_world(seed, |world| async move {
+        world.create("people", hashed(4)).await;
+        let mut model = BTreeMap::new();
+        shuffle(&world, "people", &mut model, 0).await;
+        let writing = shuffle(&world, "people", &mut model, 1);
+        tokio::join!(build(&world, "people", by_town()), writing);
+        for turn in 2..5 {
+            shuffle(&world, "people", &mut model, turn).await;
+            let all = found(&world, query("people", "", "linearizable")).await;
+            assert_eq!(all, expected(&model, ""));
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        for at in ["linearizable", "bounded:1000", "stale", "eventual"] {
+            for (town, limit) in [("", 0), ("", 3), ("t4", 1), ("nowhere", 0)] {
+                let request = v1::QueryRequest {
+                    limit,
+                    ..query("people", town, at)
+                };
+                assert_eq!(found(&world, request).await, expected(&model, town), "{at}");
+            }
+            let answer = page(&world, 0, query("people", "t4", at)).await.unwrap();
+            let delivered = answer.receipt.unwrap().level.unwrap().level;
+            assert_eq!(delivered, level(at).unwrap().rungs[0].level);
+        }
+    });
+}
+
+#[test]
+fn an_index_that_is_built_among_writes_finds_what_a_scan_would_at_each_level() {
+    at_each_level(81);
+}
+
+#[test]
+fn an_index_that_follows_its_values_late_and_one_that_is_believed_are_noticed() {
+    must_be_noticed(Bug::IndexAfterValue, 3, at_each_level);
+    must_be_noticed(Bug::TrustEntries, 3, at_each_level);
+}
+
+#[test]
+fn all_pages_are_of_one_snapshot_whatever_is_written_split_and_merged_between_them() {
+    in_world(82, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        build(&world, KEYSPACE, by_town()).await;
+        let mut model = BTreeMap::new();
+        shuffle(&world, KEYSPACE, &mut model, 0).await;
+        let (before, mut told) = (expected(&model, ""), Vec::new());
+        let mut request = v1::QueryRequest {
+            limit: 4,
+            ..query(KEYSPACE, "", "linearizable")
+        };
+        let mut snapshot = 0;
+        for turn in 1.. {
+            let answer = page(&world, turn % 4, request.clone()).await.unwrap();
+            told.extend(rows(&answer));
+            assert!(turn == 1 || answer.at_revision == snapshot);
+            snapshot = answer.at_revision;
+            request.page_token = answer.next_page_token;
+            if request.page_token.is_empty() {
+                assert!(turn > 4);
+                break;
+            }
+            shuffle(&world, KEYSPACE, &mut model, turn).await;
+            match turn {
+                1 => drop(split(&world, KEYSPACE, "20").await),
+                2 => drop(split(&world, KEYSPACE, "10").await),
+                3 => drop(merge(&world, "20").await),
+                _ => {}
+            }
+            let now = found(&world, query(KEYSPACE, "", "linearizable")).await;
+            assert_eq!(now, expected(&model, ""));
+        }
+        assert_eq!(told, before);
+        request.at_revision = snapshot;
+        assert_eq!(found(&world, request).await, before);
+    });
+}
+
+/// Both sides of a cut write one key; later one write replaces both values.
+fn siblings_come_and_go(mode: &str) {
+    in_world(83, |world| async move {
+        let options = v1::KeyspaceOptions {
+            mode: mode.to_owned(),
+            conflict: "siblings".to_owned(),
+            ..hashed(1)
+        };
+        world.create("people", options).await;
+        build(&world, "people", by_town()).await;
+        let put_at = async |node: usize, town: &str, at: &str| {
+            let request = at_level(put("people", "ada", &in_town(town)), at);
+            world.ask(node, request).await.unwrap();
+        };
+        let towns = async |at: &str| {
+            let rows = found(&world, query("people", "", at)).await;
+            Vec::from_iter(rows.into_iter().map(|(value, _)| value))
+        };
+        put_at(0, "first", "eventual").await;
+        assert_eq!(towns("eventual").await, [in_town("first")]);
+        tokio::time::sleep(Duration::from_secs(3)).await;
+
+        let holders = world.holders("people", "ada").0;
+        let (alone, other) = (holders[0], holders[1]);
+        world.isolate(alone);
+        put_at(alone, "left", "eventual:one").await;
+        put_at(other, "right", "eventual").await;
+        for (node, at, town) in [
+            (alone, "eventual:one", "left"),
+            (other, "eventual", "right"),
+        ] {
+            let answer = page(&world, node, query("people", "", at)).await.unwrap();
+            assert_eq!(rows(&answer), [(in_town(town), "ada".to_owned())]);
+        }
+        world.network.heal();
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert_eq!(towns("eventual").await, ["left", "right"].map(in_town));
+        if mode == "mixed" {
+            assert_eq!(towns("linearizable").await, ["left", "right"].map(in_town));
+        }
+
+        // One replica still has the two, and their entries: it is outvoted.
+        world.isolate(alone);
+        put_at(other, "last", "eventual").await;
+        world.network.heal();
+        assert_eq!(towns("eventual").await, [in_town("last")]);
+        assert_eq!(found(&world, query("people", "left", "eventual")).await, []);
+    });
+}
+
+#[test]
+fn a_key_is_found_by_each_live_value_and_by_no_dead_one() {
+    siblings_come_and_go("mixed");
+    siblings_come_and_go("eventual");
+}
+
+#[test]
+fn what_is_wrong_with_an_index_or_a_query_is_said() {
+    in_world(84, |world| async move {
+        world.create("people", hashed(2)).await;
+        let ask = || page(&world, 0, query("people", "", "linearizable"));
+        let refused = ask().await.unwrap_err();
+        assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
+        let on = |on: &str| v1::Index {
+            on: on.to_owned(),
+            ..by_town()
+        };
+        let unique = v1::Index {
+            unique: true,
+            ..by_town()
+        };
+        for (index, said) in [(on("town"), "$.field"), (unique, "strong")] {
+            let refused = begin(&world, "people", index).await.unwrap_err();
+            assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+            assert!(refused.to_string().contains(said), "{refused}");
+        }
+        let id = build(&world, "people", by_town()).await.id;
+        assert_eq!(build(&world, "people", by_town()).await.id, id);
+        let refused = begin(&world, "people", on("$.street")).await.unwrap_err();
+        assert_eq!(refused.code(), Code::AlreadyExists);
+
+        for key in ["a", "b"] {
+            world.put(0, "people", key, &in_town("t")).await;
+        }
+        let first = v1::QueryRequest {
+            limit: 1,
+            ..query("people", "", "linearizable")
+        };
+        let next = v1::QueryRequest {
+            page_token: page(&world, 0, first.clone())
+                .await
+                .unwrap()
+                .next_page_token,
+            ..first
+        };
+        drop_index(&world, "people").await.unwrap();
+        let refused = ask().await.unwrap_err();
+        assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
+        // Another index under the same name does not go on where that one was.
+        assert_ne!(build(&world, "people", on("key")).await.id, id);
+        let refused = page(&world, 0, next).await.unwrap_err();
+        assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+    });
+}

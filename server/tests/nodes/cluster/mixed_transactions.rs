@@ -1,0 +1,154 @@
+//! Transactions over several ranges of `mixed` keyspaces: what they write is known to the eventual
+//! stores beside the logs, and nothing that is written there is lost.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::planted::Bug;
+
+use crate::cluster::keys::op_put;
+use crate::cluster::transactions::{must_be_noticed, settled, txn};
+use crate::cluster::world::{World, at_level, get, hashed, in_world, level, put};
+
+const KEYSPACE: &str = "shop";
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+const ROUNDS: usize = 12;
+
+fn put_all(value: &str, consistency: Option<v1::Consistency>) -> v1::TxnRequest {
+    v1::TxnRequest {
+        keyspace: KEYSPACE.to_owned(),
+        then: KEYS.map(|key| op_put(key, value)).into(),
+        consistency,
+        ..v1::TxnRequest::default()
+    }
+}
+
+fn of_session(at: &str, token: &Bytes) -> Option<v1::Consistency> {
+    level(at).map(|asked| v1::Consistency {
+        session_token: token.clone(),
+        ..asked
+    })
+}
+
+/// The values of a key once the log knows all that a session has seen; of none, what a majority does.
+async fn values(world: &World, node: usize, key: &str, token: &Bytes) -> Vec<String> {
+    let consistency = of_session("linearizable", token).map(|asked| v1::Consistency {
+        fence: token.is_empty(),
+        ..asked
+    });
+    let asked = v1::GetRequest {
+        consistency,
+        ..get(KEYSPACE, key)
+    };
+    let got = world.get(node, asked).await;
+    let all = got.entry.into_iter().chain(got.siblings);
+    let texts = all.map(|entry| String::from_utf8(entry.value.to_vec()).unwrap());
+    texts.collect()
+}
+
+/// Each node has its own idea of the time, so that some logs are always ahead of the decisions.
+fn set_clocks(world: &World) {
+    for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
+        clock.set_offset(offset);
+    }
+}
+
+/// Puts without a context of the same keys go on beside transactions: they replace nothing, so each
+/// transaction's values stay until the next one.
+fn both_stores_write(seed: u64) {
+    in_world(seed, |world| async move {
+        set_clocks(&world);
+        world.create(KEYSPACE, hashed(8)).await;
+        let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
+        let beside = (0..4).map(|node| {
+            let (world, over) = (world.clone(), over.clone());
+            tokio::spawn(async move {
+                let mut count = 0;
+                while !over.load(Ordering::Relaxed) {
+                    let key = KEYS[(count + node) % KEYS.len()];
+                    let Request::Put(one) = put(KEYSPACE, key, "beside") else {
+                        unreachable!("a put was made");
+                    };
+                    let one = Request::Put(v1::PutRequest {
+                        context: Some(Bytes::new()),
+                        ..one
+                    });
+                    // Too many values may stand beside each other.
+                    let _ = world.ask(node, at_level(one, "eventual:one")).await;
+                    count += 1;
+                    tokio::time::sleep(Duration::from_millis(15)).await;
+                }
+            })
+        });
+        let beside: Vec<_> = beside.collect();
+        for round in 0..ROUNDS {
+            let value = format!("round {round}");
+            let done = txn(&world, round % 4, put_all(&value, None)).await;
+            assert!(done.succeeded);
+            for (at, key) in KEYS.iter().enumerate() {
+                let found = values(&world, (round + at) % 4, key, &Bytes::new()).await;
+                let ours: Vec<_> = found.iter().filter(|one| *one != "beside").collect();
+                assert_eq!(ours, [&value], "{key} of {found:?}");
+            }
+        }
+        over.store(true, Ordering::Relaxed);
+        for one in beside {
+            one.await.unwrap();
+        }
+        settled(&world).await;
+    });
+}
+
+#[test]
+fn a_transaction_stays_beside_what_the_eventual_store_takes_in() {
+    (81..84).for_each(both_stores_write);
+}
+
+#[test]
+fn parts_that_are_named_by_the_decision_are_noticed() {
+    must_be_noticed(Bug::NameByDecision, 10, both_stores_write);
+}
+
+#[test]
+fn a_session_replaces_what_its_transaction_has_written() {
+    in_world(84, |world| async move {
+        set_clocks(&world);
+        world.create(KEYSPACE, hashed(8)).await;
+        let mut token = Bytes::from_static(&[0]);
+        for round in 0..ROUNDS {
+            let (first, second) = (format!("{round} in one step"), format!("{round} after it"));
+            let request = put_all(&first, of_session("linearizable", &token));
+            token = txn(&world, round % 4, request)
+                .await
+                .receipt
+                .unwrap()
+                .session_token;
+            for (at, key) in KEYS.iter().enumerate() {
+                let node = (round + at) % 4;
+                let read = v1::GetRequest {
+                    consistency: of_session("eventual:one", &token),
+                    ..get(KEYSPACE, key)
+                };
+                let got = world.get(node, read).await;
+                assert_eq!(got.entry.unwrap().value, first, "{key} at node {node}");
+                let Request::Put(one) = put(KEYSPACE, key, &second) else {
+                    unreachable!("a put was made");
+                };
+                let one = Request::Put(v1::PutRequest {
+                    consistency: of_session("eventual:one", &token),
+                    ..one
+                });
+                let Response::Put(done) = world.ask((node + 1) % 4, one).await.unwrap() else {
+                    panic!("another answer");
+                };
+                token = done.receipt.unwrap().session_token;
+                let found = values(&world, node, key, &token).await;
+                assert_eq!(found, [second.as_str()], "{key} at node {node}");
+            }
+        }
+        settled(&world).await;
+    });
+}

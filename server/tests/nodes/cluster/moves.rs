@@ -1,0 +1,174 @@
+//! Replicas that move between nodes while clients write, nodes that are drained and taken out.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_proto::v1;
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::cluster::world::{PATIENCE, World, at_level, get, in_world, level, put};
+
+/// Keys that are there before anything moves.
+const KEYS: usize = 40;
+
+fn holders(world: &World, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
+    let catalog = world.nodes[0].catalog();
+    let range = &catalog.keyspace(keyspace).unwrap().ranges[0];
+    let free = (1..=4).map(NodeId).find(|n| !range.replicas.contains(n));
+    (range.id, range.replicas.clone(), free.unwrap())
+}
+
+/// Asks until a replica has moved.
+async fn move_replica(world: &World, range: RangeId, from: NodeId, to: NodeId) {
+    let until = Instant::now() + PATIENCE;
+    let request = v1::MoveRangeRequest {
+        range: range.0,
+        from: from.0,
+        to: to.0,
+    };
+    loop {
+        let asked = world.gateways[0].move_range(&request, until);
+        let answer = asked.await.unwrap();
+        if answer.done {
+            return;
+        }
+        assert!(Instant::now() < until, "{}", answer.step);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn fill(world: &World, keyspace: &str, write_at: &str) {
+    for key in 0..KEYS {
+        let request = put(keyspace, &format!("key/{key}"), &format!("{key}"));
+        let written = world.ask(key % 4, at_level(request, write_at)).await;
+        written.unwrap();
+    }
+}
+
+async fn check(world: &World, keyspace: &str, read_at: &str) {
+    for node in 0..world.gateways.len() {
+        for key in 0..KEYS {
+            let request = v1::GetRequest {
+                consistency: level(read_at),
+                ..get(keyspace, &format!("key/{key}"))
+            };
+            let answer = world.get(node, request).await;
+            let value = answer.entry.map(|entry| entry.value).unwrap_or_default();
+            assert_eq!(value, format!("{key}"), "key {key} at node {}", node + 1);
+        }
+    }
+}
+
+fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str, seed: u64) {
+    in_world(seed, move |world| async move {
+        let options = v1::KeyspaceOptions {
+            mode: mode.to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create("moving", options).await;
+        fill(&world, "moving", write_at).await;
+        let (range, held, free) = holders(&world, "moving");
+        let world = Arc::new(world);
+        let over = Arc::new(AtomicBool::new(false));
+        let writer = tokio::spawn({
+            let (world, over) = (world.clone(), over.clone());
+            async move {
+                let mut written = 0;
+                while !over.load(Ordering::Relaxed) {
+                    let request = put("moving", &format!("late/{written}"), "x");
+                    let request = at_level(request, write_at);
+                    world.ask(written % 4, request).await.unwrap();
+                    written += 1;
+                }
+                written
+            }
+        });
+        // Away from each of its nodes, and back: the last one leads by then, or does not.
+        let mut free = free;
+        for from in held.iter().copied().chain([held[0]]) {
+            let (_, now, _) = holders(&world, "moving");
+            let from = if now.contains(&from) { from } else { now[0] };
+            move_replica(&world, range, from, free).await;
+            free = from;
+        }
+        over.store(true, Ordering::Relaxed);
+        let written = writer.await.unwrap();
+        assert!(written > 100, "{written} writes");
+        check(&world, "moving", read_at).await;
+        for key in 0..written {
+            let request = v1::GetRequest {
+                consistency: level(read_at),
+                ..get("moving", &format!("late/{key}"))
+            };
+            assert!(world.get(key % 4, request).await.found, "late/{key}");
+        }
+        let (_, now, _) = holders(&world, "moving");
+        for node in &world.nodes {
+            let holds = now.contains(&node.node_id());
+            assert_eq!(node.group(range).is_some(), holds, "{}", node.node_id());
+        }
+    });
+}
+
+#[test]
+fn a_replica_of_a_strong_range_moves_while_clients_write() {
+    moves_with("strong", "linearizable", "linearizable", 301);
+}
+
+#[test]
+fn a_replica_of_a_mixed_range_moves_while_clients_write_beside_its_log() {
+    moves_with("mixed", "eventual:quorum", "linearizable", 302);
+}
+
+#[test]
+fn a_replica_of_an_eventual_range_moves_with_all_that_was_acknowledged() {
+    moves_with("eventual", "eventual:quorum", "eventual:quorum", 303);
+}
+
+#[test]
+fn a_node_is_drained_and_taken_out() {
+    in_world(304, |world| async move {
+        let options = v1::KeyspaceOptions {
+            partitioning: "hash(8)".to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        world.create("many", options).await;
+        fill(&world, "many", "linearizable").await;
+        let drained = world.nodes[0].node_id();
+        let until = Instant::now() + PATIENCE;
+        let removal = v1::RemoveNodeRequest {
+            node: drained.0,
+            force: false,
+        };
+        let early = world.gateways[1].remove_node(&removal, until).await;
+        assert!(early.unwrap_err().to_string().contains("node drain 1"));
+        let request = v1::DrainNodeRequest {
+            node: drained.0,
+            cancel: false,
+        };
+        loop {
+            let answer = world.gateways[1].drain_node(&request, until).await.unwrap();
+            assert!(answer.draining);
+            if answer.done {
+                break;
+            }
+            assert!(Instant::now() < until, "{answer:?}");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(world.nodes[0].groups().len(), 0);
+        check(&world, "many", "linearizable").await;
+        // Three nodes are left for three replicas: the next one stays.
+        let next = v1::DrainNodeRequest {
+            node: 2,
+            cancel: false,
+        };
+        let refused = world.gateways[1].drain_node(&next, until).await;
+        assert!(refused.unwrap_err().to_string().contains("add a node"));
+        let removed = world.gateways[1].remove_node(&removal, until).await;
+        removed.unwrap();
+        let catalog = world.nodes[1].catalog();
+        assert!(catalog.node(drained).unwrap().removed);
+    });
+}

@@ -1,0 +1,222 @@
+//! A request ID that is reused for a different write is rejected; a retry never is.
+
+use quorate_cluster::version::{CLUSTER_VERSION, REGIONS_VERSION};
+use quorate_proto::v1::{self, operation, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::{Effect, Reason};
+
+use crate::cluster::merges::merge;
+use crate::cluster::splits::{KEYSPACE, settled, split};
+use crate::cluster::upgrades::make_old;
+use crate::cluster::world::{World, at_level, eventually, in_world, put, strong};
+
+/// Creates the keyspace in a cluster at the current version.
+async fn prepare(world: &World, options: v1::KeyspaceOptions) {
+    eventually("the cluster is at the current version", || {
+        let mut nodes = world.nodes.iter();
+        nodes.all(|node| node.catalog().cluster_version() == CLUSTER_VERSION)
+    })
+    .await;
+    world.create(KEYSPACE, options).await;
+}
+
+fn id(world: &World, sequence: u64) -> v1::RequestId {
+    v1::RequestId {
+        client: 7,
+        sequence,
+        first_tried: world.nodes[0].now().0,
+    }
+}
+
+fn put_as(id: v1::RequestId, key: &str, value: &str) -> Request {
+    let Request::Put(mut request) = put(KEYSPACE, key, value) else {
+        unreachable!()
+    };
+    request.request_id = Some(id);
+    Request::Put(request)
+}
+
+/// Puts of one value to a key on each side of "m".
+fn two_puts(value: &'static str) -> Vec<v1::Operation> {
+    let put = |key: &'static str| v1::Operation {
+        operation: Some(operation::Operation::Put(operation::Put {
+            key: key.into(),
+            value: value.into(),
+            ..operation::Put::default()
+        })),
+    };
+    vec![put("a"), put("x")]
+}
+
+async fn assert_rejected(world: &World, node: usize, request: Request) {
+    let error = world.ask(node, request).await.unwrap_err();
+    let expected = (Some(Reason::RequestIdReused), Effect::None);
+    assert_eq!((error.reason(), error.effect()), expected, "{error}");
+    assert!(error.to_string().contains("create a new client"), "{error}");
+}
+
+async fn assert_replayed(world: &World, node: usize, request: Request) {
+    let receipt = match world.ask(node, request).await.unwrap() {
+        Response::Put(response) => response.receipt,
+        Response::Update(response) => response.receipt,
+        Response::Txn(response) => response.receipt,
+        Response::LeaseGrant(response) => response.receipt,
+        Response::Batch(response) => {
+            assert!(response.results.iter().all(|one| one.error.is_none()));
+            response.receipt
+        }
+        other => panic!("{other:?}"),
+    };
+    assert!(receipt.unwrap().replayed);
+}
+
+#[test]
+fn a_different_put_is_rejected_and_a_retry_is_replayed_through_every_node() {
+    in_world(1, async |world| {
+        prepare(&world, strong("ordered")).await;
+        let first = id(&world, 1);
+        world.ask(0, put_as(first, "a", "first")).await.unwrap();
+        for node in 0..world.nodes.len() {
+            assert_rejected(&world, node, put_as(first, "a", "second")).await;
+            assert_rejected(&world, node, put_as(first, "b", "first")).await;
+            // Neither the time nor the level is part of the digest.
+            let retry = put_as(id(&world, 1), "a", "first");
+            assert_replayed(&world, node, at_level(retry, "linearizable")).await;
+        }
+        assert_eq!(world.value(0, KEYSPACE, "a").await.unwrap(), "first");
+        assert_eq!(world.value(0, KEYSPACE, "b").await, None);
+    });
+}
+
+#[test]
+fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
+    in_world(2, async |world| {
+        prepare(&world, strong("ordered")).await;
+        let batch = |id, value| {
+            Request::Batch(v1::BatchRequest {
+                keyspace: KEYSPACE.to_owned(),
+                operations: two_puts(value),
+                request_id: Some(id),
+                ..v1::BatchRequest::default()
+            })
+        };
+        let txn = |id, value| {
+            Request::Txn(v1::TxnRequest {
+                keyspace: KEYSPACE.to_owned(),
+                then: two_puts(value),
+                request_id: Some(id),
+                ..v1::TxnRequest::default()
+            })
+        };
+        let mut sent = Vec::new();
+        for phase in 0..3 {
+            if phase == 1 {
+                split(&world, KEYSPACE, "m").await;
+            } else if phase == 2 {
+                merge(&world, "m").await;
+            }
+            settled(&world).await;
+            let (of_batch, of_txn) = (id(&world, 2 * phase + 1), id(&world, 2 * phase + 2));
+            world.ask(0, batch(of_batch, "first")).await.unwrap();
+            world.ask(0, txn(of_txn, "first")).await.unwrap();
+            sent.push((of_batch, of_txn));
+            for node in 0..world.nodes.len() {
+                for (of_batch, of_txn) in &sent {
+                    assert_rejected(&world, node, batch(*of_batch, "second")).await;
+                    assert_rejected(&world, node, txn(*of_txn, "second")).await;
+                    assert_replayed(&world, node, txn(*of_txn, "first")).await;
+                }
+                // A merged range cannot replay a batch that its parents applied in parts.
+                for (of_batch, _) in &sent[if phase == 2 { 2 } else { 0 }..] {
+                    assert_replayed(&world, node, batch(*of_batch, "first")).await;
+                }
+            }
+            for key in ["a", "x"] {
+                assert_eq!(world.value(0, KEYSPACE, key).await.unwrap(), "first");
+            }
+        }
+    });
+}
+
+/// Forked workers that take one lock send identical grants. With a shared lease all would hold the lock.
+#[test]
+fn identical_lease_grants_of_two_processes_do_not_share_a_lease() {
+    in_world(3, async |world| {
+        prepare(&world, strong("ordered")).await;
+        let grant = |id| {
+            Request::LeaseGrant(v1::LeaseGrantRequest {
+                keyspace: KEYSPACE.to_owned(),
+                id: 0,
+                ttl_ms: 60_000,
+                request_id: Some(id),
+            })
+        };
+        let first = id(&world, 1);
+        let mut second = first;
+        second.first_tried += 1;
+        world.ask(0, grant(first)).await.unwrap();
+        for node in 0..world.nodes.len() {
+            assert_rejected(&world, node, grant(second)).await;
+            assert_replayed(&world, node, grant(first)).await;
+        }
+    });
+}
+
+#[test]
+fn the_eventual_coordinator_rejects_a_different_put() {
+    in_world(4, async |world| {
+        prepare(&world, v1::KeyspaceOptions::default()).await;
+        let node = world.leader(KEYSPACE, "a").await;
+        let first = id(&world, 1);
+        let put = |key, value| at_level(put_as(first, key, value), "eventual:one");
+        world.ask(node, put("a", "first")).await.unwrap();
+        assert_rejected(&world, node, put("a", "second")).await;
+        assert_rejected(&world, node, put("b", "first")).await;
+        assert_replayed(&world, node, put("a", "first")).await;
+    });
+}
+
+#[test]
+fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
+    in_world(5, async |world| {
+        let counters = v1::KeyspaceOptions {
+            mode: "mixed".to_owned(),
+            conflict: "counter".to_owned(),
+            ..v1::KeyspaceOptions::default()
+        };
+        prepare(&world, counters).await;
+        let node = world.leader(KEYSPACE, "hits").await;
+        let increment = |id| {
+            Request::Update(v1::UpdateRequest {
+                keyspace: KEYSPACE.to_owned(),
+                key: "hits".into(),
+                change: Some(v1::Change {
+                    change: Some(v1::change::Change::Increment(1)),
+                }),
+                request_id: Some(id),
+                ..v1::UpdateRequest::default()
+            })
+        };
+        let first = id(&world, 1);
+        let mut second = first;
+        second.first_tried += 1;
+        world.ask(node, increment(first)).await.unwrap();
+        assert_rejected(&world, node, increment(second)).await;
+        assert_replayed(&world, node, increment(first)).await;
+    });
+}
+
+/// Replicas of the previous release ignore digests, and all replicas must apply an entry alike.
+#[test]
+fn digests_are_not_used_before_the_upgrade_is_finished() {
+    in_world(6, async |world| {
+        prepare(&world, strong("ordered")).await;
+        make_old(&world, REGIONS_VERSION).await;
+        eventually("the old version is known", || {
+            world.nodes[0].catalog().cluster_version() < CLUSTER_VERSION
+        })
+        .await;
+        let first = id(&world, 1);
+        world.ask(0, put_as(first, "a", "first")).await.unwrap();
+        assert_replayed(&world, 0, put_as(first, "a", "second")).await;
+    });
+}

@@ -1,0 +1,287 @@
+//! Session tokens and contexts across splits and merges. Two ranges issue the same dots for different
+//! writes, so a dot of one must never replace a write of the other.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gateway::GatewayError;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::Reason;
+use quorate_types::limits::RANGE_ANCESTORS_MAX;
+use tonic::Code;
+
+use crate::cluster::merges::merge;
+use crate::cluster::mixed_splits::mixed;
+use crate::cluster::splits::{KEYSPACE, settled, split};
+use crate::cluster::world::{World, get, in_world, level};
+
+/// Timeout of a request that may be refused.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for hints, repair and absorption after a partition has healed.
+pub const CONVERGENCE: Duration = Duration::from_secs(8);
+
+/// A client of the keyspace under test.
+#[derive(Clone, Default)]
+pub struct Client {
+    /// Empty if the client has no session.
+    pub token: Bytes,
+    /// Sent with the next put.
+    pub context: Option<Bytes>,
+    pub best_available: bool,
+}
+
+impl Client {
+    pub fn with_session() -> Client {
+        Client {
+            token: Bytes::from_static(&[0]),
+            ..Client::default()
+        }
+    }
+
+    fn consistency(&self, at: &str) -> Option<v1::Consistency> {
+        Some(v1::Consistency {
+            session_token: self.token.clone(),
+            best_available: self.best_available,
+            ..level(at).unwrap()
+        })
+    }
+
+    pub async fn put_at(
+        &mut self,
+        world: &World,
+        node: usize,
+        key: &str,
+        value: &str,
+        at: &str,
+    ) -> Result<v1::Receipt, GatewayError> {
+        let request = Request::Put(v1::PutRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            consistency: self.consistency(at),
+            context: self.context.take(),
+            ..v1::PutRequest::default()
+        });
+        let Response::Put(put) = world.ask_within(node, TIMEOUT, request).await? else {
+            panic!("unexpected response");
+        };
+        let receipt = put.receipt.unwrap();
+        self.token = receipt.session_token.clone();
+        Ok(receipt)
+    }
+
+    async fn put(
+        &mut self,
+        world: &World,
+        node: usize,
+        key: &str,
+        value: &str,
+    ) -> Result<v1::Receipt, GatewayError> {
+        self.put_at(world, node, key, value, "eventual:one").await
+    }
+
+    pub async fn get(
+        &mut self,
+        world: &World,
+        node: usize,
+        key: &str,
+        at: &str,
+    ) -> Result<v1::GetResponse, GatewayError> {
+        let request = Request::Get(v1::GetRequest {
+            consistency: self.consistency(at),
+            ..get(KEYSPACE, key)
+        });
+        let Response::Get(got) = world.ask_within(node, TIMEOUT, request).await? else {
+            panic!("unexpected response");
+        };
+        self.token = got.receipt.as_ref().unwrap().session_token.clone();
+        Ok(got)
+    }
+}
+
+/// The value and the siblings of a response, sorted.
+pub fn values(got: &v1::GetResponse) -> Vec<String> {
+    let text = |entry: &v1::KeyValue| String::from_utf8(entry.value.to_vec()).unwrap();
+    let mut values: Vec<String> = got.entry.iter().chain(&got.siblings).map(text).collect();
+    values.sort();
+    values
+}
+
+pub async fn committed(world: &World, key: &str) -> Vec<String> {
+    values(&world.get(1, get(KEYSPACE, key)).await)
+}
+
+async fn heal(world: &World) {
+    world.network.heal();
+    tokio::time::sleep(CONVERGENCE).await;
+}
+
+fn assert_not_caught_up<T: std::fmt::Debug>(result: Result<T, GatewayError>) {
+    let error = result.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::NotCaughtUp), "{error}");
+    assert_eq!(error.code(), Code::Unavailable);
+}
+
+/// Two replicas of a new keyspace. The tests partition `lagging`; it is not the node that asks for splits.
+struct Replicas {
+    current: usize,
+    lagging: usize,
+}
+
+async fn create(world: &World) -> Replicas {
+    world.create(KEYSPACE, mixed("siblings")).await;
+    world.put(0, KEYSPACE, "ready", "yes").await;
+    tokio::time::sleep(TIMEOUT).await;
+    let current = world.leader(KEYSPACE, "a").await;
+    let mut holders = world.holders(KEYSPACE, "a").0.into_iter();
+    let lagging = holders.find(|node| ![current, 1].contains(node)).unwrap();
+    Replicas { current, lagging }
+}
+
+/// Splits at `m` without one replica, and returns a session that has written three times to the left half.
+async fn missed_split(world: &World, nodes: &Replicas) -> Client {
+    world.isolate(nodes.lagging);
+    split(world, KEYSPACE, "m").await;
+    tokio::time::sleep(TIMEOUT).await;
+    let mut session = Client::with_session();
+    for value in ["1", "2", "3"] {
+        session.put(world, nodes.current, "a", value).await.unwrap();
+    }
+    session
+}
+
+/// Writes `z` with the first dot of the right half, heals the partition, and checks that the write survives.
+async fn later_write_survives(world: &World, nodes: &Replicas) {
+    let mut other = Client::default();
+    other.put(world, nodes.current, "z", "later").await.unwrap();
+    heal(world).await;
+    let found = committed(world, "z").await;
+    assert!(found.contains(&"later".to_owned()), "{found:?}");
+}
+
+#[test]
+fn a_token_does_not_erase_writes_at_a_node_that_missed_a_split() {
+    in_world(401, async |world| {
+        let nodes = create(&world).await;
+        let mut session = missed_split(&world, &nodes).await;
+        let written = session.put(&world, nodes.lagging, "z", "session").await;
+        later_write_survives(&world, &nodes).await;
+        assert_not_caught_up(written);
+        let retried = session.put(&world, nodes.lagging, "z", "session").await;
+        retried.unwrap();
+    });
+}
+
+#[test]
+fn a_context_does_not_leak_into_a_token_at_a_node_that_missed_a_split() {
+    in_world(402, async |world| {
+        let nodes = create(&world).await;
+        let mut session = missed_split(&world, &nodes).await;
+        let got = session.get(&world, nodes.current, "a", "eventual:one");
+        let mut writer = Client {
+            context: Some(got.await.unwrap().receipt.unwrap().context),
+            ..Client::default()
+        };
+        let written = writer.put(&world, nodes.lagging, "a", "4").await;
+        let mut reader = Client::with_session();
+        let got = reader.get(&world, nodes.lagging, "a", "eventual:one");
+        got.await.unwrap();
+        reader.put(&world, nodes.lagging, "z", "r").await.unwrap();
+        later_write_survives(&world, &nodes).await;
+        assert_not_caught_up(written);
+    });
+}
+
+#[test]
+fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
+    in_world(403, async |world| {
+        let nodes = create(&world).await;
+        let mut session = missed_split(&world, &nodes).await;
+        for at in ["session", "stale", "eventual:one"] {
+            assert_not_caught_up(session.get(&world, nodes.lagging, "a", at).await);
+        }
+        let awaited = Request::AwaitConverged(v1::AwaitConvergedRequest {
+            keyspace: KEYSPACE.to_owned(),
+            session_token: session.token.clone(),
+            ..v1::AwaitConvergedRequest::default()
+        });
+        let refused = world.ask_within(nodes.lagging, TIMEOUT, awaited.clone());
+        assert_not_caught_up(refused.await);
+
+        session.best_available = true;
+        let got = session.get(&world, nodes.lagging, "a", "eventual:one");
+        let receipt = got.await.unwrap().receipt.unwrap();
+        assert!(receipt.session_missing.contains("range"), "{receipt:?}");
+        session.put(&world, nodes.lagging, "z", "s").await.unwrap();
+        later_write_survives(&world, &nodes).await;
+
+        session.best_available = false;
+        let got = session.get(&world, nodes.lagging, "a", "session").await;
+        assert_eq!(values(&got.unwrap()), ["3"]);
+        world.ask(nodes.lagging, awaited).await.unwrap();
+    });
+}
+
+#[test]
+fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
+    in_world(404, async |world| {
+        let nodes = create(&world).await;
+        split(&world, KEYSPACE, "m").await;
+        settled(&world).await;
+        // Both writes get the same dot.
+        let (mut session, mut other) = (Client::with_session(), Client::default());
+        session.put(&world, nodes.current, "a", "a").await.unwrap();
+        other.put(&world, nodes.current, "z", "z").await.unwrap();
+        merge(&world, "m").await;
+        settled(&world).await;
+        let holders = world.holders(KEYSPACE, "z").0;
+        let stand_in = (0..4).find(|node| !holders.contains(node)).unwrap();
+        world.isolate(stand_in);
+        tokio::time::sleep(CONVERGENCE).await;
+        let written = session.put(&world, stand_in, "z", "session").await;
+        heal(&world).await;
+        assert_eq!(committed(&world, "z").await, ["z"]);
+        assert_not_caught_up(written);
+        session.put(&world, stand_in, "a", "again").await.unwrap();
+        let got = session.get(&world, stand_in, "a", "linearizable").await;
+        assert_eq!(values(&got.unwrap()), ["again"]);
+    });
+}
+
+/// Splits the last range until the catalog no longer records its first ancestor.
+async fn exhaust_lineage(world: &World) {
+    for index in 0..=RANGE_ANCESTORS_MAX {
+        split(world, KEYSPACE, &format!("m{index:02}")).await;
+    }
+}
+
+#[test]
+fn a_session_outlives_the_lineage_that_the_catalog_records() {
+    in_world(405, async |world| {
+        let nodes = create(&world).await;
+        world.isolate(nodes.lagging);
+        let mut session = Client::with_session();
+        session.put(&world, nodes.lagging, "z", "s").await.unwrap();
+        exhaust_lineage(&world).await;
+        assert_not_caught_up(session.get(&world, nodes.current, "z", "session").await);
+        heal(&world).await;
+        let got = session.get(&world, nodes.current, "z", "linearizable");
+        assert_eq!(values(&got.await.unwrap()), ["s"]);
+    });
+}
+
+#[test]
+fn a_node_that_missed_the_whole_lineage_does_not_reuse_dots() {
+    in_world(406, async |world| {
+        let nodes = create(&world).await;
+        let mut client = Client::default();
+        client.put(&world, nodes.lagging, "y", "y").await.unwrap();
+        tokio::time::sleep(CONVERGENCE * 4).await;
+        world.isolate(nodes.lagging);
+        exhaust_lineage(&world).await;
+        heal(&world).await;
+        client.put(&world, nodes.lagging, "z", "z").await.unwrap();
+        tokio::time::sleep(CONVERGENCE).await;
+        assert_eq!(committed(&world, "z").await, ["z"]);
+    });
+}

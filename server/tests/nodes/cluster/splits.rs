@@ -1,0 +1,666 @@
+//! Ranges that are cut in two, and joined again, while clients write, watch and read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_gateway::WatchService;
+use quorate_proto::v1::outcome_response::State;
+use quorate_proto::v1::watch_server::Watch;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::planted::Bug;
+use quorate_types::{ClientId, RangeId, RequestHandle, RequestId};
+use tokio::time::Instant;
+
+use crate::cluster::keys::op_put;
+use crate::cluster::merges::merge;
+use crate::cluster::transactions::must_be_noticed;
+use crate::cluster::watches::{begin, watch};
+use crate::cluster::world::{PATIENCE, World, eventually, get, in_world, put, strong};
+
+const LEASE: u64 = u64::from_be_bytes(*b"leaseabc");
+pub const KEYSPACE: &str = "splitting";
+
+/// Asks until a range has been cut.
+pub async fn split(world: &World, keyspace: &str, at: &str) -> Vec<u64> {
+    let until = Instant::now() + PATIENCE;
+    let request = v1::SplitRangeRequest {
+        keyspace: keyspace.to_owned(),
+        key: at.to_owned().into(),
+    };
+    loop {
+        let asked = world.gateways[1].split_range(&request, until);
+        let step = match asked.await {
+            Ok(answer) if answer.done => return answer.ranges,
+            Ok(answer) => answer.step,
+            Err(refused) => refused.to_string(),
+        };
+        let is_moving = step.contains("is moving") || step.contains("handing off");
+        let goes_on = is_moving || step.contains("closing range") || step.contains("a leader");
+        assert!(goes_on && Instant::now() < until, "{step}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[test]
+fn over_oceans_a_split_holds_writes_up_for_a_few_round_trips() {
+    const ONE_WAY: Duration = Duration::from_millis(40);
+    in_world(3, async |world| {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.network.set_distance(ONE_WAY);
+        // Round trips are measured meanwhile.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut longest = Duration::ZERO;
+        let writes = async {
+            loop {
+                let began = Instant::now();
+                world.ask(0, put(KEYSPACE, "z", "v")).await.unwrap();
+                longest = longest.max(began.elapsed());
+            }
+        };
+        tokio::select! {
+            () = writes => {}
+            _ = split(&world, KEYSPACE, "m") => {}
+        }
+        assert!(
+            longest > ONE_WAY * 2 && longest < ONE_WAY * 24,
+            "{longest:?}"
+        );
+    });
+}
+
+pub fn ranges(world: &World, node: usize) -> Vec<RangeId> {
+    let catalog = world.nodes[node].catalog();
+    let ranges = &catalog.keyspace(KEYSPACE).unwrap().ranges;
+    ranges.iter().map(|range| range.id).collect()
+}
+
+/// Every node has the replicas that the catalog gives it, and no others.
+pub async fn settled(world: &World) {
+    eventually("all replicas are those of the catalog", || {
+        let is_right = |(at, node): (usize, &quorate_raft::RaftNode)| {
+            let catalog = node.catalog();
+            let keyspace = catalog.keyspace(KEYSPACE).unwrap();
+            let held = keyspace.ranges.iter();
+            let held = held.filter(|range| range.replicas.contains(&node.node_id()));
+            let mut held: Vec<RangeId> = held.map(|range| range.id).collect();
+            held.sort_unstable();
+            let others: Vec<RangeId> = catalog
+                .keyspace("default")
+                .unwrap()
+                .ranges
+                .iter()
+                .map(|r| r.id)
+                .collect();
+            let mut open: Vec<RangeId> =
+                node.groups().iter().map(|group| group.range_id()).collect();
+            open.retain(|range| *range != RangeId::META && !others.contains(range));
+            keyspace.aside.is_empty() && open == held && ranges(world, 0) == ranges(world, at)
+        };
+        world.nodes.iter().enumerate().all(is_right)
+    })
+    .await;
+}
+
+#[test]
+fn clients_notice_nothing_of_splits_and_merges() {
+    in_world(51, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        for key in 0..60 {
+            world
+                .put(key % 4, KEYSPACE, &format!("{:02}", key), "first")
+                .await;
+        }
+        let mut watching = begin(&world, 3, watch(KEYSPACE, "")).await;
+        let world = Arc::new(world);
+        let over = Arc::new(AtomicBool::new(false));
+        let writers = (0..4).map(|node| {
+            let (world, over) = (world.clone(), over.clone());
+            tokio::spawn(async move {
+                let (mut written, mut slowest) = (BTreeMap::new(), Duration::ZERO);
+                for turn in 0.. {
+                    if over.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    let key = format!("{:02}", (turn * 7 + node * 13) % 60);
+                    let key = format!("{key}/{node}");
+                    let began = Instant::now();
+                    let answer = world.put(node, KEYSPACE, &key, &turn.to_string()).await;
+                    slowest = slowest.max(began.elapsed());
+                    let seen = world.value(3 - node, KEYSPACE, &key).await;
+                    assert_eq!(seen, Some(turn.to_string()), "{key}");
+                    written.insert(key, (turn, answer.revision));
+                }
+                (written, slowest)
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        let first = ranges(&world, 0);
+        for at in ["30", "15", "45"] {
+            let halves = split(&world, KEYSPACE, at).await;
+            assert!(halves.iter().all(|half| !first.contains(&RangeId(*half))));
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(ranges(&world, 0).len(), 4);
+        for at in ["15", "45", "30"] {
+            let before = ranges(&world, 0);
+            let heir = merge(&world, at).await;
+            assert!(!before.contains(&RangeId(heir)));
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        over.store(true, Ordering::Relaxed);
+        let mut written = BTreeMap::new();
+        for writer in writers {
+            let (keys, slowest) = writer.await.unwrap();
+            println!("slowest put: {slowest:?}");
+            assert!(slowest < Duration::from_millis(1500), "{slowest:?}");
+            written.extend(keys);
+        }
+        assert!(written.len() > 100, "{} keys", written.len());
+        assert_eq!(ranges(&world, 0).len(), 1);
+        settled(&world).await;
+        for (place, (key, (turn, revision))) in written.iter().enumerate() {
+            let answer = world.get(place % 4, get(KEYSPACE, key)).await;
+            let entry = answer.entry.unwrap();
+            assert_eq!(
+                (entry.value, entry.revision),
+                (turn.to_string().into(), *revision)
+            );
+        }
+        for key in 0..60 {
+            let value = world.value(key % 4, KEYSPACE, &format!("{key:02}")).await;
+            assert_eq!(value.as_deref(), Some("first"));
+        }
+        // The watch has told each write once, and each key's in order.
+        let last = written
+            .values()
+            .map(|(_, revision)| *revision)
+            .max()
+            .unwrap();
+        watching.until(last).await;
+        let mut told: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for event in &watching.told {
+            let entry = event.entry.as_ref().unwrap();
+            let key = String::from_utf8(entry.key.to_vec()).unwrap();
+            told.entry(key).or_default().push(entry.revision);
+        }
+        for (key, revisions) in &told {
+            assert!(
+                revisions.is_sorted_by(|one, next| one < next),
+                "{key}: {revisions:?}"
+            );
+            assert_eq!(revisions.last(), Some(&written[key].1), "{key}");
+        }
+        assert_eq!(told.len(), written.len());
+        let scanned = world.scan(2, scan_of(200)).await.unwrap();
+        assert_eq!(scanned.entries.len(), (written.len() + 60).min(200));
+    });
+}
+
+#[test]
+fn a_request_from_before_a_split_goes_on_in_the_heirs() {
+    in_world(52, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.put(0, KEYSPACE, "10", "first").await;
+        let holders = {
+            let catalog = world.nodes[0].catalog();
+            catalog.keyspace(KEYSPACE).unwrap().ranges[0]
+                .replicas
+                .clone()
+        };
+        let is_outside = |at: &usize| !holders.contains(&world.nodes[*at].node_id());
+        let alone = (0..4).find(is_outside).unwrap();
+        assert_ne!(alone, 1, "`split` asks there");
+        world.isolate(alone);
+        let heirs = split(&world, KEYSPACE, "15").await;
+        assert_eq!(ranges(&world, alone).len(), 1);
+        // It learns of the split while its requests are on their way.
+        let requests = [
+            Request::Get(get(KEYSPACE, "10")),
+            put(KEYSPACE, "20", "second"),
+        ];
+        let world = Arc::new(world);
+        let asking = requests.map(|request| {
+            let world = world.clone();
+            tokio::spawn(async move { world.ask(alone, request).await })
+        });
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        world.network.heal();
+        for asked in asking {
+            let answer = asked.await.unwrap().unwrap();
+            assert!(matches!(answer, Response::Get(_) | Response::Put(_)));
+        }
+        let heirs: Vec<RangeId> = heirs.into_iter().map(RangeId).collect();
+        assert_eq!(ranges(&world, alone), heirs);
+    });
+}
+
+/// A put with a name of its client's.
+pub fn named(key: &str, sequence: u64) -> Request {
+    let Request::Put(request) = put(KEYSPACE, key, "once") else {
+        unreachable!()
+    };
+    Request::Put(v1::PutRequest {
+        request_id: Some(v1::RequestId {
+            client: 99,
+            sequence,
+            first_tried: 1_700_000_000_000_000,
+        }),
+        ..request
+    })
+}
+
+/// What became of a named put is still known, also to who names a range that is no more.
+pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeId) {
+    match world.ask(2, named(key, sequence)).await.unwrap() {
+        Response::Put(again) => assert!(again.receipt.unwrap().replayed, "{key}"),
+        other => panic!("{other:?}"),
+    }
+    let request = RequestId {
+        client: ClientId(99),
+        sequence,
+    };
+    let handle = RequestHandle { range, request };
+    let asked = v1::OutcomeRequest {
+        handle: handle.to_string(),
+    };
+    match world.ask(3, Request::Outcome(asked)).await.unwrap() {
+        Response::Outcome(told) => assert_eq!(told.state(), State::Applied, "{key}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The first and the last key are attached to one lease, which nobody keeps.
+pub async fn lease_two_keys(world: &World) {
+    let grant = v1::LeaseGrantRequest {
+        keyspace: KEYSPACE.to_owned(),
+        id: LEASE,
+        ttl_ms: 20_000,
+        ..v1::LeaseGrantRequest::default()
+    };
+    let lease = grant.id;
+    world.ask(0, Request::LeaseGrant(grant)).await.unwrap();
+    for key in ["a", "z"] {
+        let Request::Put(request) = put(KEYSPACE, key, "leased") else {
+            unreachable!()
+        };
+        let leased = v1::PutRequest { lease, ..request };
+        world.ask(1, Request::Put(leased)).await.unwrap();
+    }
+}
+
+/// Its keys go, wherever they are.
+pub async fn lease_ends(world: &World) {
+    let until = Instant::now() + PATIENCE;
+    for key in ["a", "z"] {
+        while world.value(3, KEYSPACE, key).await.is_some() {
+            assert!(Instant::now() < until, "{key} has outlived its lease");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+fn scan_of(limit: u32) -> v1::ScanRequest {
+    v1::ScanRequest {
+        keyspace: KEYSPACE.to_owned(),
+        limit,
+        ..v1::ScanRequest::default()
+    }
+}
+
+#[test]
+fn what_was_known_of_the_range_is_known_of_its_halves() {
+    known_after_a_split(52);
+}
+
+#[test]
+fn heirs_that_forget_what_their_parent_knew_are_noticed() {
+    for bug in [
+        Bug::HeirsWithoutNames,
+        Bug::HeirsWithoutLeases,
+        Bug::HeirsWithoutRevisions,
+        Bug::HeirsWithoutHistory,
+        Bug::OutcomeOfFirstHeir,
+    ] {
+        must_be_noticed(bug, 1, |_| known_after_a_split(52));
+    }
+}
+
+#[test]
+fn a_range_that_goes_on_after_its_end_is_noticed() {
+    must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
+}
+
+fn cut_at_the_same_time(seed: u64) {
+    in_world(seed, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        split(&world, KEYSPACE, "m").await;
+        settled(&world).await;
+        let cut = async |node: usize, key: &'static str| {
+            let request = v1::SplitRangeRequest {
+                keyspace: KEYSPACE.to_owned(),
+                key: key.into(),
+            };
+            let asked = world.gateways[node].split_range(&request, Instant::now() + PATIENCE);
+            asked.await.unwrap();
+        };
+        tokio::join!(cut(2, "f"), cut(3, "t"));
+        eventually("both are cut", || ranges(&world, 0).len() == 4).await;
+        settled(&world).await;
+    });
+}
+
+#[test]
+fn two_nodes_begin_splits_at_the_same_time() {
+    cut_at_the_same_time(59);
+    must_be_noticed(Bug::BlindCatalog, 10, cut_at_the_same_time);
+}
+
+fn known_after_a_split(seed: u64) {
+    in_world(seed, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        let parent = ranges(&world, 0)[0];
+        // A write with a name, a lease with keys in both halves, and a place in a watch.
+        world.ask(0, named("x", 1)).await.unwrap();
+        lease_two_keys(&world).await;
+        let request = watch(KEYSPACE, "");
+        let watching = begin(&world, 1, request.clone()).await;
+        let positions: Vec<_> = watching.positions.values().cloned().collect();
+        drop(watching);
+        world.put(0, KEYSPACE, "y", "replaced").await;
+        let missed = world.put(0, KEYSPACE, "y", "missed").await.revision;
+        split(&world, KEYSPACE, "m").await;
+        settled(&world).await;
+        for group in world.nodes.iter().flat_map(|node| {
+            ranges(&world, 0)
+                .into_iter()
+                .filter_map(|range| node.group(range))
+        }) {
+            assert!(
+                group.applied().revision.0 >= missed,
+                "revisions have gone back"
+            );
+        }
+        let show = v1::LeaseShowRequest {
+            keyspace: KEYSPACE.to_owned(),
+            id: LEASE,
+            ..v1::LeaseShowRequest::default()
+        };
+        world.ask(0, Request::LeaseShow(show)).await.unwrap();
+        is_known(&world, ("x", 1), parent).await;
+        let late = world.put(0, KEYSPACE, "b", "late").await.revision;
+        let resumed = v1::WatchRequest {
+            positions,
+            ..request
+        };
+        let mut watching = crate::cluster::watches::resume(&world, 2, resumed).await;
+        let told = watching.until(late.max(missed)).await;
+        assert_eq!(told, ["y=replaced", "y=missed", "b=late"]);
+        // One that was sent to the parent may have been done by either heir.
+        world.ask(0, named("x", 2)).await.unwrap();
+        is_known(&world, ("x", 2), parent).await;
+        lease_ends(&world).await;
+    });
+}
+
+#[test]
+fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
+    in_world(54, |world| async move {
+        let request = |name: &str, split: &str| v1::CreateKeyspaceRequest {
+            geography: None,
+            name: name.to_owned(),
+            options: Some(strong("ordered")),
+            split: split.to_owned(),
+            together: None,
+            evict_above_bytes: None,
+        };
+        let until = Instant::now() + PATIENCE;
+        let refused = world.gateways[0].create_keyspace(request("w", "weekly"), until);
+        assert!(
+            refused
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("by-hand, auto, never")
+        );
+        for (name, split) in [(KEYSPACE, "auto"), ("whole", "")] {
+            let created = world.gateways[0].create_keyspace(request(name, split), until);
+            created.await.unwrap();
+            world.await_catalog(name).await;
+        }
+        let value = "v".repeat(1_000);
+        for key in 0..400 {
+            for keyspace in [KEYSPACE, "whole"] {
+                let key = format!("{:03}", key * 7 % 400);
+                world.put(0, keyspace, &key, &value).await;
+            }
+        }
+        // 400 KB, by at most 64 KiB.
+        eventually("there are enough ranges", || ranges(&world, 0).len() >= 7).await;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        let count = ranges(&world, 0).len();
+        assert!(count <= 14, "{count} ranges");
+        let catalog = world.nodes[0].catalog();
+        assert_eq!(catalog.keyspace("whole").unwrap().ranges.len(), 1);
+        for key in 0..400 {
+            let found = world.value(key % 4, KEYSPACE, &format!("{key:03}")).await;
+            assert_eq!(found.as_ref(), Some(&value), "{key}");
+        }
+        // Once most of it is gone, few ranges are enough.
+        for key in (0..400).filter(|key| key % 100 > 0) {
+            let delete = Request::Delete(v1::DeleteRequest {
+                keyspace: KEYSPACE.to_owned(),
+                key: format!("{key:03}").into(),
+                ..v1::DeleteRequest::default()
+            });
+            world.ask(0, delete).await.unwrap();
+        }
+        let began = Instant::now();
+        while ranges(&world, 0).len() > 1 {
+            assert!(began.elapsed() < Duration::from_secs(1_800));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert!(began.elapsed() > Duration::from_secs(60), "they were calm");
+        for key in [0, 100, 200, 300] {
+            let found = world.value(0, KEYSPACE, &format!("{key:03}")).await;
+            assert_eq!(found.as_ref(), Some(&value), "{key}");
+        }
+    });
+}
+
+/// A part of a batch is decided before its range ends, the others after: each is applied once.
+#[test]
+fn batches_go_through_splits_and_merges() {
+    batches_go_through(55);
+}
+
+#[test]
+fn a_batch_that_one_of_two_joined_ranges_had_is_no_batch_of_both() {
+    must_be_noticed(Bug::NamesOfBoth, 30, batches_go_through);
+}
+
+fn batches_go_through(seed: u64) {
+    in_world(seed, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        let world = Arc::new(world);
+        let over = Arc::new(AtomicBool::new(false));
+        let writer = {
+            let (world, over) = (world.clone(), over.clone());
+            tokio::spawn(async move {
+                let mut turns = 0;
+                while !over.load(Ordering::Relaxed) {
+                    turns += 1;
+                    let value = turns.to_string();
+                    let keys = ["10", "20", "40", "50"];
+                    let request = Request::Batch(v1::BatchRequest {
+                        keyspace: KEYSPACE.to_owned(),
+                        operations: keys.iter().map(|key| op_put(key, &value)).collect(),
+                        ..v1::BatchRequest::default()
+                    });
+                    let answer = world.ask(turns % 4, request).await.unwrap();
+                    let Response::Batch(written) = answer else {
+                        panic!("{answer:?}");
+                    };
+                    for (key, result) in keys.iter().zip(&written.results) {
+                        assert_eq!(result.error, None, "{key}, {turns}");
+                        let entry = world.get(1, get(KEYSPACE, key)).await.entry.unwrap();
+                        let expected = (value.clone().into(), result.revision);
+                        assert_eq!((entry.value, entry.revision), expected, "{key}");
+                    }
+                }
+                turns
+            })
+        };
+        for at in ["30", "15", "45"] {
+            split(&world, KEYSPACE, at).await;
+        }
+        for at in ["30", "45", "15"] {
+            merge(&world, at).await;
+        }
+        over.store(true, Ordering::Relaxed);
+        let turns = writer.await.unwrap();
+        assert!(turns > 50, "{turns} batches");
+    });
+}
+
+#[test]
+fn a_node_that_was_away_gets_the_halves() {
+    in_world(53, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        for key in 0..40 {
+            world.put(0, KEYSPACE, &format!("{key:02}"), "before").await;
+        }
+        let (holders, leader) = world.holders(KEYSPACE, "00");
+        let away = holders
+            .into_iter()
+            .find(|node| Some(*node) != leader)
+            .unwrap();
+        world.isolate(away);
+        let ask = (0..4).find(|node| *node != away && *node != 1).unwrap();
+        let until = Instant::now() + PATIENCE;
+        let request = v1::SplitRangeRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: "20".into(),
+        };
+        while !world.gateways[ask]
+            .split_range(&request, until)
+            .await
+            .unwrap()
+            .done
+        {
+            assert!(Instant::now() < until);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        for key in 0..40 {
+            world
+                .put(ask, KEYSPACE, &format!("{key:02}"), "after")
+                .await;
+        }
+        world.network.heal();
+        settled(&world).await;
+        for key in 0..40 {
+            let request = v1::GetRequest {
+                consistency: crate::cluster::world::level("stale"),
+                ..get(KEYSPACE, &format!("{key:02}"))
+            };
+            let until = Instant::now() + PATIENCE;
+            loop {
+                let answer = world.get(away, request.clone()).await;
+                if answer.entry.is_some_and(|entry| entry.value == "after") {
+                    break;
+                }
+                assert!(Instant::now() < until, "key {key}");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn keys_that_stay_together_are_never_parted() {
+    in_world(58, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        let alter = async || {
+            let request = v1::AlterKeyspaceRequest {
+                geography: None,
+                evict_above_bytes: None,
+                name: KEYSPACE.to_owned(),
+                options: None,
+                split: "auto".to_owned(),
+                together: Some("/".to_owned()),
+            };
+            world.gateways[0]
+                .alter_keyspace(request, Instant::now() + PATIENCE)
+                .await
+        };
+        split(&world, KEYSPACE, "1/5").await;
+        assert!(
+            alter()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("range merge 1/5")
+        );
+        merge(&world, "1/5").await;
+        alter().await.unwrap();
+        // Each of the three is larger than a range is to be.
+        for key in 0..300 {
+            world
+                .put(
+                    0,
+                    KEYSPACE,
+                    &format!("{}/{key}", key % 3),
+                    &"v".repeat(1_000),
+                )
+                .await;
+        }
+        let range_of = |key: String| {
+            let catalog = world.nodes[0].catalog();
+            catalog
+                .keyspace(KEYSPACE)
+                .unwrap()
+                .route(key.as_bytes())
+                .0
+                .id
+        };
+        let spans = || [0, 1, 2].map(|part| ["", "~"].map(|key| range_of(format!("{part}/{key}"))));
+        eventually("each has a range", || {
+            spans().windows(2).all(|pair| pair[0] != pair[1])
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert!(
+            spans().iter().all(|[first, last]| first == last),
+            "{:?}",
+            spans()
+        );
+    });
+}
+
+#[test]
+fn a_node_that_has_missed_a_split_does_not_take_up_a_watch_of_the_halves() {
+    in_world(71, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.put(0, KEYSPACE, "10", "before").await;
+        let mut watching = begin(&world, 1, watch(KEYSPACE, "")).await;
+        let parent = *watching.positions.keys().next().unwrap();
+        world.isolate(0);
+        split(&world, KEYSPACE, "30").await;
+        while watching.positions.len() < 3 {
+            watching.step().await;
+        }
+        // Of a client that has come through the split, and of one that began behind it.
+        for first in [parent, parent + 1] {
+            let positions = watching.positions.range(first..);
+            let request = v1::WatchRequest {
+                positions: positions.map(|(_, told)| told.clone()).collect(),
+                ..watch(KEYSPACE, "")
+            };
+            let service = WatchService::new(world.gateways[0].clone());
+            let opened = service.watch(tonic::Request::new(request)).await;
+            let code = opened.err().map(|status| status.code());
+            assert_eq!(code, Some(tonic::Code::Unavailable), "from range {first}");
+        }
+    });
+}

@@ -1,0 +1,121 @@
+//! Limits that depend on a real connection: what a stream counts, and what a message may hold.
+
+use quorate_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use quorate_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use quorate_proto::etcd::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use quorate_proto::v1;
+use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use quorate_proto::v1::kv_client::KvClient;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Streaming};
+
+use crate::cluster::access::{Guarded, by};
+
+struct WatchStream {
+    requests: mpsc::UnboundedSender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl WatchStream {
+    async fn open(guarded: &Guarded, token: &str) -> WatchStream {
+        let channel = Channel::from_shared(format!("http://{}", guarded.etcd)).unwrap();
+        let mut client = WatchClient::new(channel.connect().await.unwrap());
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let call = client.watch(by(token, UnboundedReceiverStream::new(receiver)));
+        let responses = call.await.unwrap().into_inner();
+        WatchStream {
+            requests,
+            responses,
+        }
+    }
+
+    fn send(&self, request: RequestUnion) {
+        let request_union = Some(request);
+        self.requests.send(WatchRequest { request_union }).unwrap();
+    }
+
+    fn create(&self, watch_id: i64, key: String) {
+        self.send(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: key.into(),
+            watch_id,
+            ..Default::default()
+        }));
+    }
+
+    fn cancel(&self, watch_id: i64) {
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+
+    async fn expect(&mut self, watch_id: i64, canceled: bool) {
+        let response = self.responses.message().await.unwrap().unwrap();
+        assert_eq!(
+            (response.watch_id, response.canceled),
+            (watch_id, canceled),
+            "{response:?}"
+        );
+    }
+}
+
+#[test]
+fn cancelled_watches_do_not_count_against_their_stream() {
+    Guarded::run(1, async |guarded| {
+        let mut stream = WatchStream::open(&guarded, &guarded.root).await;
+        for id in 1..=4_200 {
+            stream.create(id, format!("job/{id}"));
+            stream.cancel(id);
+        }
+        for id in 1..=4_200 {
+            stream.expect(id, false).await;
+            stream.expect(id, true).await;
+        }
+    });
+}
+
+#[test]
+fn revoking_a_permission_ends_a_stream_only_while_a_watch_needs_it() {
+    let reading = |prefix: &'static str| RoleGrant {
+        role: "own".to_owned(),
+        grant: Some(v1::Grant {
+            keyspace: "etcd".to_owned(),
+            prefix: prefix.into(),
+            permissions: vec![v1::Permission::Read.into()],
+            ..Default::default()
+        }),
+    };
+    Guarded::run(2, async |guarded| {
+        guarded.change(Change::Grant(reading("a"))).await;
+        guarded.change(Change::Grant(reading("b"))).await;
+        let mut stream = WatchStream::open(&guarded, &guarded.little).await;
+        for (id, key) in [(1, "a"), (2, "b"), (3, "b")] {
+            stream.create(id, key.to_owned());
+            stream.expect(id, false).await;
+        }
+        stream.cancel(1);
+        stream.expect(1, true).await;
+        guarded.change(Change::Revoke(reading("a"))).await;
+        stream.cancel(2);
+        stream.expect(2, true).await;
+        guarded.change(Change::Revoke(reading("b"))).await;
+        let status = stream.responses.message().await.unwrap_err();
+        assert_eq!(status.code(), Code::PermissionDenied);
+    });
+}
+
+#[test]
+fn a_message_of_many_empty_entries_is_refused_before_it_is_decoded() {
+    Guarded::run(3, async |guarded| {
+        let request = v1::BatchRequest {
+            keyspace: "default".to_owned(),
+            operations: vec![v1::Operation::default(); 200_000],
+            ..Default::default()
+        };
+        let mut client = KvClient::new(guarded.channel().await);
+        let status = client.batch(by(&guarded.root, request)).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument);
+        assert!(status.message().contains("too many entries"), "{status}");
+    });
+}

@@ -1,0 +1,156 @@
+//! Changes of counters, sets and maps that the log decides, beside others that it has not committed
+//! yet: what a strong read showed stays there.
+
+use bytes::Bytes;
+use quorate_proto::v1::change::{Change as Of, Elements, Field, Fields};
+use quorate_proto::v1::{self, pipeline_request::Request, typed_value};
+
+use quorate_types::Reason;
+
+use crate::cluster::keys::op_put;
+use crate::cluster::world::{World, get, in_world, level, put};
+
+const KEY: &str = "k";
+
+async fn keyspace(world: &World, conflict: &str) {
+    let options = v1::KeyspaceOptions {
+        mode: "mixed".to_owned(),
+        conflict: conflict.to_owned(),
+        ..v1::KeyspaceOptions::default()
+    };
+    world.create(conflict, options).await;
+}
+
+async fn change(world: &World, node: usize, (keyspace, change): (&str, Of), at: &str) {
+    let change = v1::Change {
+        change: Some(change),
+    };
+    let request = Request::Update(v1::UpdateRequest {
+        keyspace: keyspace.to_owned(),
+        key: Bytes::from_static(KEY.as_bytes()),
+        change: Some(change),
+        consistency: level(at),
+        ..v1::UpdateRequest::default()
+    });
+    world.ask(node, request).await.unwrap();
+}
+
+/// What a linearizable read shows.
+async fn committed(world: &World, keyspace: &str) -> typed_value::Value {
+    let got = world.get(0, get(keyspace, KEY)).await;
+    got.typed.unwrap().value.unwrap()
+}
+
+fn add(element: &'static str) -> Of {
+    let elements = vec![Bytes::from_static(element.as_bytes())];
+    Of::Add(Elements { elements })
+}
+
+fn set_field(name: &'static str, value: &'static str) -> Of {
+    let put = Of::Put(Bytes::from_static(value.as_bytes()));
+    let field = Field {
+        name: Bytes::from_static(name.as_bytes()),
+        change: Some(v1::Change { change: Some(put) }),
+    };
+    let fields = vec![field];
+    Of::Fields(Fields { fields })
+}
+
+#[test]
+fn an_increment_takes_no_acknowledged_sum_of_others_out_of_the_log() {
+    in_world(91, |world| async move {
+        keyspace(&world, "counter").await;
+        let holders = world.holders("counter", KEY).0;
+        let (one, other) = (holders[0], holders[1]);
+        let by = |amount| ("counter", Of::Increment(amount));
+        change(&world, one, by(100), "linearizable").await;
+        change(&world, other, by(10), "linearizable").await;
+        // Folds the hundred, and is not absorbed yet when the next one is committed.
+        change(&world, one, by(1_000), "eventual:one").await;
+        change(&world, other, by(1), "linearizable").await;
+        let typed_value::Value::Counter(sum) = committed(&world, "counter").await else {
+            panic!("a counter was made");
+        };
+        assert!(sum >= 111, "{sum}: 111 were committed");
+    });
+}
+
+#[test]
+fn an_add_takes_no_element_of_others_out_of_the_log() {
+    in_world(92, |world| async move {
+        keyspace(&world, "set").await;
+        let holders = world.holders("set", KEY).0;
+        let (one, other) = (holders[0], holders[1]);
+        change(&world, one, ("set", add("e")), "linearizable").await;
+        // Takes the place of the first one, and is not absorbed yet when the next one is committed.
+        change(&world, one, ("set", add("e")), "eventual:one").await;
+        change(&world, other, ("set", add("z")), "linearizable").await;
+        let typed_value::Value::Set(set) = committed(&world, "set").await else {
+            panic!("a set was made");
+        };
+        assert_eq!(set.elements, ["e", "z"]);
+    });
+}
+
+#[test]
+fn a_change_of_a_field_takes_no_other_field_out_of_the_log() {
+    in_world(93, |world| async move {
+        keyspace(&world, "map").await;
+        let holders = world.holders("map", KEY).0;
+        let (one, other) = (holders[0], holders[1]);
+        change(&world, one, ("map", set_field("e", "1")), "linearizable").await;
+        change(&world, one, ("map", set_field("e", "2")), "eventual:one").await;
+        change(&world, other, ("map", set_field("z", "3")), "linearizable").await;
+        let typed_value::Value::Map(map) = committed(&world, "map").await else {
+            panic!("a map was made");
+        };
+        let names: Vec<&Bytes> = map.fields.iter().map(|field| &field.name).collect();
+        assert_eq!(names, ["e", "z"]);
+    });
+}
+
+#[test]
+fn a_counter_takes_no_value_and_a_scan_shows_its_sum() {
+    in_world(94, |world| async move {
+        keyspace(&world, "counter").await;
+        change(&world, 0, ("counter", Of::Increment(5)), "linearizable").await;
+        let operations = vec![op_put(KEY, "7")];
+        let writes = [
+            put("counter", KEY, "7"),
+            Request::CompareAndSet(v1::CompareAndSetRequest {
+                keyspace: "counter".to_owned(),
+                key: Bytes::from_static(b"other"),
+                value: Bytes::from_static(b"7"),
+                ..v1::CompareAndSetRequest::default()
+            }),
+            Request::Batch(v1::BatchRequest {
+                keyspace: "counter".to_owned(),
+                operations: operations.clone(),
+                ..v1::BatchRequest::default()
+            }),
+            Request::Txn(v1::TxnRequest {
+                keyspace: "counter".to_owned(),
+                then: operations,
+                ..v1::TxnRequest::default()
+            }),
+        ];
+        for write in writes {
+            let refused = world.ask(0, write).await.unwrap_err();
+            assert_eq!(refused.reason(), Some(Reason::PolicyMismatch), "{refused}");
+        }
+        let scan = v1::ScanRequest {
+            keyspace: "counter".to_owned(),
+            ..v1::ScanRequest::default()
+        };
+        let rows = world.scan(0, scan).await.unwrap().entries;
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|row| (&row.key[..], &row.value[..]))
+            .collect();
+        assert_eq!(rows, [(KEY.as_bytes(), &b"5"[..])]);
+        assert_eq!(
+            committed(&world, "counter").await,
+            typed_value::Value::Counter(5)
+        );
+    });
+}

@@ -1,0 +1,126 @@
+//! A user who is past a limit is refused on both ports, and nobody else is. Limits here are so low that no
+//! debt is paid off while a test runs.
+
+use std::time::Duration;
+
+use quorate_proto::etcd::etcdserverpb as etcd;
+use quorate_proto::v1::access_client::AccessClient;
+use quorate_proto::v1::change_access_request::{Change, SetLimits};
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::watch_client::WatchClient;
+use quorate_proto::v1::{self, UserLimits, operation};
+use tonic::Code;
+
+use crate::cluster::access::{Guarded, by};
+use crate::cluster::world::get;
+
+async fn limit(guarded: &Guarded, user: &str, requests: u64, bytes: u64) {
+    let limits = Some(UserLimits {
+        requests_per_second: Some(requests),
+        bytes_per_second: Some(bytes),
+        ..Default::default()
+    });
+    guarded
+        .change(Change::SetLimits(SetLimits {
+            user: user.to_owned(),
+            limits,
+        }))
+        .await;
+}
+
+#[test]
+fn a_user_is_held_to_the_limits_and_others_go_on() {
+    Guarded::run(77, async |guarded| {
+        let mut kv = KvClient::new(guarded.channel().await);
+        let of_etcd = etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
+        let mut of_etcd = of_etcd.unwrap();
+        let large = "v".repeat(100_000);
+        guarded.world.put(0, "default", "large", &large).await;
+        let put = etcd::PutRequest {
+            key: "large".into(),
+            value: large.into(),
+            ..Default::default()
+        };
+        let range = etcd::RangeRequest {
+            key: "large".into(),
+            ..Default::default()
+        };
+        for way in ["batch", "get", "etcd-put", "etcd-range"] {
+            let token = &guarded.user(way, &["root"]).await;
+            let (requests, bytes) = if way == "batch" { (2, 0) } else { (0, 100) };
+            limit(&guarded, way, requests, bytes).await;
+            match way {
+                "batch" => {
+                    let operation = Some(operation::Operation::Get(operation::Get {
+                        key: "k".into(),
+                    }));
+                    let batch = v1::BatchRequest {
+                        keyspace: "default".to_owned(),
+                        operations: vec![v1::Operation { operation }; 1000],
+                        ..Default::default()
+                    };
+                    kv.batch(by(token, batch)).await.unwrap();
+                }
+                "get" => drop(kv.get(by(token, get("default", "large"))).await.unwrap()),
+                "etcd-put" => drop(of_etcd.put(by(token, put.clone())).await.unwrap()),
+                _ => drop(of_etcd.range(by(token, range.clone())).await.unwrap()),
+            }
+            let refused = kv.get(by(token, get("default", "k"))).await.unwrap_err();
+            assert_eq!(refused.code(), Code::ResourceExhausted, "{way}");
+            assert!(
+                refused.message().contains("quorate user limit"),
+                "{refused}"
+            );
+            let refused = of_etcd.range(by(token, range.clone())).await.unwrap_err();
+            assert_eq!(refused.message(), "etcdserver: too many requests");
+            assert_eq!(guarded.put(&guarded.little, "own/k", 0).await, Code::Ok);
+            limit(&guarded, way, 0, 0).await;
+            assert_eq!(guarded.put(token, "k", 0).await, Code::Ok);
+        }
+    });
+}
+
+#[test]
+fn a_watch_rests_once_its_user_has_had_enough_bytes() {
+    Guarded::run(78, async |guarded| {
+        limit(&guarded, "bob", 0, 1000).await;
+        let watch = v1::WatchRequest {
+            keyspace: "default".to_owned(),
+            prefix: "own/".into(),
+            ..Default::default()
+        };
+        let mut client = WatchClient::new(guarded.channel().await);
+        let mut events = client
+            .watch(by(&guarded.little, watch))
+            .await
+            .unwrap()
+            .into_inner();
+        events.message().await.unwrap().unwrap();
+        guarded
+            .world
+            .put(0, "default", "own/k", &"v".repeat(500_000))
+            .await;
+        while events.message().await.unwrap().unwrap().events.is_empty() {}
+        guarded.world.put(0, "default", "own/k", "next").await;
+        let next = tokio::time::timeout(Duration::from_millis(500), events.message());
+        assert!(next.await.is_err());
+    });
+}
+
+#[test]
+fn little_is_read_from_a_caller_who_is_not_known() {
+    Guarded::run(79, async |guarded| {
+        let login = v1::LoginRequest {
+            user: "u".repeat(20_000),
+            password: "p".to_owned(),
+        };
+        let refused = AccessClient::new(guarded.channel().await)
+            .login(login)
+            .await
+            .unwrap_err();
+        assert!(
+            refused.message().contains("at most 16384 bytes"),
+            "{refused}"
+        );
+    });
+}
