@@ -1,7 +1,7 @@
 //! `v3electionpb.Election`: the first candidate in the queue is the leader, and publishes a value.
 
 use bytes::Bytes;
-use quorate_gateway::server::secure::address_of;
+use quorate_gateway::request::context::address_of;
 use quorate_proto::etcd::etcdserverpb::{PutRequest, ResponseHeader, TxnRequest, request_op};
 use quorate_proto::etcd::v3electionpb::election_server::Election;
 use quorate_proto::etcd::v3electionpb::{

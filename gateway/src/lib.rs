@@ -2,7 +2,7 @@
 //! on whichever node these live, and every response states which guarantee was met.
 //!
 //! Start at [`Gateway`]. A request enters in `server`, is authorized by `access`, admitted in
-//! `Gateway::serve`, validated by `request`, and executed by its operation's file in `strong` or `eventual`.
+//! `dispatch`, validated by `request`, and executed by its operation's file in `strong` or `eventual`.
 //! `routing` finds a replica for it, locally or on another node. That node's gateway receives it in
 //! `server::peer` and never forwards it again. `request::receipt` records the guarantee that was met.
 //!
@@ -17,6 +17,7 @@ pub mod access;
 pub mod admin;
 mod background;
 mod boxed;
+mod dispatch;
 mod eventual;
 mod gateway;
 pub mod metrics;
@@ -27,14 +28,15 @@ pub mod request;
 pub mod routing;
 pub mod server;
 mod start;
+pub mod state;
 mod strong;
 pub mod watch;
 
-pub use access::{AuditPolicy, AuditSink, JwtKeys, JwtKeysError, JwtOptions};
 pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
 pub use boxed::Boxed;
+pub use dispatch::LARGE_ANSWER_BYTES;
 pub use eventual::raft_adapter::start_eventual;
-pub use gateway::{Gateway, GatewayOptions, LARGE_ANSWER_BYTES, WeakGateway};
+pub use gateway::{Gateway, GatewayOptions, WeakGateway};
 pub use metrics::{install_recorder, recorder};
 pub use metrics_exporter_prometheus::PrometheusHandle;
 pub use request::admission::Limits;
@@ -46,6 +48,8 @@ pub use server::lease::LeaseService;
 pub use server::peer::{PeerHandler, PeerHandlers};
 pub use server::pipeline::{Answers, PIPELINE_ANSWER_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
 pub use server::secure::Listener;
+pub use state::audit_policy::{AuditPolicy, AuditSink};
+pub use state::jwt::{JwtKeys, JwtKeysError, JwtOptions};
+pub use state::watch::limits::{WATCHES_MAX, WATCHES_PER_CONNECTION_MAX};
 pub use strong::delete_prefix::STEP_KEYS_MAX;
 pub use watch::WatchService;
-pub use watch::limits::{WATCHES_MAX, WATCHES_PER_CONNECTION_MAX};

@@ -36,6 +36,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Door {
+    /// The gateway that checks permissions.
     pub gateway: Gateway,
     /// The keyspace that etcd clients use on this port. Empty if this is not the etcd port.
     pub etcd_keyspace: Arc<str>,

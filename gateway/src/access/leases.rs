@@ -12,7 +12,8 @@ use quorate_types::{LeaseId, RequestHandle};
 
 use super::Asker;
 use super::audit::{Line, code_of};
-use crate::gateway::{Gateway, request_bytes};
+use crate::dispatch::request_bytes;
+use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;

@@ -14,8 +14,8 @@ use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::limits::InFlight;
 use crate::request::errors::GatewayError;
+use crate::state::limits::InFlight;
 
 /// Maximum body size of an unauthenticated call, and maximum time to receive it.
 const OPEN_BODY_MAX_BYTES: usize = 16 << 10;

@@ -1,11 +1,11 @@
 //! Authentication and authorization. Both happen where requests enter the node, and nowhere later.
 //!
-//! `rules` lists the permission that each call and HTTP page needs. `middleware` is the middleware in front
-//! of all services of a port: it identifies the caller, performs the checks that do not need the request
-//! body, and ends streams that lose a permission. Checks that depend on the request's keys are made by the
-//! service ([`Gateway::permit`]): `required_permissions` defines them for each message, and `leases` adds
-//! those for a lease's keys. `service` is the API for users and roles, `passwords` hashes passwords, and
-//! `jwt` verifies externally signed tokens. `limits` and `metered` enforce per-user limits.
+//! `rules` lists the permission that each call needs. `door` is the middleware in front of all
+//! services of a port: it identifies the caller, performs the checks that do not need the request body, and
+//! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
+//! ([`Gateway::permit`]): `demands` defines them for each message, and `leases` adds those for a lease's
+//! keys. `service` is the API for users and roles, and `metered` enforces per-user limits. Password hashing,
+//! JWT verification and the usage counters are in `state`.
 //!
 //! Each node decides from its own copy of the catalog. A forwarded request was already checked by the node
 //! that received it from the client.
@@ -14,11 +14,8 @@ mod audit;
 mod demands;
 pub mod door;
 mod held;
-pub(crate) mod jwt;
 mod leases;
-pub(crate) mod limits;
 mod metered;
-pub(crate) mod passwords;
 pub mod rules;
 pub mod service;
 
@@ -35,11 +32,9 @@ use quorate_tls::{Caller, Certificate};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
-pub(crate) use self::audit::Audit;
-pub use self::audit::{AuditPolicy, AuditSink};
 use self::held::HeldNeeds;
 pub use self::held::Hold;
-pub use self::jwt::{JwtKeys, JwtKeysError, JwtOptions};
+use crate::state::jwt::{self, JwtKeys, JwtOptions};
 
 /// The prefix of a token in the `authorization` header.
 const BEARER: &str = "bearer ";
@@ -200,6 +195,12 @@ impl Asker {
 }
 
 impl Gateway {
+    /// From now on, accepts only JWTs signed with these keys. Streams authenticated with other JWTs end
+    /// within a second.
+    pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
+        self.jwts().accept(options, keys);
+    }
+
     /// Checks the permissions that a message needs. If the call is a stream, revoking one of them ends it.
     ///
     /// # Errors

@@ -214,7 +214,7 @@ fn root() -> v1::AccessRole {
 
 impl Asker {
     /// Records a change to users or roles. It is audited as an admin action, even for the caller's own user.
-    pub(crate) fn note_change(&self, about: String) {
+    pub fn note_change(&self, about: String) {
         self.note(ADMIN);
         if let Some(noted) = &self.noted {
             noted.lock().about = Some(about.chars().take(ABOUT_MAX_CHARACTERS).collect());

@@ -139,9 +139,12 @@ impl Advice {
 /// The cluster summary that an operator sees first.
 #[derive(Debug)]
 pub struct Overview {
-    pub(crate) status: StatusResponse,
-    pub(crate) served: ServedNow,
-    pub(crate) advice: v1::AdviseResponse,
+    /// The status of the nodes.
+    pub status: StatusResponse,
+    /// The consistency levels that can be served now.
+    pub served: ServedNow,
+    /// The problems found, and their remedies.
+    pub advice: v1::AdviseResponse,
 }
 
 impl Gateway {

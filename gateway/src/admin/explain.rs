@@ -10,11 +10,11 @@ use quorate_eventual::staleness::{HolderOutlook, visible_after};
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, RangeId, Timestamp, per_mille};
 
-use crate::admin::recent_latencies::Kind;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::receipt::as_micros;
+use crate::state::recent_latencies::Kind;
 
 /// The staleness bound used to represent the `bounded` level.
 const BOUNDED: Duration = Duration::from_secs(5);

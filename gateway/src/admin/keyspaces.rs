@@ -284,6 +284,7 @@ fn bad_options(error: OptionsError) -> GatewayError {
     }
 }
 
+/// Converts a rejected catalog change to the error that the client receives.
 pub fn refusal(error: CatalogError) -> GatewayError {
     match error {
         CatalogError::KeyspaceExists(name) => GatewayError::KeyspaceExists { name },

@@ -8,7 +8,6 @@ pub(crate) mod indexes;
 pub mod keyspaces;
 mod merge;
 pub(crate) mod outlook;
-pub(crate) mod recent_latencies;
 pub(crate) mod repair;
 pub(crate) mod split;
 pub(crate) mod status;

@@ -35,7 +35,7 @@ pub(crate) struct LevelAcross {
 
 /// The availability of each level, as this node sees it.
 #[derive(Debug, Default)]
-pub(crate) struct ServedNow {
+pub struct ServedNow {
     pub(crate) levels: Vec<LevelAcross>,
     /// The number of ranges evaluated.
     pub(crate) ranges: usize,
@@ -173,7 +173,7 @@ impl ServedNow {
         lost.find(|(_, ranges)| *ranges > 0)
     }
 
-    pub(crate) fn as_json(&self) -> Value {
+    pub fn as_json(&self) -> Value {
         let levels = self.levels.iter().map(|level| {
             let without = level.refused_without.iter();
             let without = without.map(|(node, ranges)| json!({"node": node.0, "refused": ranges}));

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 
 use crate::admin::indexes::with_progress;
 use crate::gateway::{Gateway, WeakGateway};
-use crate::query::unique::{guards, shown};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::strong::scan::RANGES_ASKED_MAX;
+use crate::strong::unique::{guards, shown};
 
 /// The interval between checks of unfinished indexes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,17 +2,14 @@
 //! The leader of a participant range asks the home range for the outcome of old reservations. The leader of a
 //! home range makes the participants finish, and then discards the decision.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
-use parking_lot::Mutex;
 use quorate_proto::internal::transaction_answer::{Answer, Verdict};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{self as wire, Finish, Forget, command};
-use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::{Group, Reserved};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, Task, Timestamp};
@@ -20,71 +17,18 @@ use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::request_ids::unnamed;
+use crate::state::attempts::KEPT;
 
 /// The pause between two recovery passes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// The age at which a participant asks for a reservation's outcome, because its coordinator may have failed.
 const RESERVED_MAX: Duration = Duration::from_millis(200);
-/// How long a home range keeps a decision after the attempt's deadline. It then makes sure that all
-/// participants have finished, and discards the decision.
-const KEPT: Duration = Duration::from_millis(500);
 /// The timeout of one query. A range that does not respond is asked again in the next pass.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent queries.
 const QUESTIONS_MAX: usize = 16;
 /// Maximum number of attempts in one `Forget` entry.
 const FORGOTTEN_MAX: usize = 1_000;
-
-/// The transaction attempts that this gateway coordinates.
-#[derive(Debug, Default)]
-pub(crate) struct OwnAttempts {
-    /// Attempts in progress. The coordinator runs on the home range's leader, so an attempt that is missing
-    /// from the leader's set has no coordinator.
-    driven: Mutex<BTreeSet<Attempt>>,
-    /// Attempts that all participants have finished, so the home range need not contact them.
-    finished: Mutex<BTreeSet<Attempt>>,
-}
-
-/// A guard that marks an attempt as in progress until it is dropped.
-pub(crate) struct Driven<'a> {
-    own: &'a OwnAttempts,
-    attempt: Attempt,
-}
-
-impl Drop for Driven<'_> {
-    fn drop(&mut self) {
-        self.own.driven.lock().remove(&self.attempt);
-    }
-}
-
-impl OwnAttempts {
-    pub(crate) fn drive(&self, attempt: Attempt) -> Driven<'_> {
-        self.driven.lock().insert(attempt);
-        Driven { own: self, attempt }
-    }
-
-    pub(crate) fn is_driven(&self, attempt: Attempt) -> bool {
-        self.driven.lock().contains(&attempt)
-    }
-
-    pub(crate) fn finished(&self, attempt: Attempt) {
-        self.finished.lock().insert(attempt);
-    }
-
-    fn has_finished(&self, attempt: Attempt) -> bool {
-        self.finished.lock().contains(&attempt)
-    }
-
-    /// Drops attempts whose deadline passed long ago. The home range's leader then contacts their
-    /// participants.
-    fn tend(&self, now: Timestamp) {
-        let old = Revision(now.saturating_sub(KEPT * 20).0);
-        let mut attempts = self.finished.lock();
-        while attempts.first().is_some_and(|one| one.until < old) {
-            attempts.pop_first();
-        }
-    }
-}
 
 /// Runs recovery passes until the gateway is dropped.
 pub(crate) async fn watch(gateway: WeakGateway) {

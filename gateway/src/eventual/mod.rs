@@ -20,8 +20,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
-    ConflictPolicy, Copies, Effect, Mode, NodeId, Operation, RangeId, ReadLevel, Revision,
-    Timestamp,
+    ConflictPolicy, Effect, Mode, NodeId, Operation, RangeId, Revision, Timestamp,
 };
 use tokio::time::Instant;
 
@@ -37,7 +36,7 @@ use crate::request::response::{Answer, detached, effect_of_batch, is_get};
 use crate::request::session_token::Seen as SessionSeen;
 use crate::request::validate;
 use crate::routing::coordinator::{Again, after_lost};
-use crate::strong::session::{Session, in_words};
+use crate::strong::session::{Session, Views, in_words};
 use crate::{metrics, planted_bugs};
 
 /// Pause before a write is retried on a successor range.
@@ -48,15 +47,6 @@ const BATCH_OPERATIONS_SERVED_MAX: usize = 64;
 const BATCH_NAMES: u64 = 1 << 16;
 /// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
 const BATCH_CLIENT: u64 = 0xba7c_4000_0000_0000;
-
-/// The parameters of a read of the eventual store.
-pub(crate) struct Views<'a> {
-    /// The level that the receipt reports.
-    pub(crate) level: ReadLevel,
-    /// How many replicas' views are merged.
-    pub(crate) copies: Copies,
-    pub(crate) session: &'a Session,
-}
 
 /// A write of the eventual store.
 pub(crate) struct EventualWrite<'a> {

@@ -1,12 +1,11 @@
 //! Queries over values, executed on the replicas: index lookups (`by_index`, and `range_rows` for one range),
-//! aggregates (`aggregate`), and uniqueness checks for writes (`unique`).
+//! and aggregates (`aggregate`). Uniqueness checks for writes are in `strong::unique`.
 //!
 //! Levels and snapshots work as in scans (`strong::scan`).
 
 pub(crate) mod aggregate;
 pub(crate) mod by_index;
 pub(crate) mod range_rows;
-pub(crate) mod unique;
 
 use quorate_cluster::catalog::RangeView;
 use quorate_types::{ReadLevel, Revision};

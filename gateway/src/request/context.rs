@@ -1,5 +1,8 @@
 //! The metadata that accompanies a request through the gateway.
 
+use std::net::SocketAddr;
+
+use quorate_tls::Caller;
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
@@ -58,4 +61,9 @@ impl Context {
     pub fn is_over(&self) -> bool {
         Instant::now() >= self.deadline
     }
+}
+
+/// The remote address of a call.
+pub fn address_of(call: &tonic::Extensions) -> Option<SocketAddr> {
+    call.get::<Caller>()?.address
 }

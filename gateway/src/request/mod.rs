@@ -13,7 +13,6 @@ pub(crate) mod lease;
 pub(crate) mod list_limit;
 pub(crate) mod opaque;
 pub(crate) mod page_token;
-pub(crate) mod read_only;
 pub(crate) mod receipt;
 pub mod request_ids;
 pub mod response;

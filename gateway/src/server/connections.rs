@@ -48,7 +48,7 @@ struct Open {
 
 /// A connection, counted until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub struct Held {
     stream: TcpStream,
     number: u64,
     open: Arc<Open>,

@@ -42,6 +42,7 @@ impl Listener {
         self.tls.is_some()
     }
 
+    /// The address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
     }
@@ -114,18 +115,15 @@ async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
     }
 }
 
-/// The remote address of a call.
-pub fn address_of(call: &tonic::Extensions) -> Option<SocketAddr> {
-    call.get::<Caller>()?.address
-}
-
 /// An established connection.
 pub enum Connection {
     /// Without TLS.
     Clear(Held),
     /// With TLS.
     Secure {
+        /// The decrypted stream.
         stream: Box<Accepted<Held>>,
+        /// The client, as the handshake identified it.
         caller: Caller,
     },
 }

@@ -13,20 +13,17 @@
 //! following attempts. Concurrent reads of the same ranges through one gateway share these attempts, and
 //! after each one the gateway leaves the ranges unpaused for as long as it took.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use parking_lot::Mutex;
 use quorate_cluster::catalog::RangeView;
 use quorate_proto::internal::transaction_answer::{Answer, Marked};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{MarkRange, VerifyRange};
 use quorate_raft::{Group, WRITE_PAUSE_MAX, WritePause};
-use quorate_types::{RangeId, Revision};
+use quorate_types::Revision;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -40,41 +37,6 @@ const PAUSE_FIRST: Duration = Duration::from_millis(250);
 /// How far ahead of its clock a range closes another range's revision. This covers clocks that are off
 /// in opposite directions, and keeps a range that is far in the future from dragging others along.
 const CLOSE_AHEAD_MAX: Duration = Duration::from_secs(2);
-
-/// One queue for each set of ranges that reads through this gateway are waiting to pause.
-#[derive(Default)]
-pub(crate) struct SnapshotQueues(Mutex<BTreeMap<Vec<RangeId>, Weak<Queue>>>);
-
-#[derive(Default)]
-struct Queue {
-    /// Counts the attempts that have begun.
-    attempts: AtomicU64,
-    /// Held by the read that makes attempts.
-    turn: tokio::sync::Mutex<Turn>,
-}
-
-#[derive(Default)]
-struct Turn {
-    /// The number of the last attempt that succeeded; 0: none.
-    attempt: u64,
-    /// The revision that it chose.
-    revision: Revision,
-    /// The next pause begins no earlier.
-    rest_until: Option<Instant>,
-}
-
-impl SnapshotQueues {
-    fn of(&self, ranges: &[&RangeView]) -> Arc<Queue> {
-        let mut ids: Vec<RangeId> = ranges.iter().map(|range| range.id).collect();
-        ids.sort_unstable();
-        let mut queues = self.0.lock();
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        let known = queues.entry(ids).or_default();
-        let queue = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&queue);
-        queue
-    }
-}
 
 /// Resumes writes if an attempt fails or is cancelled before its second round has done so.
 struct ResumeOnDrop<'a> {

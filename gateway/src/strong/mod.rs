@@ -15,4 +15,5 @@ pub(crate) mod scan;
 pub(crate) mod session;
 pub(crate) mod surplus;
 pub(crate) mod txn;
+pub(crate) mod unique;
 pub(crate) mod write;

@@ -17,7 +17,6 @@ use quorate_types::{Api, Copies, Effect, Mode, Operation, ReadLevel, Revision};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::eventual::Views;
 use crate::gateway::Gateway;
 use crate::request::consistency::{self, ReadPlan, ReadRung};
 use crate::request::context::Context;
@@ -30,6 +29,7 @@ use crate::request::validate;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{Errand, Unserved};
 use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
+use crate::strong::session::Views;
 use crate::strong::session::{Saw, Session, consistency_of};
 
 /// The parameters that all single-key reads share.

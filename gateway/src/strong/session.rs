@@ -15,7 +15,7 @@ use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Mode, RangeId, ReadLevel, Revision};
+use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -60,6 +60,15 @@ pub(crate) struct Session {
     best_available: bool,
     /// Whether committed state includes eventual writes, whose dots the log did not assign.
     is_mixed: bool,
+}
+
+/// The parameters of a read of the eventual store.
+pub(crate) struct Views<'a> {
+    /// The level that the receipt reports.
+    pub(crate) level: ReadLevel,
+    /// How many replicas' views are merged.
+    pub(crate) copies: Copies,
+    pub(crate) session: &'a Session,
 }
 
 impl Session {

@@ -19,7 +19,6 @@ use quorate_types::{
 
 use crate::gateway::Gateway;
 use crate::planted_bugs;
-use crate::query::unique::is_unchecked;
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -33,6 +32,7 @@ use crate::request::validate;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{Errand, Unserved};
 use crate::strong::session::{Saw, Session};
+use crate::strong::unique::is_unchecked;
 
 /// The parameters of a write other than its operation.
 pub(crate) struct Write<'a> {

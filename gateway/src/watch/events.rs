@@ -54,13 +54,19 @@ const EVENT_BYTES_MAX: usize = MESSAGE_MAX_BYTES - (1 << 20);
 pub struct Asked {
     /// The interval of user keys; an empty end means unbounded.
     pub start: Bytes,
+    /// The end of the key interval, exclusive.
     pub end: Bytes,
     /// The position to resume after; `None`: start from now.
     pub after: Option<EventPosition>,
+    /// Maximum number of events in the page.
     pub events_max: usize,
+    /// The size at which the page ends.
     pub bytes_max: usize,
+    /// Whether to omit puts.
     pub no_puts: bool,
+    /// Whether to omit deletes.
     pub no_deletes: bool,
+    /// Whether events include the key's previous value.
     pub previous: bool,
     /// `None`: tentative events are not requested.
     pub tentative: Option<TentativeAsked>,
@@ -73,6 +79,7 @@ pub struct Asked {
 pub struct Page {
     /// Tentative events come first.
     pub events: Vec<v1::WatchEvent>,
+    /// The position at which the next page starts.
     pub place: EventPosition,
     /// Set if tentative events were requested.
     pub tentative: Option<TentativeFound>,

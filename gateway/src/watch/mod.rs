@@ -2,8 +2,8 @@
 //!
 //! A watch has a position in the event order of each range that it covers, and requests the events after it
 //! from the local replica, or else from another node's (`source`). A replica serves them from the window of
-//! recent events that its subscribers share, or from history if the position is older (`events`, `catch_up`),
-//! or waits for new ones. The positions are the only state of a watch, so any replica can resume it exactly
+//! recent events that its subscribers share, or from history if the position is older (`events`), or waits
+//! for new ones. The positions are the only state of a watch, so any replica can resume it exactly
 //! after a leader or gateway fails. `stream` runs one client's stream; this module validates its request.
 //!
 //! In a keyspace with an eventual store, a watch may also ask for writes as they become visible on the
@@ -13,10 +13,7 @@
 //! A watch never blocks other work. A client that does not read stays at its positions, and holds one
 //! message.
 
-mod catch_up;
-mod earliest;
 mod events;
-pub mod limits;
 mod places;
 mod source;
 mod stream;

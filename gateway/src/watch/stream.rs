@@ -30,10 +30,10 @@ use super::uncommitted::Uncommitted;
 use super::{Begins, Watched, position_of};
 use crate::access::Asker;
 use crate::gateway::Gateway;
+use crate::request::context::address_of;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::server::secure::address_of;
-use crate::watch::limits::Opened;
+use crate::state::watch::limits::Opened;
 
 /// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ impl WatchService {
 }
 
 /// The messages of one watch.
-pub struct Messages {
+pub pub struct Messages {
     queue: mpsc::Receiver<Result<v1::WatchResponse, Status>>,
 }
 

@@ -21,7 +21,7 @@ use crate::request::key::KeyRef;
 
 /// The part of a page request that concerns tentative events.
 #[derive(Clone, Debug)]
-pub(crate) struct TentativeAsked {
+pub struct TentativeAsked {
     /// The position to resume after; `None`: start from now.
     pub(crate) after: Option<VisiblePlace>,
     /// Whether the client has tentative writes that are waiting to be reported as committed.
@@ -30,7 +30,7 @@ pub(crate) struct TentativeAsked {
 
 /// A page's metadata about tentative events.
 #[derive(Clone, Debug)]
-pub(crate) struct TentativeFound {
+pub struct TentativeFound {
     pub(crate) place: VisiblePlace,
     pub(crate) missed: u64,
     /// Dots that the log has committed as of the page's position; `None`: not reported.

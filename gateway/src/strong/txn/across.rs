@@ -30,7 +30,6 @@ use tokio::time::Instant;
 
 use super::{Ready, complete};
 use crate::gateway::Gateway;
-use crate::query::unique::{Lists, is_unchecked};
 use crate::request::budget::{ResponseBudget, is_omitted, omitted, omitted_error, parts_at_once};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -39,6 +38,7 @@ use crate::request::receipt::Spent;
 use crate::request::session_token::Seen;
 use crate::routing::leader::{Unserved, decides};
 use crate::strong::operations::Prepared as Asked;
+use crate::strong::unique::{Lists, is_unchecked};
 use crate::strong::write::Write;
 
 /// Maximum duration of the first attempt. It doubles with each retry, up to `ATTEMPT_MAX`.

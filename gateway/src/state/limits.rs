@@ -101,15 +101,15 @@ pub(crate) struct Accounts(Arc<Mutex<HashMap<Holder, Account>>>);
 
 /// A handle for charging bytes to one account.
 #[derive(Clone, Debug)]
-pub(super) struct Meter {
+pub(crate) struct Meter {
     accounts: Accounts,
     holder: Holder,
 }
 
 /// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
-pub(super) struct InFlight {
-    pub(super) meter: Meter,
+pub(crate) struct InFlight {
+    pub(crate) meter: Meter,
     bytes: u64,
 }
 
@@ -119,7 +119,7 @@ impl Accounts {
     /// # Errors
     ///
     /// `OVERLOADED`, naming the limit that was reached.
-    pub(super) fn admit(
+    pub(crate) fn admit(
         &self,
         user: &User,
         operations: usize,
@@ -143,7 +143,7 @@ impl Accounts {
     /// # Errors
     ///
     /// `OVERLOADED` if too many such calls are in flight.
-    pub(super) fn admit_stranger(&self, from: IpAddr) -> Result<[InFlight; 2], GatewayError> {
+    pub(crate) fn admit_stranger(&self, from: IpAddr) -> Result<[InFlight; 2], GatewayError> {
         let take = |holder, most| {
             let limits = UserLimits {
                 requests_in_flight: Some(most),
@@ -182,7 +182,7 @@ impl Accounts {
 }
 
 /// Builds an `OVERLOADED` error for a request that had no effect. `limit` includes its unit.
-pub(super) fn overloaded(what: &'static str, limit: String) -> GatewayError {
+pub(crate) fn overloaded(what: &'static str, limit: String) -> GatewayError {
     GatewayError::Overloaded {
         what,
         limit: limit.into(),
@@ -192,7 +192,7 @@ pub(super) fn overloaded(what: &'static str, limit: String) -> GatewayError {
 
 impl Meter {
     /// Charges bytes to the account. Returns how long a stream must pause before it transfers more.
-    pub(super) fn charge(&self, bytes: usize) -> Option<Duration> {
+    pub(crate) fn charge(&self, bytes: usize) -> Option<Duration> {
         let mut accounts = self.accounts.0.lock();
         let account = accounts.get_mut(&self.holder)?;
         account.pay();
@@ -203,7 +203,7 @@ impl Meter {
 
 impl InFlight {
     /// Charges request bytes. They count as in flight until the request ends.
-    pub(super) fn carries(&mut self, bytes: usize) {
+    pub(crate) fn carries(&mut self, bytes: usize) {
         if let Some(account) = self.meter.accounts.0.lock().get_mut(&self.meter.holder) {
             account.bytes.0 += bytes as f64;
             account.bytes_in_flight += bytes as u64;

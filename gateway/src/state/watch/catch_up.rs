@@ -30,7 +30,7 @@ const KEPT_MAX: usize = 64;
 
 /// Limits the history reads of a node, and caches their results.
 #[derive(Debug)]
-pub(super) struct CatchUp {
+pub(crate) struct CatchUp {
     reads: Semaphore,
     /// An LRU cache; the most recently used entry is last.
     kept: Mutex<VecDeque<Arc<Stretch>>>,
@@ -101,7 +101,7 @@ impl CatchUp {
     /// # Errors
     ///
     /// [`GatewayError::EventsCollected`], or a storage error.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         group: &Group,
         from: &EventPosition,

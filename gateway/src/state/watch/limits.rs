@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_types::Effect;
 
 use crate::request::errors::GatewayError;
-use crate::watch::catch_up::CatchUp;
+use crate::state::watch::catch_up::CatchUp;
 
 /// Maximum number of open watches on one connection.
 pub const WATCHES_PER_CONNECTION_MAX: usize = 1024;
@@ -39,7 +39,7 @@ fn refused(what: &'static str, limit: String) -> GatewayError {
 #[derive(Debug, Default)]
 pub struct Watches {
     open: Arc<Mutex<Open>>,
-    pub(super) catch_up: CatchUp,
+    pub(crate) catch_up: CatchUp,
 }
 
 impl Watches {
@@ -95,7 +95,7 @@ impl Opened {
     /// # Errors
     ///
     /// `OVERLOADED` if the node's watches would follow too many ranges.
-    pub(super) fn follow(&mut self, ranges: usize) -> Result<(), GatewayError> {
+    pub(crate) fn follow(&mut self, ranges: usize) -> Result<(), GatewayError> {
         let mut open = self.open.lock();
         if open.ranges + ranges > WATCHED_RANGES_MAX {
             let what = "the number of ranges that watches follow on this node";

@@ -19,7 +19,6 @@ use quorate_types::Timestamp;
 use serde_json::Value;
 
 pub use self::keys::{JwtKeys, JwtKeysError};
-use crate::gateway::Gateway;
 
 const TOKEN_MAX_BYTES: usize = 8 << 10;
 /// Maximum number of verified tokens in the cache. The cache is cleared when it is full.
@@ -59,7 +58,7 @@ struct Issuer {
 pub(crate) struct Jwts(RwLock<Option<Issuer>>);
 
 /// Whether a secret looks like a JWT, which starts with a base64-encoded JSON object.
-pub(super) fn is_jwt(text: &str) -> bool {
+pub(crate) fn is_jwt(text: &str) -> bool {
     text.starts_with('e') && text.contains('.')
 }
 
@@ -67,16 +66,8 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text).ok()
 }
 
-impl Gateway {
-    /// From now on, accepts only JWTs signed with these keys. Streams authenticated with other JWTs end
-    /// within a second.
-    pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
-        self.jwts().accept(options, keys);
-    }
-}
-
 impl Jwts {
-    fn accept(&self, options: JwtOptions, keys: JwtKeys) {
+    pub(crate) fn accept(&self, options: JwtOptions, keys: JwtKeys) {
         *self.0.write() = Some(Issuer {
             options,
             keys,
@@ -89,7 +80,7 @@ impl Jwts {
     /// # Errors
     ///
     /// [`Refusal::BadJwt`], with the reason.
-    pub(super) fn user_of(&self, token: &str, now: Timestamp) -> Result<Arc<str>, Refusal> {
+    pub(crate) fn user_of(&self, token: &str, now: Timestamp) -> Result<Arc<str>, Refusal> {
         let proved = match &*self.0.read() {
             Some(issuer) => issuer.proved(token),
             None => Err("this node was started without --jwt-keys"),

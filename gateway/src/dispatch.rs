@@ -1,0 +1,271 @@
+//! The entry point for every request: admits it, passes it to its operation, and records its metrics.
+
+use prost::Message;
+use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
+use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::NodeId;
+use quorate_types::limits::RESPONSE_MAX_BYTES;
+
+use crate::gateway::Gateway;
+use crate::metrics::OperationLabel;
+use crate::request::admission::Admitted;
+use crate::request::context::Context;
+use crate::request::digest::digest_of;
+use crate::request::errors::GatewayError;
+use crate::request::key::keyspace_of;
+use crate::request::receipt::as_micros;
+use crate::request::response::{
+    Answer, effect_of, hold, is_read_only_batch, payload_bytes, receipt_in,
+};
+use crate::request::validate;
+
+/// Responses of at least this size count against the admission limit until the client has received them.
+/// Smaller ones are bounded by the number of requests in flight.
+pub const LARGE_ANSWER_BYTES: usize = 16 << 10;
+
+impl Gateway {
+    /// Admits and executes a request of any kind, and records its metrics.
+    ///
+    /// # Errors
+    ///
+    /// A [`GatewayError`], which states the request's effect on the data.
+    pub async fn serve(
+        &self,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError> {
+        let operation = OperationLabel::of(&request);
+        let is_read_only_batch = is_read_only_batch(&request);
+        let result = match self.admit(&request, &context) {
+            Ok(_admitted) => {
+                if let Some(name) = keyspace_of(&request)
+                    && self.node().catalog().keyspace(name).is_none()
+                {
+                    let learned = Box::pin(self.learn_keyspace(name));
+                    // On timeout, the request is refused based on the local catalog.
+                    let _ = tokio::time::timeout_at(context.deadline, learned).await;
+                }
+                let context = self.with_digest(&request, context);
+                match self.may_change(&request, &context) {
+                    Ok(()) => self.execute_with_known_ranges(request, context).await,
+                    Err(refused) => Err(refused),
+                }
+            }
+            Err(error) => Err(error),
+        };
+        let mut result = result.and_then(|response| self.make_room(response, is_read_only_batch));
+        if context.forwarded.is_some() {
+            // The node that the client is connected to counts it as a request.
+            self.meters().forwarded();
+            return result;
+        }
+        match &mut result {
+            Ok(response) => {
+                self.name_region(response);
+                let took = context.arrived.elapsed();
+                self.meters().served(operation, response, took);
+                self.costs().served(response, took);
+            }
+            Err(error) => self.meters().failed(operation, error.code()),
+        }
+        result
+    }
+
+    /// Adds the digest of a client's request to its context. A forwarded request brings its own.
+    fn with_digest(&self, request: &Request, mut context: Context) -> Context {
+        if context.forwarded.is_none() {
+            let digest = digest_of(request);
+            if digest != 0 && self.node().catalog().cluster_version() >= REQUEST_DIGESTS_VERSION {
+                context.digest = digest;
+            }
+        }
+        context
+    }
+
+    /// Adds the serving node's region, and its distance from this node, to the receipt.
+    fn name_region(&self, response: &mut Response) {
+        let distances = self.node().distances();
+        if distances.has_regions()
+            && let Some(receipt) = receipt_in(response)
+        {
+            let node = NodeId(receipt.node);
+            receipt.region = self.node().catalog().region_of(node).to_owned();
+            receipt.distance_us = as_micros(distances.to(node));
+        }
+    }
+
+    fn admit(&self, request: &Request, context: &Context) -> Result<Admitted, GatewayError> {
+        if self.is_stopping() {
+            return Err(GatewayError::Stopping);
+        }
+        if context.forwarded.is_none() {
+            self.clock_is_near()?;
+        }
+        self.admission().admit(request_bytes(request))
+    }
+
+    /// Refuses client writes to a read-only copy.
+    ///
+    /// # Errors
+    ///
+    /// `FIELD_INVALID`, with the command that makes the copy writable.
+    fn may_change(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
+        // Leases granted before the link was created can still be renewed and revoked.
+        let is_of_lease = matches!(
+            request,
+            Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_)
+        );
+        if context.forwarded.is_some() || is_of_lease || !request.is_write() {
+            return Ok(());
+        }
+        let catalog = self.node().catalog();
+        let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
+        match keyspace.and_then(|keyspace| keyspace.copied_by()) {
+            None => Ok(()),
+            Some(v1::Link {
+                name,
+                keyspace,
+                endpoints,
+                ..
+            }) => Err(GatewayError::field(
+                "keyspace",
+                format!(
+                    "`{keyspace}` is a copy to read: write at {}, or, if that cluster is gone, `quorate link promote {name}`",
+                    endpoints.join(",")
+                ),
+            )),
+        }
+    }
+
+    /// Reserves memory for a large response until the client has received it.
+    fn make_room(
+        &self,
+        mut response: Response,
+        is_read_only_batch: bool,
+    ) -> Result<Response, GatewayError> {
+        let bytes = payload_bytes(&response);
+        if bytes >= LARGE_ANSWER_BYTES {
+            let effect = effect_of(&response, is_read_only_batch);
+            // The codec would reject it without reporting its effect, and would close its pipeline.
+            if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
+                return Err(GatewayError::ResponseTooLarge {
+                    advice: "ask for less per request".into(),
+                    effect,
+                    transaction: None,
+                });
+            }
+            let room = self.admission().answer(bytes, effect)?;
+            hold(&mut response, room);
+        }
+        Ok(response)
+    }
+
+    /// Executes a request of any kind, without admission control.
+    pub(crate) async fn execute(
+        &self,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError> {
+        // Each future is boxed separately. Otherwise every request's future would be as large as that of the
+        // largest operation, which wastes memory in callers that hold many.
+        no_fence(&request)?;
+        match request {
+            Request::Get(get) => Box::pin(self.get(get, context)).await.map(Answer::pack),
+            Request::Put(put) => Box::pin(self.put(put, context)).await.map(Answer::pack),
+            other => Box::pin(self.execute_larger(other, context)).await,
+        }
+    }
+
+    async fn execute_larger(
+        &self,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError> {
+        match request {
+            Request::Get(_) | Request::Put(_) => {
+                Err(GatewayError::internal("gets and puts are served before"))
+            }
+            Request::Delete(delete) => self.delete(delete, context).await.map(Answer::pack),
+            Request::Scan(scan) => self.scan(scan, context).await.map(Answer::pack),
+            Request::Query(query) => Box::pin(self.query(query, context)).await.map(Answer::pack),
+            Request::Aggregate(asked) => Box::pin(self.aggregate(asked, context))
+                .await
+                .map(Answer::pack),
+            Request::Batch(batch) => self.batch(batch, context).await.map(Answer::pack),
+            Request::CompareAndSet(cas) => {
+                self.compare_and_set(cas, context).await.map(Answer::pack)
+            }
+            Request::Txn(txn) => self.txn(txn, context).await.map(Answer::pack),
+            Request::History(history) => self.history(history, context).await.map(Answer::pack),
+            Request::Outcome(outcome) => self.outcome(outcome, context).await.map(Answer::pack),
+            Request::Update(update) => self.update(update, context).await.map(Answer::pack),
+            Request::AwaitConverged(named) => {
+                self.await_converged(named, context).await.map(Answer::pack)
+            }
+            Request::LeaseGrant(grant) => self.lease_grant(grant, context).await.map(Answer::pack),
+            Request::LeaseKeepAlive(kept) => {
+                self.lease_keep_alive(kept, context).await.map(Answer::pack)
+            }
+            Request::LeaseRevoke(revoke) => {
+                self.lease_revoke(revoke, context).await.map(Answer::pack)
+            }
+            Request::LeaseShow(show) => self.lease_show(show, context).await.map(Answer::pack),
+        }
+    }
+}
+
+/// Bytes of keys and values that a request carries.
+pub(crate) fn request_bytes(request: &Request) -> usize {
+    let of = |operations: &[v1::Operation]| -> usize {
+        operations.iter().map(validate::operation_bytes).sum()
+    };
+    match request {
+        Request::Get(get) => get.key.len(),
+        Request::Put(put) => put.key.len() + put.value.len(),
+        Request::Delete(delete) => delete.key.len(),
+        Request::Scan(scan) => scan.encoded_len(),
+        Request::Query(query) => query.encoded_len(),
+        Request::Aggregate(aggregate) => aggregate.encoded_len(),
+        Request::Batch(batch) => of(&batch.operations),
+        Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
+        Request::Txn(txn) => of(&txn.then) + of(&txn.otherwise),
+        Request::History(history) => history.key.len(),
+        Request::Outcome(outcome) => outcome.handle.len(),
+        Request::AwaitConverged(named) => named.key.len() + named.context.len(),
+        Request::LeaseKeepAlive(kept) => kept.ids.len() * size_of::<u64>(),
+        Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseShow(_) => 0,
+        Request::Update(update) => {
+            update.key.len() + quorate_proto::changes::bytes_of(update.change.as_ref())
+        }
+    }
+}
+
+/// Rejects a fence on any request that does not support one. Fences apply to a single key.
+fn no_fence(request: &Request) -> Result<(), GatewayError> {
+    let consistency = match request {
+        Request::Get(get) if get.at_revision != 0 => get.consistency.as_ref(),
+        Request::Delete(delete) if delete.prefix => delete.consistency.as_ref(),
+        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => None,
+        Request::Scan(scan) => scan.consistency.as_ref(),
+        Request::Query(query) => query.consistency.as_ref(),
+        Request::Aggregate(aggregate) => aggregate.consistency.as_ref(),
+        Request::Batch(batch) => batch.consistency.as_ref(),
+        Request::Txn(txn) => txn.consistency.as_ref(),
+        Request::History(history) => history.consistency.as_ref(),
+        Request::Update(update) => update.consistency.as_ref(),
+        Request::Outcome(_)
+        | Request::AwaitConverged(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseShow(_) => None,
+    };
+    match consistency {
+        Some(consistency) if consistency.fence => Err(GatewayError::field(
+            "consistency.fence",
+            "fences are for gets, puts, deletes and compare-and-sets of one key as of now",
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
