@@ -11,3 +11,4 @@ pub mod connection;
 pub mod dev;
 pub mod planted;
 pub mod transfer;
+mod value_json;

@@ -54,7 +54,10 @@ use tonic::metadata::MetadataMap;
 
 pub use self::json::paths_served;
 pub use self::replica::etcd_for_peer;
-pub use self::serve::{EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN, serve_etcd};
+pub use self::serve::{
+    ETCD_KEYSPACE_DEFAULT, EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN,
+    serve_etcd,
+};
 
 /// The timeout of a request whose client sets none. Same as in etcd.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(7);

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use quorate_backup::BackupError;
 use quorate_client::ClientError;
+use quorate_server::server::ServerError;
 use quorate_sql::SqlError;
 use quorate_tls::{CertsError, Problem};
 use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
-use quorate_server::server::ServerError;
 
 use super::exit::Exit;
 use crate::bench::BenchError;

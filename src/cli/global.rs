@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::FalseyValueParser;
 use quorate_client::{Client, ClientOptions, TlsOptions};
+use quorate_server::address::HostPort;
 use quorate_tls::{Credentials, Holder};
 use quorate_types::limits::TIMEOUT_MAX_SECONDS;
 use quorate_types::{parse_duration, validate_keyspace_name};
-use quorate_server::address::HostPort;
 
 use super::error::CliError;
 use super::input::read_file;

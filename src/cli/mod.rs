@@ -5,85 +5,45 @@
 //! the process's exit code.
 
 mod access;
-mod advise;
-mod audit;
-mod backup;
-mod bench;
-mod cached;
-mod cas;
-mod cert;
-mod colour;
+mod cluster;
 mod completions;
 mod config;
 mod confirm;
-mod consistency;
-mod context;
-mod converge;
-mod delete;
 mod descendants;
-mod dev;
-mod edit;
 mod error;
-mod exec;
 pub mod exit;
-mod explain;
-mod feed;
-mod flag;
-mod get;
 mod global;
 mod guard;
 mod help;
-mod history;
-mod index;
 mod input;
-mod jepsen;
 mod job;
-pub mod json;
-mod keyspace;
-mod lease;
-mod link;
-mod lock;
-mod metrics;
-mod moment;
-mod node;
-mod outcome;
+mod kv;
 pub mod output;
-mod progress;
-mod put;
-mod query;
-mod range;
-mod ranges;
-mod render;
-mod repair;
-mod resolve;
-mod ring;
 mod saved_context;
-mod scan;
-pub mod server;
 mod signal;
-mod simulate;
 mod size;
-mod sql;
-mod status;
-mod storage;
-mod table;
-mod top;
-mod transfer;
-mod txn;
-pub(crate) mod typed;
-mod update;
-mod upgrade;
 mod usage;
-mod watch;
+mod verify;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
+use access::{audit, cert};
+use cluster::{
+    advise, backup, dev, explain, keyspace, link, metrics, node, range, ranges, repair, ring,
+    server, status, storage, top, upgrade,
+};
+use config::{exec, flag, render};
 pub use error::CliError;
 use exit::Exit;
 use global::GlobalArgs;
+use kv::{
+    cas, converge, delete, feed, get, history, index, lease, lock, outcome, put, query, resolve,
+    scan, sql, transfer, txn, update, watch,
+};
+use verify::{bench, jepsen, simulate};
 
 /// A distributed key-value store with per-request consistency levels
 #[derive(Debug, Parser)]

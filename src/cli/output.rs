@@ -3,6 +3,12 @@
 //! Only results go here. Errors, hints and notices go to standard error (see `error`), so that a pipe carries
 //! nothing else.
 
+pub(super) mod colour;
+pub(super) mod json;
+pub(super) mod progress;
+pub(super) mod table;
+pub(super) mod typed;
+
 use std::fmt::Display;
 use std::io::{BufWriter, IsTerminal, Stdout, Write};
 use std::path::Path;
@@ -13,8 +19,8 @@ use quorate_client::atomic_file;
 use quorate_proto::v1::AdminReceipt;
 use serde_json::{Map, Value};
 
+use self::json;
 use super::error::CliError;
-use super::json;
 
 /// Size of the output buffer, in bytes.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;

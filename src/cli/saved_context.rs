@@ -16,7 +16,7 @@ use super::error::CliError;
 use super::exit::Exit;
 use super::input::read_file;
 use super::output::Output;
-use super::table::table;
+use crate::cli::output::table::table;
 
 /// Path of the file, relative to the user's home.
 const FILE: &str = ".quorate/contexts.json";

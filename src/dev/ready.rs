@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::{Client, ClientError, ClientOptions, ReadOptions, WriteOptions};
+use quorate_etcd::ETCD_KEYSPACE_DEFAULT;
 use quorate_types::{Api, KeyspaceOptions, Ladder, Level, Mode};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use super::error::DevError;
 use super::folder::write_atomically;
 use super::secure::{self, DEV_USER};
 use super::topology::Topology;
-use crate::cli::server::ETCD_KEYSPACE_DEFAULT;
 use crate::connection::Connection;
 
 /// Timeout of one attempt of the put, which is retried until it succeeds.

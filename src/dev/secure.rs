@@ -9,10 +9,10 @@ use quorate_client::{Client, ClientError, TlsOptions, atomic_file};
 use quorate_cluster::access::ROLE_ROOT;
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_proto::v1::change_access_request::{AddUser, Change};
-use quorate_tls::files;
 use quorate_server::certificates::make::{
     Authority, Made, MakeError, Validity, authority, parse_host, signing_key,
 };
+use quorate_tls::files;
 
 use super::error::DevError;
 

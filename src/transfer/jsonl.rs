@@ -14,8 +14,7 @@ use serde_json::{Map, Value, json};
 use thiserror::Error;
 
 use super::content::{Content, Held};
-use crate::cli::json::put_bytes;
-use crate::cli::typed::put_typed;
+use crate::value_json::{put_bytes, put_typed};
 
 /// Maximum line length: the largest value with every byte as a six-character escape.
 pub const LINE_MAX_BYTES: u64 = 100 << 20;

@@ -1,6 +1,10 @@
 //! Access control commands: `quorate auth`, `user`, `role`, `token` and `login`. The names follow etcdctl.
+//!
+//! `cert` creates certificates, and `audit` verifies the audit log.
 
+pub(super) mod audit;
 pub(super) mod auth;
+pub(super) mod cert;
 pub(super) mod login;
 pub(super) mod password;
 pub(super) mod role;

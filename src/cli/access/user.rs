@@ -10,7 +10,7 @@ use super::{access, change, grant_json, missing, permissions_shown, prefix_shown
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
-use crate::cli::table::table;
+use crate::cli::output::table::table;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum UserCommand {

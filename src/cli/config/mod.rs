@@ -1,10 +1,16 @@
 //! `quorate config`: atomic updates of bundles of keys, with history and rollback.
 //!
 //! Steps are implemented in `quorate_client::config`. `crate::config` converts directories and files to keys.
+//!
+//! `exec`, `flag` and `render` are the commands that consume configuration.
 
+mod cached;
+pub(super) mod exec;
+pub(super) mod flag;
 mod preview;
 mod quota;
 mod read;
+pub(super) mod render;
 mod schema;
 mod step;
 

@@ -3,12 +3,12 @@
 use quorate_client::config::{Change, Plan};
 use serde_json::{Map, Value};
 
-use super::super::colour::Paint;
 use super::super::error::CliError;
-use super::super::json::put_bytes;
 use super::super::output::Output;
+use crate::cli::output::colour::Paint;
 use crate::config::{LineChange, line_changes};
 use crate::transfer::shown;
+use crate::value_json::put_bytes;
 
 /// Maximum diff lines shown per key. The remaining lines are only counted.
 const LINES_SHOWN_MAX: usize = 40;

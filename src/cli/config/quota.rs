@@ -14,8 +14,8 @@ use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
-use super::super::table::table;
 use super::schema::prefix_of;
+use crate::cli::output::table::table;
 
 /// Maximum time to wait for a range's leader to enforce a quota, which normally takes moments.
 const IN_FORCE_MAX: Duration = Duration::from_secs(5);

@@ -16,12 +16,12 @@ use serde_json::{Map, json};
 use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
-use super::super::json::put_bytes;
 use super::super::output::{Output, write_file};
-use super::super::table::table;
 use super::config;
+use crate::cli::output::table::table;
 use crate::config::{flatten, nest};
 use crate::transfer::{Target, shown};
+use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:

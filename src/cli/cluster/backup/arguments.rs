@@ -1,0 +1,261 @@
+//! Arguments of `quorate backup`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
+use quorate_backup::restore::Choice;
+use quorate_backup::{Archive, Key, Observer, Saver};
+use quorate_client::Admin;
+use quorate_types::{Timestamp, parse_duration};
+
+use crate::cli::error::CliError;
+use crate::cli::global::parse_keyspace;
+use crate::cli::input;
+use crate::cli::kv::moment::parse_moment;
+
+const KEY_FILE_MAX_BYTES: u64 = 4096;
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum BackupCommand {
+    /// Back up all keyspaces at one point in time; later runs are incremental
+    #[command(after_help = "Example:
+  quorate backup create /backups
+  quorate backup create s3://bucket/quorate --key-file backup.key --keyspace orders
+
+The cluster keeps serving clients during a backup. Run the command again to resume an interrupted
+backup.")]
+    Create {
+        #[command(flatten)]
+        save: SaveArgs,
+        /// Start a new full backup, independent of earlier ones
+        #[arg(long)]
+        full: bool,
+        /// Start a new full backup if the last one was started at least this long ago
+        #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
+        full_every: Duration,
+    },
+    /// Back up continuously, for point-in-time recovery
+    #[command(
+        after_help = "Example:\n  quorate backup follow s3://bucket/quorate\n\nRuns until stopped. A restart within an hour leaves no gap in the backup."
+    )]
+    Follow {
+        #[command(flatten)]
+        save: SaveArgs,
+        /// Interval at which changes are saved
+        #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_interval)]
+        every: Duration,
+        /// Interval between full backups, which let older ones expire
+        #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_interval)]
+        full_every: Duration,
+    },
+    /// List the backups in a location
+    #[command(after_help = "Example:\n  quorate backup list /backups")]
+    List {
+        #[command(flatten)]
+        place: Place,
+    },
+    /// Show a backup's contents and the points in time that it can restore
+    #[command(after_help = "Example:\n  quorate backup describe /backups")]
+    Describe {
+        #[command(flatten)]
+        place: Place,
+        /// Backup ID [default: the latest]
+        id: Option<String>,
+    },
+    /// Read backups in full and verify their integrity; needs no cluster
+    #[command(
+        after_help = "Example:\n  quorate backup verify /backups\n\nIf any file is corrupt, reports it and exits with code 7."
+    )]
+    Verify {
+        #[command(flatten)]
+        place: Place,
+        /// Backup ID [default: all]
+        id: Option<String>,
+    },
+    /// Restore keyspaces into a new cluster, or alongside existing keyspaces
+    Restore(RestoreArgs),
+    /// Remove old backups; the newest is always kept
+    #[command(after_help = "Example:\n  quorate backup expire /backups --older-than 30d")]
+    Expire {
+        #[command(flatten)]
+        place: Place,
+        /// Remove backups whose latest restore point is older than this
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        older_than: Duration,
+        /// Show what would be removed, without removing it
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(in crate::cli) struct Place {
+    /// Backup location: a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    url: String,
+    /// File with the backup encryption key: one line of at least 32 random characters
+    #[arg(long, value_name = "FILE", env = "QUORATE_BACKUP_KEY_FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl Place {
+    pub(super) fn open(&self, makes: bool) -> Result<Archive, CliError> {
+        let key = match &self.key_file {
+            Some(path) => Some(Key::from_file(&input::read_file(
+                path,
+                KEY_FILE_MAX_BYTES,
+            )?)?),
+            None => None,
+        };
+        Ok(Archive::open(&self.url, key, makes)?)
+    }
+}
+
+#[derive(Args, Debug)]
+pub(in crate::cli) struct SaveArgs {
+    #[command(flatten)]
+    pub(super) place: Place,
+    #[command(flatten)]
+    keyspaces: TypedKeyspaces,
+    /// Read rate limit in MiB per second, or 0 for no limit
+    #[arg(long, value_name = "MIB", default_value_t = 32)]
+    rate: u32,
+}
+
+impl SaveArgs {
+    pub(super) fn saver<'a>(
+        &self,
+        admin: Admin,
+        archive: &'a Archive,
+        full_every: Duration,
+        observer: &'a dyn Observer,
+    ) -> Result<Saver<'a>, CliError> {
+        let mut keyspaces = self
+            .keyspaces
+            .0
+            .iter()
+            .map(|name| checked(name))
+            .collect::<Result<Vec<_>, _>>()?;
+        keyspaces.sort();
+        Ok(Saver {
+            admin,
+            archive,
+            keyspaces,
+            bytes_per_second: u64::from(self.rate) << 20,
+            full_every,
+            observer,
+        })
+    }
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate backup restore /backups --dry-run
+  quorate backup restore /backups --at 2026-12-24T12:15:00Z --keyspace orders=orders-before
+
+A restore never writes to a keyspace that contains keys: restore under another name, or drop the
+existing keyspace. Client requests are rejected until the restore is complete. Session tokens,
+causal contexts and watches from before the restore remain invalid.")]
+pub(in crate::cli) struct RestoreArgs {
+    #[command(flatten)]
+    pub(super) place: Place,
+    /// Backup ID [default: the latest that covers the restore point]
+    id: Option<String>,
+    /// Restore point: a time with a time zone, a revision, or a relative time such as -10m [default: latest]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_moment)]
+    at: Option<Timestamp>,
+    #[command(flatten)]
+    keyspaces: TypedKeyspaces,
+    /// New name for the restored keyspace; requires exactly one --keyspace
+    #[arg(long = "as", value_name = "NEW", hide = true)]
+    new_name: Option<String>,
+    /// Restore only keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Run all checks and show what would be restored, without changing anything
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+impl RestoreArgs {
+    pub(super) fn choice(&self) -> Result<Choice, CliError> {
+        if self.new_name.is_some() && self.keyspaces.0.len() != 1 {
+            return Err(CliError::usage(
+                "--as requires exactly one keyspace",
+                "use --keyspace OLD=NEW",
+            ));
+        }
+        let keyspaces = self.keyspaces.0.iter().map(|typed| {
+            let (old, new) = typed
+                .split_once('=')
+                .unwrap_or((typed, self.new_name.as_ref().unwrap_or(typed)));
+            Ok((checked(old)?, checked(new)?))
+        });
+        Ok(Choice {
+            id: self.id.clone(),
+            at: self.at,
+            keyspaces: keyspaces.collect::<Result<_, CliError>>()?,
+            prefix: self
+                .prefix
+                .as_deref()
+                .map(input::argument)
+                .unwrap_or_default(),
+            counts_keys: self.dry_run,
+        })
+    }
+}
+
+fn checked(name: &str) -> Result<String, CliError> {
+    parse_keyspace(name).map_err(|problem| CliError::usage(problem, ""))
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text).map_err(|error| error.to_string())?;
+    if interval < INTERVAL_MIN {
+        return Err(format!("the minimum is {INTERVAL_MIN:?}"));
+    }
+    Ok(interval)
+}
+
+/// `--keyspace` for commands that default to all keyspaces. Only values given on the command line count; the
+/// environment variable and the default keyspace are ignored.
+#[derive(Debug, Default)]
+struct TypedKeyspaces(Vec<String>);
+
+const KEYSPACE: &str = "keyspace";
+
+impl FromArgMatches for TypedKeyspaces {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        if matches.value_source(KEYSPACE) != Some(ValueSource::CommandLine) {
+            return Ok(Self::default());
+        }
+        let names = matches.get_many::<String>(KEYSPACE).unwrap_or_default();
+        Ok(Self(names.cloned().collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for TypedKeyspaces {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command.arg(
+            Arg::new(KEYSPACE)
+                .long(KEYSPACE)
+                .value_name("NAME")
+                .action(ArgAction::Append)
+
+                .help("Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
+                    [default: all]"),
+        )
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}

@@ -1,0 +1,55 @@
+//! Terminal progress bar for backups and restores.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_backup::Observer;
+
+use crate::cli::kv::transfer::DRAW_PAUSE;
+use crate::cli::output::table;
+
+/// A progress bar, which is cleared on drop.
+pub(super) struct Meter {
+    bar: ProgressBar,
+    bytes: AtomicU64,
+}
+
+impl Meter {
+    /// `total` is the number of key versions to process, if known.
+    pub(super) fn show(doing: &'static str, total: Option<u64>) -> Meter {
+        let template = match total {
+            Some(_) => "{prefix} {bar:30} {human_pos}/{human_len} versions, {msg}, {eta} left",
+            None => "{spinner} {prefix} {human_pos} versions, {msg} ({elapsed})",
+        };
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
+        let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr())
+            .with_style(style)
+            .with_prefix(doing);
+        bar.enable_steady_tick(DRAW_PAUSE);
+        Meter {
+            bar,
+            bytes: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Observer for Meter {
+    fn advanced(&self, rows: u64, bytes: u64) {
+        self.bar.inc(rows);
+        self.bar.set_message(table::bytes(
+            self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,
+        ));
+    }
+
+    fn remark(&self, text: &str) {
+        // A failed write to standard error cannot be reported.
+        let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}

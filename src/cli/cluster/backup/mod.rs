@@ -1,0 +1,147 @@
+//! `quorate backup`, and the other commands implemented by `quorate-backup`.
+
+mod arguments;
+pub(in crate::cli) mod from_etcd;
+mod meter;
+pub(in crate::cli) mod salvage;
+mod shown;
+
+use std::time::Duration;
+
+use quorate_backup::restore::Plan;
+use quorate_backup::{Archive, BackupError};
+use quorate_cluster::environment::{Clock, SystemClock};
+use quorate_types::chain;
+use serde_json::json;
+
+pub(in crate::cli) use self::arguments::BackupCommand;
+use self::meter::Meter;
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::output::Output;
+use crate::cli::signal::StopSignals;
+
+pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let (admin, output) = (client.admin(), &mut output);
+    match command {
+        BackupCommand::Create {
+            save,
+            full,
+            full_every,
+        } => {
+            let archive = save.place.open(true)?;
+            let full_every = if full { Duration::ZERO } else { full_every };
+            let saved = save
+                .saver(admin, &archive, full_every, &Meter::show("saving", None))?
+                .create()
+                .await?;
+            shown::saved(&saved, &archive, output)?;
+        }
+        BackupCommand::Follow {
+            save,
+            every,
+            full_every,
+        } => {
+            let (archive, meter) = (save.place.open(true)?, Meter::show("saving", None));
+            let saver = save.saver(admin, &archive, full_every, &meter)?;
+            let mut signals = StopSignals::listen()?;
+            tokio::select! {
+                ended = saver.follow(every) => match ended? {},
+                () = signals.next() => {}
+            }
+        }
+        BackupCommand::List { place } => shown::list(place.open(false)?.list().await?, output)?,
+        BackupCommand::Describe { place, id } => shown::describe(
+            &place.open(false)?.choose(id.as_deref(), None, &[]).await?,
+            output,
+        )?,
+        BackupCommand::Verify { place, id } => {
+            verify(&place.open(false)?, id.as_deref(), output).await?
+        }
+        BackupCommand::Restore(args) => {
+            let (choice, archive) = (args.choice()?, args.place.open(false)?);
+            let plan =
+                Plan::make(&admin, &archive, &choice, &Meter::show("checking", None)).await?;
+            let mut users = None;
+            if !args.dry_run {
+                let rows = plan.keyspaces.iter().map(|planned| planned.rows).sum();
+                users = Some(
+                    plan.run(&admin, &Meter::show("restoring", Some(rows)))
+                        .await?,
+                );
+            }
+            shown::restored(&plan, users, output)?;
+        }
+        BackupCommand::Expire {
+            place,
+            older_than,
+            dry_run,
+        } => {
+            let archive = place.open(false)?;
+            let expired = archive
+                .expired(SystemClock.now().saturating_sub(older_than))
+                .await?;
+            for id in expired.iter().filter(|_| !dry_run) {
+                archive.remove(id).await?;
+            }
+            let verb = if dry_run { "would remove" } else { "removed" };
+            let text = format!("{verb} {} backup(s) {}", expired.len(), expired.join(" "));
+            output.either(
+                text.trim_end(),
+                &json!({"expired": expired, "dry_run": dry_run}),
+            )?;
+        }
+    }
+    output.flush()
+}
+
+async fn verify(
+    archive: &Archive,
+    only: Option<&str>,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let (mut good, mut problems) = (Vec::new(), Vec::new());
+    for (id, found) in archive
+        .list()
+        .await?
+        .into_iter()
+        .filter(|(id, _)| only.is_none_or(|only| only == id))
+    {
+        let checked = match found {
+            Ok(Some(backup)) => {
+                archive
+                    .verify(&backup, &Meter::show("reading", Some(backup.last.rows)))
+                    .await
+            }
+            Ok(None) => {
+                output.remark(&format!("{id} is unfinished"));
+                continue;
+            }
+            Err(error) => Err(error),
+        };
+        match checked {
+            Ok(()) => good.push(id),
+            Err(error @ BackupError::Damaged { .. }) => problems.push(chain(&error)),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if good.is_empty() && problems.is_empty() {
+        archive.choose(only, None, &[]).await?;
+    }
+    if output.is_json() {
+        output.json(&json!({"good": good, "problems": problems}))?;
+    } else {
+        good.iter().try_for_each(|id| {
+            output.line(format_args!("{id}: all files are intact"))
+        })?;
+        problems.iter().for_each(|problem| output.remark(problem));
+    }
+    output.flush()?;
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Reported(Exit::DataLoss))
+    }
+}

@@ -1,0 +1,421 @@
+//! `quorate keyspace`: create, alter, list, show, drop.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::{Client, KeyspaceChange, Upkeep};
+use quorate_gateway::geography_as_json;
+use quorate_proto::v1;
+use quorate_types::{
+    Api, ConflictPolicy, KeyspaceOptions, Mode, Partitioning, Splitting, Survive, format_duration,
+    parse_duration,
+};
+use serde_json::{Value, json};
+
+use crate::cli::confirm::ConfirmArgs;
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::output::Output;
+use crate::cli::output::table::table;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum KeyspaceCommand {
+    /// Create a keyspace
+    Create(CreateArgs),
+    /// Change a keyspace's history, expiry and limits
+    Alter(AlterArgs),
+    /// List all keyspaces
+    #[command(after_help = "Example:\n  quorate keyspace list")]
+    List,
+    /// Show one keyspace's options
+    #[command(after_help = "Example:\n  quorate keyspace show default")]
+    Show {
+        /// Keyspace name
+        name: String,
+    },
+    /// Drop a keyspace and all its data
+    #[command(after_help = "Example:
+  quorate keyspace drop orders
+
+On a terminal, asks for confirmation unless --yes is given.")]
+    Drop {
+        /// Keyspace name
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate keyspace create orders --mode strong --partitioning 'hash(16)' --history 1h")]
+pub(in crate::cli) struct CreateArgs {
+    /// Keyspace name: 1 to 128 characters from a-z 0-9 . _ -
+    name: String,
+    /// strong, mixed or eventual; determines the supported levels [default: mixed; strong for the etcd API]
+    #[arg(long)]
+    mode: Option<Mode>,
+    /// Client API to serve: quorate or etcd
+    #[arg(long, default_value_t)]
+    api: Api,
+    /// Conflict policy for concurrent writes: siblings, last_write_wins, counter, set or map
+    #[arg(long)]
+    conflict: Option<ConflictPolicy>,
+    /// Partitioning scheme: ordered or hash(N)
+    #[arg(long)]
+    partitioning: Option<Partitioning>,
+    /// Replicas per key [default: 3, or the number of nodes if fewer; 5 to survive a region]
+    #[arg(long, value_name = "N")]
+    replication: Option<u8>,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate keyspace alter orders --history 1h --value-max-bytes 4194304
+
+Options that are not specified keep their current values.")]
+pub(in crate::cli) struct AlterArgs {
+    /// Keyspace name
+    name: String,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+/// Options that can be altered after creation.
+#[derive(Args, Debug)]
+struct LimitArgs {
+    /// How long superseded versions remain readable [new keyspaces: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    history: Option<Duration>,
+    /// Default TTL for keys written without a TTL or lease; 0 disables expiry [new keyspaces: 0]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Maximum key size [new keyspaces: 4096]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
+    key_max_bytes: Option<u32>,
+    /// Maximum value size, up to 16 MiB [new keyspaces: 1 MiB]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u32>)]
+    value_max_bytes: Option<u32>,
+    /// Range split policy: by-hand, auto (the cluster also splits large ranges) or never [new keyspaces:
+    /// by-hand]
+    #[arg(long, value_name = "POLICY")]
+    split: Option<Splitting>,
+    /// Keep keys in one range if they are equal up to the first SEPARATOR; '' allows splits anywhere
+    #[arg(long, value_name = "SEPARATOR")]
+    together: Option<String>,
+    /// Maximum total size of keys and values; 0 means no quota [new keyspaces: 0]
+    #[arg(long = "quota", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
+    quota_bytes: Option<u64>,
+    /// Evict the least recently written keys above this size (eventual keyspaces); 0 disables eviction
+    #[arg(long = "evict-above", value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
+    evict_above_bytes: Option<u64>,
+    /// Failure domain whose loss the keyspace must survive; none gives no guarantee
+    #[arg(long, value_name = "DOMAIN", value_parser = ["zone", "region", "none"])]
+    survive: Option<String>,
+    /// Region for range leaders; auto places them near the writers [new keyspaces: auto]
+    #[arg(long, value_name = "REGION")]
+    leaders: Option<String>,
+    /// Serve linearizable reads without a round trip; correct only while clocks differ by at most this much;
+    /// 0 disables
+    #[arg(long, value_name = "CLOCK_BOUND", value_parser = parse_duration)]
+    lease_reads: Option<Duration>,
+}
+
+impl CreateArgs {
+    fn options(&self) -> KeyspaceOptions {
+        let defaults = KeyspaceOptions::default();
+        KeyspaceOptions {
+            mode: self.mode.unwrap_or(match self.api {
+                Api::Quorate => defaults.mode,
+                Api::Etcd => Mode::Strong,
+            }),
+            api: self.api,
+            conflict: self.conflict.unwrap_or(defaults.conflict),
+            partitioning: self.partitioning.unwrap_or(defaults.partitioning),
+            replication: self.replication.unwrap_or(defaults.replication),
+            history: self.limits.history.unwrap_or(defaults.history),
+            ttl_default: self.limits.ttl.filter(|ttl| !ttl.is_zero()),
+            key_max_bytes: self.limits.key_max_bytes.unwrap_or(defaults.key_max_bytes),
+            value_max_bytes: self
+                .limits
+                .value_max_bytes
+                .unwrap_or(defaults.value_max_bytes),
+            quota_bytes: self.limits.quota_bytes.filter(|quota| *quota > 0),
+            ..defaults
+        }
+    }
+}
+
+impl LimitArgs {
+    fn geography(&self) -> Option<v1::Geography> {
+        let unless = |said: &Option<String>, nothing: &str| {
+            said.clone()
+                .map(|it| if it == nothing { String::new() } else { it })
+        };
+        let millis =
+            |bound: Duration| u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
+        let geography = v1::Geography {
+            survive: unless(&self.survive, "none"),
+            leaders: unless(&self.leaders, "auto"),
+            lease_reads_ms: self.lease_reads.map(millis),
+        };
+        (geography != v1::Geography::default()).then_some(geography)
+    }
+
+    fn change(&self) -> KeyspaceChange {
+        KeyspaceChange {
+            history: self.history,
+            ttl: self.ttl,
+            key_max_bytes: self.key_max_bytes,
+            value_max_bytes: self.value_max_bytes,
+            quota_bytes: self.quota_bytes,
+            schemas: Vec::new(),
+            quotas: Vec::new(),
+        }
+    }
+}
+
+pub(in crate::cli) async fn run(
+    command: KeyspaceCommand,
+    session: Session,
+) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    match command {
+        KeyspaceCommand::Create(args) => {
+            let admin = client.admin();
+            let mut options = args.options();
+            if args.replication.is_none() {
+                let nodes = admin.status().await?.nodes;
+                let survive: Option<Survive> =
+                    args.limits.survive.as_ref().and_then(|it| it.parse().ok());
+                options.replication = match survive {
+                    Some(survive) => {
+                        survive.replication(nodes.iter().map(|node| node.region.as_str()))
+                    }
+                    None => u8::try_from(nodes.len())
+                        .unwrap_or(u8::MAX)
+                        .clamp(1, options.replication),
+                };
+            }
+            let upkeep = Upkeep {
+                geography: args.limits.geography(),
+                splitting: args.limits.split.unwrap_or_default(),
+                together: args.limits.together.unwrap_or_default(),
+                evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
+            };
+            let made = admin.create_keyspace_with(&args.name, &options, upkeep);
+            print_one(&mut output, &made.await?, "created")?;
+        }
+        KeyspaceCommand::Alter(args) => alter(args, &client, &mut output).await?,
+        KeyspaceCommand::List => list(&client, &mut output).await?,
+        KeyspaceCommand::Show { name } => {
+            let Some(found) = client.admin().keyspace(&name).await? else {
+                return Err(CliError::refused(
+                    Exit::NotFound,
+                    format!("no keyspace {name}"),
+                    "`quorate keyspace list` shows the existing keyspaces",
+                ));
+            };
+            print_one(&mut output, &found, "")?;
+        }
+        KeyspaceCommand::Drop { name, confirm } => {
+            let question = format!("Permanently drop keyspace {name} and all its keys?");
+            if !confirm.agreed(&output, &question)? {
+                return Ok(());
+            }
+            client.admin().drop_keyspace(&name).await?;
+            let object = json!({"name": name, "dropped": true});
+            output.either(format_args!("dropped {name}"), &object)?;
+        }
+    }
+    output.flush()
+}
+
+async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let change = args.limits.change();
+    let (admin, name) = (client.admin(), &args.name);
+    let mut altered = None;
+    if change != KeyspaceChange::default() {
+        altered = Some(admin.alter_keyspace(name, change).await?);
+    }
+    // Set this before the cluster is allowed to split ranges.
+    if let Some(separator) = &args.limits.together {
+        altered = Some(admin.set_together(name, separator).await?);
+    }
+    if let Some(splitting) = args.limits.split {
+        altered = Some(admin.set_splitting(name, splitting).await?);
+    }
+    if let Some(bytes) = args.limits.evict_above_bytes {
+        altered = Some(admin.set_eviction(name, bytes).await?);
+    }
+    if let Some(geography) = args.limits.geography() {
+        altered = Some(admin.set_geography(name, geography).await?);
+    }
+    let Some(altered) = altered else {
+        let hint = "specify at least one of --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
+                    --split, --together, --evict-above, --survive, --leaders, --lease-reads";
+        return Err(CliError::usage("nothing to change", hint));
+    };
+    print_one(output, &altered, "altered")
+}
+
+async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let keyspaces = client.admin().list_keyspaces().await?;
+    if output.is_json() {
+        let list: Vec<Value> = keyspaces.iter().map(as_json).collect();
+        return output.json(&json!({"keyspaces": list}));
+    }
+    let rows = keyspaces.iter().map(|keyspace| {
+        let options = keyspace.options.clone().unwrap_or_default();
+        [
+            keyspace.name.clone(),
+            keyspace.id.to_string(),
+            options.mode,
+            options.conflict,
+            options.partitioning,
+            options.replication.to_string(),
+            history(options.history_ms),
+            keyspace.ranges.len().to_string(),
+        ]
+    });
+    let heads = [
+        "name",
+        "id",
+        "mode",
+        "conflict",
+        "partitioning",
+        "copies",
+        "history",
+        "ranges",
+    ];
+    output.line(table(&heads, rows))
+}
+
+fn history(millis: Option<u64>) -> String {
+    let duration = millis.map_or(KeyspaceOptions::default().history, Duration::from_millis);
+    format_duration(duration)
+}
+
+fn as_json(keyspace: &v1::Keyspace) -> Value {
+    let options = keyspace.options.clone().unwrap_or_default();
+    let defaults = KeyspaceOptions::default();
+    let history_ms = u64::try_from(defaults.history.as_millis()).unwrap_or(u64::MAX);
+    json!({
+        "name": keyspace.name,
+        "id": keyspace.id,
+        "mode": options.mode,
+        "conflict": options.conflict,
+        "partitioning": options.partitioning,
+        "replication": options.replication,
+        "api": api_of(&options),
+        "history_ms": options.history_ms.unwrap_or(history_ms),
+        "ttl_ms": options.ttl_ms.unwrap_or(0),
+        "key_max_bytes": options.key_max_bytes.unwrap_or(defaults.key_max_bytes),
+        "value_max_bytes": options.value_max_bytes.unwrap_or(defaults.value_max_bytes),
+        "quota_bytes": options.quota_bytes.unwrap_or(0),
+        "evict_above_bytes": keyspace.evict_above_bytes,
+        "ranges": keyspace.ranges,
+        "split": split_of(keyspace),
+        "together": keyspace.together,
+        "geography": keyspace.geography.as_ref().map(geography_as_json),
+    })
+}
+
+fn split_of(keyspace: &v1::Keyspace) -> &str {
+    match keyspace.split.as_str() {
+        "" => Splitting::ByHand.as_str(),
+        split => split,
+    }
+}
+
+fn api_of(options: &v1::KeyspaceOptions) -> &str {
+    match options.api.as_str() {
+        "" => Api::Quorate.as_str(),
+        api => api,
+    }
+}
+
+/// Prints a keyspace's options, or only the action performed on it if there was one.
+fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result<(), CliError> {
+    let value = as_json(keyspace);
+    if output.is_json() {
+        return output.json(&value);
+    }
+    if !what.is_empty() {
+        return output.line(format_args!("{what} {}", keyspace.name));
+    }
+    let options = keyspace.options.clone().unwrap_or_default();
+    let or_none = |millis: Option<u64>| match millis.unwrap_or(0) {
+        0 => "none".to_owned(),
+        millis => format_duration(Duration::from_millis(millis)),
+    };
+    let api = api_of(&options).to_owned();
+    let size = |bytes| match bytes {
+        0 => "none".to_owned(),
+        bytes => crate::cli::output::table::bytes(bytes),
+    };
+    let geography = keyspace.geography.clone().unwrap_or_default();
+    let or =
+        |said: &str, otherwise: &str| if said.is_empty() { otherwise } else { said }.to_owned();
+    let rows = [
+        ("name", keyspace.name.clone()),
+        ("id", keyspace.id.to_string()),
+        ("mode", options.mode),
+        ("conflict", options.conflict),
+        ("partitioning", options.partitioning),
+        ("api", api),
+        ("together", or(&keyspace.together, "none")),
+        ("copies", options.replication.to_string()),
+        ("survives", or(geography.survive(), "no promise")),
+        ("leaders", or(geography.leaders(), "auto")),
+        (
+            "lease reads",
+            or_none(geography.lease_reads_ms.map(u64::from)),
+        ),
+        ("history", history(options.history_ms)),
+        ("ttl", or_none(options.ttl_ms)),
+        ("longest key", value["key_max_bytes"].to_string()),
+        ("longest value", value["value_max_bytes"].to_string()),
+        ("quota", size(options.quota_bytes.unwrap_or(0))),
+        ("evict above", size(keyspace.evict_above_bytes)),
+        ("ranges", format!("{:?}", keyspace.ranges)),
+        ("split", split_of(keyspace).to_owned()),
+    ];
+    for (name, text) in rows {
+        output.line(format_args!("{name:<14}{text}"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspaces_have_the_fields_that_scripts_read() {
+        let keyspace = v1::Keyspace {
+            name: "orders".to_owned(),
+            id: 3,
+            options: Some(v1::KeyspaceOptions {
+                mode: "strong".to_owned(),
+                conflict: "siblings".to_owned(),
+                partitioning: "hash(2)".to_owned(),
+                replication: 3,
+                history_ms: Some(0),
+                ..v1::KeyspaceOptions::default()
+            }),
+            ranges: vec![4, 5],
+            ..v1::Keyspace::default()
+        };
+        assert_eq!(
+            as_json(&keyspace),
+            json!({"name":"orders","id":3,"mode":"strong","conflict":"siblings",
+                   "partitioning":"hash(2)","replication":3,"api":"quorate","history_ms":0,"ttl_ms":0,
+                   "key_max_bytes":4096,"value_max_bytes":1_048_576,"quota_bytes":0,"evict_above_bytes":0,
+                   "ranges":[4,5],"split":"by-hand","together":"","geography":null})
+        );
+    }
+}

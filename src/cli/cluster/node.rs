@@ -1,0 +1,203 @@
+//! `quorate node`: replaces, drains and removes nodes.
+
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use quorate_client::ClientError;
+use quorate_proto::v1;
+use quorate_types::Reason;
+use serde_json::json;
+
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::output::progress::Progress;
+
+/// Interval between progress polls.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum NodeCommand {
+    /// Replace a node that lost its data with a new node, range by range
+    Replace(ReplaceArgs),
+    /// Move all ranges off a node so that it can be stopped
+    Drain(DrainArgs),
+    /// Permanently remove a drained node from the cluster
+    Remove(RemoveArgs),
+    /// List the nodes (same as `quorate status`)
+    #[command(after_help = "Example:\n  quorate node list")]
+    List,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate node drain 3
+  quorate node remove 3
+
+Clients are unaffected except for performance. The drain continues if this command is interrupted:
+run it again to see the progress, or with --cancel to stop the drain.")]
+pub(in crate::cli) struct DrainArgs {
+    /// ID of the node to drain
+    id: u64,
+    /// Stop the drain; the node keeps its remaining ranges and can receive new ones
+    #[arg(long)]
+    cancel: bool,
+    /// Start the operation and return without waiting for it to finish
+    #[arg(long, conflicts_with = "cancel")]
+    no_wait: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate node drain 3
+  quorate node remove 3
+
+The node's ID can never be reused. If the node has lost its data, use `quorate node replace`.")]
+pub(in crate::cli) struct RemoveArgs {
+    /// ID of the node to remove
+    id: u64,
+    /// Remove a permanently unreachable node; hinted writes it holds for other nodes are lost
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate server --id 4 --dir node-4 --listen 127.0.0.1:7470 --join --peer 1=127.0.0.1:7450
+  quorate node replace 3
+
+The new node must be running. The command returns once that node has all the data and is a voter.
+If it is interrupted, run it again to resume.")]
+pub(in crate::cli) struct ReplaceArgs {
+    /// ID of the lost node
+    id: u64,
+    /// ID of the replacement node [default: the node that has no ranges]
+    #[arg(long, value_name = "ID")]
+    with: Option<u64>,
+}
+
+pub(in crate::cli) async fn run(command: NodeCommand, session: Session) -> Result<(), CliError> {
+    match command {
+        NodeCommand::Replace(args) => replace(args, session).await,
+        NodeCommand::List => super::status::run(session).await,
+        NodeCommand::Drain(args) => drain(args, session).await,
+        NodeCommand::Remove(args) => remove(args, session).await,
+    }
+}
+
+/// A rejected drain or removal is due to the cluster's state, so it is not a usage error.
+fn refused(error: ClientError) -> CliError {
+    if error.reason() == Some(Reason::FieldInvalid) {
+        return CliError::refused(Exit::Condition, error.to_string(), "");
+    }
+    error.into()
+}
+
+async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    client
+        .admin()
+        .remove_node(args.id, args.force)
+        .await
+        .map_err(refused)?;
+    if output.is_json() {
+        output.json(&json!({"node": args.id, "removed": true}))?;
+    } else {
+        output.line(format_args!(
+            "node {} was removed from the cluster: you can stop it",
+            args.id
+        ))?;
+    }
+    output.flush()
+}
+
+async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let (id, begun) = (args.id, Instant::now());
+    let first = client
+        .admin()
+        .drain_node(id, args.cancel)
+        .await
+        .map_err(refused)?;
+    let mut now = first.clone();
+    let mut progress = Progress::new(&output, u64::from(first.ranges_left));
+    while !now.done && !args.cancel && !args.no_wait {
+        let left = u64::from(now.ranges_left);
+        let done = u64::from(first.ranges_left).saturating_sub(left);
+        progress.tell(&output, done, &drain_step(&now, done, begun.elapsed()));
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        now = client.admin().drain_node(id, false).await?;
+    }
+    progress.end();
+    if output.is_json() {
+        output.json(&json!({
+            "node": id,
+            "draining": now.draining,
+            "done": now.done,
+            "ranges_left": now.ranges_left,
+            "hints": now.hints,
+            "blocked": now.blocked,
+        }))?;
+    } else if args.cancel {
+        output.line(format_args!(
+            "node {id} keeps its {} range(s), and can receive new ones",
+            now.ranges_left
+        ))?;
+    } else if now.done {
+        output.line(format_args!(
+            "node {id} is drained: stop it, or remove it with `quorate node remove {id}`"
+        ))?;
+    } else {
+        output.line(format_args!(
+            "node {id} is being drained: {} range(s) left",
+            now.ranges_left
+        ))?;
+    }
+    output.flush()
+}
+
+/// Describes a drain's progress, with the estimated time remaining at the current rate.
+fn drain_step(now: &v1::DrainNodeResponse, done: u64, elapsed: Duration) -> String {
+    let mut step = format!("{} left, {} moving", now.ranges_left, now.moving);
+    if done > 0 && now.ranges_left > 0 {
+        let each = elapsed.as_secs_f64() / done as f64;
+        let seconds = each * f64::from(now.ranges_left);
+        step += &format!(", about {seconds:.0} s");
+    }
+    if now.ranges_left == 0 && now.hints > 0 {
+        step = format!("{} write(s) waiting for unreachable nodes", now.hints);
+    }
+    if let Some(blocked) = now.blocked.first() {
+        step += &format!("; blocked: {blocked}");
+    }
+    step
+}
+
+async fn replace(args: ReplaceArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let with = args.with.unwrap_or(0);
+    let mut progress = Progress::new(&output, 0);
+    let last = client
+        .admin()
+        .replace_node(args.id, with, |step| {
+            progress.of(u64::from(step.ranges_total));
+            progress.tell(&output, u64::from(step.ranges_done), &step.step);
+        })
+        .await;
+    progress.end();
+    let last = last?.unwrap_or_default();
+    if output.is_json() {
+        output.json(&json!({
+            "node": args.id,
+            "with": last.with,
+            "ranges_done": last.ranges_done,
+            "ranges_total": last.ranges_total,
+        }))?
+    } else {
+        output.line(format_args!(
+            "node {} is replaced by node {}, {} range(s)",
+            args.id, last.with, last.ranges_done
+        ))?
+    }
+    output.flush()
+}

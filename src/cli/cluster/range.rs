@@ -1,0 +1,173 @@
+//! `quorate range`: moves replicas, and splits and merges ranges.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::ClientError;
+use serde_json::{Value, json};
+
+use crate::cli::error::CliError;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::Output;
+use crate::cli::output::progress::Progress;
+
+/// Interval between progress polls.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum RangeCommand {
+    /// Move a replica of a range from one node to another
+    Move(MoveArgs),
+    /// Split a range at a key
+    Split(SplitArgs),
+    /// Merge the two ranges that meet at a key
+    Merge(MergeArgs),
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate keyspace create orders --mode strong
+  quorate range split m --keyspace orders
+  quorate ranges --keyspace orders
+
+Keys from KEY onwards move to a separate range. Clients are served during the split, which
+continues if this command is interrupted. `range merge` undoes it.")]
+pub(in crate::cli) struct SplitArgs {
+    /// First key of the right half (used as raw bytes)
+    key: OsString,
+    /// Start the operation and return without waiting for it to finish
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate range split m --keyspace orders
+  quorate range merge m --keyspace orders
+
+Reverses `range split`: one range serves the keys on both sides. If the two ranges are on different
+nodes, the right one is moved first. Clients are served during the merge, which continues if this
+command is interrupted. The merge is aborted if a replica is unreachable or, in a mixed keyspace,
+if any node is.")]
+pub(in crate::cli) struct MergeArgs {
+    /// First key of the right range (used as raw bytes)
+    key: OsString,
+    /// Start the operation and return without waiting for it to finish
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate ranges
+  quorate range move 2 --from 1 --to 4
+
+The move continues if this command is interrupted. To empty a node, use `quorate node drain`.")]
+pub(in crate::cli) struct MoveArgs {
+    /// Range ID, as shown by `quorate ranges`
+    range: u64,
+    /// Node to move the replica from
+    #[arg(long, value_name = "ID")]
+    from: u64,
+    /// Node to move the replica to [default: the node that holds the least]
+    #[arg(long, value_name = "ID")]
+    to: Option<u64>,
+    /// Start the operation and return without waiting for it to finish
+    #[arg(long)]
+    no_wait: bool,
+}
+
+pub(in crate::cli) async fn run(command: RangeCommand, session: Session) -> Result<(), CliError> {
+    match command {
+        RangeCommand::Move(args) => move_replica(args, session).await,
+        RangeCommand::Split(args) => split(args, session).await,
+        RangeCommand::Merge(args) => merge(args, session).await,
+    }
+}
+
+/// Polls until a change is done, showing its progress. The last closure extracts both from a response.
+async fn followed<A>(
+    output: &Output,
+    no_wait: bool,
+    ask: impl AsyncFn() -> Result<A, ClientError>,
+    told: impl Fn(&A) -> (bool, &str),
+) -> Result<A, CliError> {
+    let mut now = ask().await?;
+    let mut progress = Progress::new(output, 1);
+    while let (false, step) = told(&now)
+        && !no_wait
+    {
+        progress.tell(output, 0, step);
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        now = ask().await?;
+    }
+    progress.end();
+    Ok(now)
+}
+
+async fn merge(args: MergeArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let key = input::argument(&args.key);
+    let (admin, keyspace) = (client.admin(), client.keyspace_name());
+    let ask = async || admin.merge_range(keyspace, key.clone()).await;
+    let now = followed(&output, args.no_wait, ask, |now| (now.done, &now.step)).await?;
+    let range = (now.range > 0).then_some(now.range);
+    let shown = json!({"keyspace": keyspace, "range": range, "done": now.done, "step": now.step});
+    tell(&mut output, &shown, &now.step)
+}
+
+async fn split(args: SplitArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let key = input::argument(&args.key);
+    let (admin, keyspace) = (client.admin(), client.keyspace_name());
+    let ask = async || admin.split_range(keyspace, key.clone()).await;
+    let now = followed(&output, args.no_wait, ask, |now| (now.done, &now.step)).await?;
+    let ranges = &now.ranges;
+    let shown = json!({"keyspace": keyspace, "ranges": ranges, "done": now.done, "step": now.step});
+    tell(&mut output, &shown, &now.step)
+}
+
+fn tell(output: &mut Output, shown: &Value, step: &str) -> Result<(), CliError> {
+    if output.is_json() {
+        output.json(shown)?;
+    } else {
+        output.line(step)?;
+    }
+    output.flush()
+}
+
+async fn move_replica(args: MoveArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let MoveArgs { range, from, .. } = args;
+    let admin = client.admin();
+    let mut now = admin.move_range(range, from, args.to.unwrap_or(0)).await?;
+    let mut progress = Progress::new(&output, 1);
+    while !now.done && !args.no_wait {
+        progress.tell(&output, 0, &now.step);
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        now = admin.move_range(range, from, now.to).await?;
+    }
+    progress.end();
+    if output.is_json() {
+        output.json(&json!({
+            "range": range,
+            "from": from,
+            "to": now.to,
+            "done": now.done,
+            "step": now.step,
+        }))?;
+    } else if now.done {
+        output.line(format_args!(
+            "range {range} has moved from node {from} to node {}",
+            now.to
+        ))?;
+    } else {
+        output.line(format_args!(
+            "range {range} is moving from node {from} to node {}",
+            now.to
+        ))?;
+    }
+    output.flush()
+}

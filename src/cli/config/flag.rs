@@ -1,0 +1,485 @@
+//! `quorate flag`: stores feature flag definitions under a prefix and evaluates them.
+//!
+//! The flag format and evaluation are in `quorate_client::flags`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use futures::TryStreamExt;
+use quorate_client::flags::{
+    Evaluation, EvaluationContext, FLAGS_PREFIX, Flag, FlagError, FlagType, Rule, evaluate_one,
+    rounded,
+};
+use quorate_client::{CasOutcome, Client, Entry, Expect, ScanOptions, WriteOptions};
+use quorate_documents::{Form, Node, line, parse, text_of};
+use serde_json::{Map, Value, json};
+
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::Output;
+use crate::cli::output::table::table;
+use crate::transfer::shown;
+
+/// Maximum size of a definition, in bytes.
+const DEFINITION_MAX_BYTES: u64 = 1 << 20;
+
+/// Feature flag subcommands.
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum FlagCommand {
+    /// Create or update a flag
+    Set(SetArgs),
+    /// Evaluate a flag for a targeting key
+    Get(GetArgs),
+    /// List all flags
+    List(ListArgs),
+    /// Explain how a flag is evaluated for a targeting key
+    Explain(GetArgs),
+}
+
+#[derive(Args, Debug)]
+struct FlagPrefix {
+    /// Key prefix under which flags are stored
+    #[arg(long, value_name = "P", default_value = FLAGS_PREFIX)]
+    prefix: String,
+}
+
+impl FlagPrefix {
+    fn key(&self, name: &str) -> Bytes {
+        Bytes::from(format!("{}{name}", self.prefix))
+    }
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = r##"Example:
+  quorate flag set new-checkout false
+  quorate flag set new-checkout --percent 25        # on for a stable 25% of targeting keys
+  quorate flag set new-checkout --disable           # applications use their own default
+  quorate flag set banner '"Hello"'
+  quorate flag set theme -f theme.json
+with theme.json:
+  {"type": "string", "variants": {"dark": "#000", "light": "#fff"}, "default": "light",
+   "rules": [
+     {"name": "staff", "if": [{"attribute": "mail", "test": "ends_with", "values": ["@x.org"]}],
+      "serve": "dark"},
+     {"split": {"dark": 10, "light": 90}, "by": "targeting_key"}]}
+
+Types: boolean, string, number, json. The first rule whose conditions all match selects the
+variant. Tests: in (the default), not_in, starts_with, ends_with, contains, above, below, exists. A
+split assigns each variant a share of all targeting keys (or of the attribute named by `by`).
+Increasing one of two shares never moves a key out of it.
+
+VALUE, --percent, --enable and --disable fail with exit code 4 if the flag is modified
+concurrently."##)]
+pub(in crate::cli) struct SetArgs {
+    /// Flag name
+    name: String,
+    /// Constant value, parsed as JSON or else used as a string. Removes all rules
+    #[arg(conflicts_with_all = ["file", "percent"])]
+    value: Option<String>,
+    /// Read the full JSON definition from this file; `-` for standard input
+    #[arg(long, short, value_name = "FILE", conflicts_with_all = ["percent", "enable", "disable"])]
+    file: Option<PathBuf>,
+    /// Turn a boolean flag on for this percentage of targeting keys. Replaces all rules
+    #[arg(long, value_name = "0..100", value_parser = parse_percent)]
+    percent: Option<f64>,
+    /// Disable the flag, so that applications use their own default
+    #[arg(long, conflicts_with = "enable")]
+    disable: bool,
+    /// Enable the flag
+    #[arg(long)]
+    enable: bool,
+    #[command(flatten)]
+    at: FlagPrefix,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate flag get new-checkout --for user-7
+  quorate flag explain new-checkout --for user-7 --with country=de --with age=42
+  quorate flag get theme --for user-7 --output json
+
+`get` prints the value. It exits with 3 if the flag does not exist, and with 1 if it cannot be
+evaluated. With --output json, it prints value, variant, reason and error_code as defined by
+OpenFeature. `explain` shows each rule that was evaluated.")]
+pub(in crate::cli) struct GetArgs {
+    /// Flag name
+    name: String,
+    /// Targeting key, such as a user ID
+    #[arg(long = "for", value_name = "KEY")]
+    targeting_key: Option<String>,
+    /// Attribute for rules to match; VALUE is parsed as JSON or else used as a string
+    #[arg(long = "with", value_name = "NAME=VALUE", value_parser = parse_attribute)]
+    attributes: Vec<(String, Value)>,
+    /// Fail unless the flag has this type
+    #[arg(long = "type", value_name = "TYPE", value_parser = parse_type)]
+    wanted: Option<FlagType>,
+    /// Default value, parsed as JSON or else used as a string
+    #[arg(long, value_name = "VALUE")]
+    default: Option<String>,
+    #[command(flatten)]
+    at: FlagPrefix,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate flag list
+  quorate flag list --output json")]
+pub(in crate::cli) struct ListArgs {
+    #[command(flatten)]
+    at: FlagPrefix,
+}
+
+fn parse_percent(text: &str) -> Result<f64, String> {
+    text.parse()
+        .ok()
+        .filter(|percent| (0.0..=100.0).contains(percent))
+        .ok_or_else(|| "percentage must be between 0 and 100".to_owned())
+}
+
+fn parse_attribute(text: &str) -> Result<(String, Value), String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => {
+            let found = as_value(value);
+            // Keep long numbers distinct that would round to the same value.
+            Ok((name.to_owned(), rounded(&found, value).unwrap_or(found)))
+        }
+        Some(_) | None => Err("expected NAME=VALUE, for example country=de".to_owned()),
+    }
+}
+
+fn parse_type(text: &str) -> Result<FlagType, String> {
+    serde_json::from_value(text.into())
+        .map_err(|_| "type must be boolean, string, number or json".to_owned())
+}
+
+/// Parses JSON, falling back to a string.
+fn as_value(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|_| text.into())
+}
+
+/// Like [`as_value`], but keeps the full precision of numbers.
+fn as_node(text: &str) -> Node {
+    parse(text, Form::Json).unwrap_or_else(|_| Node::text(text))
+}
+
+/// A map with a single entry.
+fn only(name: &str, node: Node) -> Node {
+    Node::Map([(name.to_owned(), node)].into_iter().collect())
+}
+
+/// Parses a stored definition; `None` if it is not valid JSON.
+fn stored(text: &[u8]) -> Option<Node> {
+    parse(&text_of(text).ok()?, Form::Json).ok()
+}
+
+/// Formats a value on one line, restoring rounded numbers to their full precision from `source`.
+fn with_digits(value: &Value, source: Option<&Node>) -> String {
+    let text = value.to_string();
+    match (parse(&text, Form::Json), source) {
+        (Ok(mut node), Some(source)) => {
+            node.restore_numbers(source);
+            line(&node)
+        }
+        (Ok(_) | Err(_), _) => text,
+    }
+}
+
+pub(in crate::cli) async fn run(command: FlagCommand, session: Session) -> Result<(), CliError> {
+    match command {
+        FlagCommand::Set(args) => set(args, session).await,
+        FlagCommand::Get(args) => get(args, session).await,
+        FlagCommand::List(args) => list(args, session).await,
+        FlagCommand::Explain(args) => explain(args, session).await,
+    }
+}
+
+fn no_flag(name: &str) -> CliError {
+    CliError::refused(
+        Exit::NotFound,
+        format!("no flag {name:?}"),
+        "`quorate flag list` shows the existing flags",
+    )
+}
+
+fn broken(name: &str, error: &FlagError) -> CliError {
+    CliError::refused(
+        Exit::Usage,
+        format!("{name}: {error}"),
+        "`quorate flag set --help` shows an example definition",
+    )
+}
+
+async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    if args.name.is_empty() || args.name.contains('/') {
+        return Err(CliError::usage(
+            "a flag name must not be empty or contain `/`",
+            "",
+        ));
+    }
+    let key = args.at.key(&args.name);
+    let there = client.get(key.clone()).await?.entry;
+    let (flag, source) = wanted(&args, there.as_ref())?;
+    flag.validate()
+        .map_err(|error| broken(&args.name, &error))?;
+    let text = with_digits(&json!(flag), source.as_ref());
+    let expect = there.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
+    let set = client.compare_and_set(key, expect, text, WriteOptions::default());
+    let written = match set.await? {
+        CasOutcome::Done(written) => written,
+        CasOutcome::Refused { .. } => {
+            return Err(CliError::refused(
+                Exit::Condition,
+                format!("flag {:?} was modified concurrently", args.name),
+                "check its current state with `quorate flag list`",
+            ));
+        }
+    };
+    if output.is_json() {
+        let mut object = Map::new();
+        object.insert("flag".to_owned(), args.name.into());
+        object.insert("revision".to_owned(), written.revision.0.into());
+        output.object(object, &written.receipt)?;
+    } else {
+        output.line(written.revision)?;
+        output.remark_receipt(&written.receipt);
+    }
+    output.flush()
+}
+
+/// Builds the new flag, along with the document that holds its numbers at full precision.
+fn wanted(args: &SetArgs, there: Option<&Entry>) -> Result<(Flag, Option<Node>), CliError> {
+    if let Some(file) = &args.file {
+        let text = input::read_file_or_stdin(file, DEFINITION_MAX_BYTES)?;
+        let flag = Flag::parse(&text);
+        let flag = flag.map_err(|error| broken(&file.display().to_string(), &error))?;
+        return Ok((flag, stored(&text)));
+    }
+    let source = match &args.value {
+        Some(value) => Some(only("variants", only("value", as_node(value)))),
+        None => there.and_then(|entry| stored(&entry.value)),
+    };
+    let there = there.map(|entry| Flag::parse(&entry.value));
+    let there = there
+        .transpose()
+        .map_err(|error| broken(&args.name, &error))?;
+    let mut flag = match (&args.value, args.percent, there) {
+        (Some(value), _, there) => of_value(as_value(value), there),
+        (None, Some(percent), there) => of_percent(percent, there)?,
+        (None, None, Some(there)) if args.enable || args.disable => there,
+        (None, None, None) if args.enable || args.disable => return Err(no_flag(&args.name)),
+        (None, None, _) => {
+            let hint = "give a VALUE, --file, --percent, --enable or --disable";
+            return Err(CliError::usage("nothing to set", hint));
+        }
+    };
+    flag.enabled = if args.enable {
+        true
+    } else {
+        flag.enabled && !args.disable
+    };
+    Ok((flag, source))
+}
+
+/// Builds a constant flag, keeping the existing description, salt and enabled state.
+fn of_value(value: Value, there: Option<Flag>) -> Flag {
+    let mut flag = Flag::constant(value);
+    if let Some(there) = there {
+        (flag.enabled, flag.salt) = (there.enabled, there.salt);
+        flag.description = there.description;
+    }
+    flag
+}
+
+fn of_percent(percent: f64, there: Option<Flag>) -> Result<Flag, CliError> {
+    let mut flag = there.unwrap_or_else(|| Flag::constant(false.into()));
+    let named = |wanted: bool| {
+        let found = flag
+            .variants
+            .iter()
+            .find(|(_, value)| **value == Value::Bool(wanted));
+        found.map(|(name, _)| name.clone())
+    };
+    let (Some(on), Some(off)) = (named(true), named(false)) else {
+        let hint = "for other variants, define a split and pass it with `-f FILE`";
+        return Err(CliError::usage(
+            "--percent requires a boolean flag",
+            hint,
+        ));
+    };
+    flag.rules = vec![Rule {
+        split: BTreeMap::from([(on, percent), (off, 100.0 - percent)]),
+        ..Rule::default()
+    }];
+    Ok(flag)
+}
+
+/// Evaluates the flag's current definition. Also returns the value as it was written.
+async fn evaluate(args: &GetArgs, client: &Client) -> Result<(Evaluation, Option<Node>), CliError> {
+    let entry = client.get(args.at.key(&args.name)).await?.entry;
+    let found = entry.as_ref().map(|entry| Flag::parse(&entry.value));
+    let context = EvaluationContext {
+        targeting_key: args.targeting_key.clone(),
+        attributes: args.attributes.iter().cloned().collect(),
+    };
+    let mut evaluation = evaluate_one(found.as_ref(), &args.name, &context, args.wanted);
+    if evaluation.value.is_none() {
+        evaluation.value = args.default.as_deref().map(as_value);
+        return Ok((evaluation, args.default.as_deref().map(as_node)));
+    }
+    let definition = entry.and_then(|entry| stored(&entry.value));
+    let variants = definition.as_ref().and_then(Node::as_map);
+    let variants = variants.and_then(|map| map.get("variants")?.as_map());
+    let variant = evaluation.variant.as_deref();
+    let written = variants.zip(variant).and_then(|(map, name)| map.get(name));
+    let written = written.cloned();
+    Ok((evaluation, written))
+}
+
+fn as_json(name: &str, evaluation: &Evaluation) -> Map<String, Value> {
+    let object = json!({
+        "flag": name,
+        "value": evaluation.value,
+        "variant": evaluation.variant,
+        "reason": evaluation.reason.as_str(),
+        "error_code": evaluation.error.as_ref().map(|(code, _)| code.as_str()),
+        "error_message": evaluation.error.as_ref().map(|(_, problem)| problem),
+    });
+    match object {
+        Value::Object(object) => object,
+        _ => Map::new(),
+    }
+}
+
+async fn get(args: GetArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let (evaluation, written) = evaluate(&args, &client).await?;
+    let source = written.map(|written| only("value", written));
+    if output.is_json() {
+        let object = as_json(&args.name, &evaluation).into();
+        output.line(with_digits(&object, source.as_ref()))?;
+    } else if let Some(value) = &evaluation.value {
+        match value {
+            Value::String(text) => output.line(text)?,
+            value => output.line(value_line(value, source.as_ref()))?,
+        }
+    }
+    output.flush()?;
+    ending(&args, &evaluation, &output)
+}
+
+/// Formats a value on one line as it was written. `source` is a map that contains it.
+fn value_line(value: &Value, source: Option<&Node>) -> String {
+    let source = source.and_then(Node::as_map);
+    with_digits(value, source.and_then(|map| map.get("value")))
+}
+
+/// Determines the command's result. An evaluation error is fatal unless the caller gave a default.
+fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<(), CliError> {
+    use quorate_client::flags::FlagErrorCode;
+    match &evaluation.error {
+        Some((code, problem)) if args.default.is_some() => {
+            output.remark(&format!("using the default: {code}: {problem}"));
+            Ok(())
+        }
+        Some((FlagErrorCode::FlagNotFound, _)) => Err(no_flag(&args.name)),
+        Some((code, problem)) => {
+            let message = format!("{code}: {problem}");
+            Err(CliError::refused(
+                Exit::Failed,
+                message,
+                "pass --default VALUE to use a fallback",
+            ))
+        }
+        None if evaluation.value.is_none() => {
+            output.remark("the flag is disabled: applications use their own default");
+            Ok(())
+        }
+        None => Ok(()),
+    }
+}
+
+async fn explain(args: GetArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let (evaluation, written) = evaluate(&args, &client).await?;
+    let source = written.map(|written| only("value", written));
+    if output.is_json() {
+        let mut object = as_json(&args.name, &evaluation);
+        object.insert("trace".to_owned(), json!(evaluation.trace));
+        output.line(with_digits(&object.into(), source.as_ref()))?;
+    } else {
+        for line in &evaluation.trace {
+            output.line(line)?;
+        }
+        let value = evaluation
+            .value
+            .as_ref()
+            .map_or("none".to_owned(), |value| {
+                value_line(value, source.as_ref())
+            });
+        let variant = evaluation.variant.as_deref().unwrap_or("none");
+        let reason = evaluation.reason;
+        output.line(format_args!(
+            "value {value}, variant {variant}, reason {reason}"
+        ))?;
+    }
+    output.flush()?;
+    ending(&args, &evaluation, &output)
+}
+
+async fn list(args: ListArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let scan = ScanOptions::prefix(args.at.prefix.clone());
+    let mut entries = Box::pin(client.scan_all(scan));
+    let mut rows = Vec::new();
+    while let Some(entry) = entries.try_next().await? {
+        let name = shown(&entry.key[args.at.prefix.len()..]);
+        let flag = Flag::parse(&entry.value);
+        if output.is_json() {
+            let mut object = Map::new();
+            object.insert("flag".to_owned(), name.into());
+            match flag {
+                Ok(flag) => object.insert("definition".to_owned(), json!(flag)),
+                Err(error) => object.insert("problem".to_owned(), error.to_string().into()),
+            };
+            object.insert("revision".to_owned(), entry.revision.0.into());
+            let source = stored(&entry.value).map(|it| only("definition", it));
+            output.line(with_digits(&object.into(), source.as_ref()))?;
+        } else {
+            rows.push(row(name, flag));
+        }
+    }
+    if !output.is_json() {
+        let heads = ["flag", "type", "on", "default", "rules", "what for"];
+        output.line(table(&heads, rows))?;
+    }
+    output.flush()
+}
+
+fn row(name: String, flag: Result<Flag, FlagError>) -> [String; 6] {
+    match flag {
+        Ok(flag) => [
+            name,
+            format!("{:?}", flag.kind).to_lowercase(),
+            if flag.enabled { "yes" } else { "no" }.to_owned(),
+            flag.default,
+            flag.rules.len().to_string(),
+            flag.description,
+        ],
+        Err(error) => {
+            let dash = || "-".to_owned();
+            [
+                name,
+                dash(),
+                dash(),
+                dash(),
+                dash(),
+                format!("invalid flag: {error}"),
+            ]
+        }
+    }
+}

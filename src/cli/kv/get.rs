@@ -1,0 +1,104 @@
+//! `quorate get`.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use quorate_client::{Entry, Got, ReadOptions};
+use quorate_types::Revision;
+
+use super::context::KeyArgs;
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::Output;
+use crate::cli::output::{json, typed};
+use crate::transfer::shown;
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate get greeting
+  quorate get logo --raw > logo.png
+  quorate get greeting --level stale --output json --receipt
+  quorate get greeting --at 1762000000000000
+  quorate get title --level eventual:one --context title.seen
+
+Concurrent values are all printed, each under a header line; `quorate resolve` replaces them with
+one. A counter is printed as a number, a set as one element per line, and a map as a tree.")]
+pub(in crate::cli) struct GetArgs {
+    /// Key (used as raw bytes)
+    key: OsString,
+    /// Print the value's exact bytes, without a trailing newline
+    #[arg(long)]
+    raw: bool,
+    /// Read at this revision instead of the latest
+    #[arg(long, value_name = "REVISION")]
+    at: Option<u64>,
+    #[command(flatten)]
+    plane: KeyArgs,
+}
+
+pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let key = input::argument(&args.key);
+    let options = ReadOptions {
+        at: args.at.map(Revision),
+        ..args.plane.read()?
+    };
+    let got = client.get_with(key.clone(), options).await?;
+    args.plane.remember(&got.receipt, &output)?;
+    let Some(entry) = &got.entry else {
+        output.remark_receipt(&got.receipt);
+        return Err(not_found(&key, client.keyspace_name(), args.at));
+    };
+    print(&mut output, entry, &got, args.raw)?;
+    output.flush()
+}
+
+/// Prints an entry with all its siblings.
+pub(in crate::cli) fn print(
+    output: &mut Output,
+    entry: &Entry,
+    got: &Got,
+    raw: bool,
+) -> Result<(), CliError> {
+    if output.is_json() {
+        let object = json::got(entry, got);
+        return output.object(object, &got.receipt);
+    }
+    if got.partial {
+        output.remark("partial: no primary was queried, so the result may be incomplete");
+    }
+    if let Some(typed) = &got.typed {
+        let text = typed::text(typed);
+        let end = text.len() - usize::from(raw && !text.is_empty());
+        output.bytes(&text[..end])?;
+        output.remark_receipt(&got.receipt);
+        return Ok(());
+    }
+    let newline: &[u8] = if raw { b"" } else { b"\n" };
+    let all = got.siblings.len() + 1;
+    for (number, sibling) in std::iter::once(entry).chain(&got.siblings).enumerate() {
+        if all > 1 {
+            let name = match sibling.dot.as_str() {
+                "" => format!("revision {}", sibling.revision),
+                dot => format!("dot {dot}"),
+            };
+            output.line(format_args!("--- value {} of {all}, {name}", number + 1))?;
+        }
+        output.bytes(&sibling.value)?;
+        output.bytes(newline)?;
+    }
+    output.remark_receipt(&got.receipt);
+    Ok(())
+}
+
+/// The error for a missing key.
+pub(in crate::cli) fn not_found(key: &[u8], keyspace: &str, at: Option<u64>) -> CliError {
+    let when = at.map_or_else(String::new, |revision| format!(" at revision {revision}"));
+    CliError::refused(
+        Exit::NotFound,
+        format!("no key {:?} in keyspace {keyspace}{when}", shown(key)),
+        "",
+    )
+}

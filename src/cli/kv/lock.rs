@@ -1,0 +1,312 @@
+//! `quorate lock` and `quorate elect`: mutual exclusion with fencing tokens, and the `--lock` flag for fenced
+//! writes.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use quorate_client::{Client, Fence, Fenced, HeldLock, LeaseLost, Written};
+use quorate_types::{Revision, parse_duration};
+use rustix::process::Signal;
+use serde_json::{Map, json};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::lease;
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::job::{Care, Job, KILL_AFTER, Left};
+use crate::cli::output::Output;
+use crate::cli::signal::{PassedSignals, exit_code};
+use crate::transfer::shown;
+use crate::value_json::put_bytes;
+
+/// Default lease TTL: how long a crashed holder blocks others.
+const TTL_DEFAULT: &str = "10s";
+/// Number of heartbeats sent to the guard per lease TTL.
+const CARE_PARTS: u32 = 4;
+/// How long a process that stalled waits to learn whether its lease was lost.
+const LOST_WAIT: Duration = Duration::from_secs(1);
+/// Default wait for a lock; effectively unlimited.
+const WAIT_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate keyspace create jobs --mode strong; export QUORATE_KEYSPACE=jobs
+  quorate lock backup -- ./backup.sh
+  quorate lock backup --wait 0s -- ./backup.sh
+  quorate lock job -- sh -c 'quorate put job/state done --lock \"$QUORATE_LOCK\"'
+
+The lock is the key NAME, attached to a lease that is renewed while COMMAND runs and revoked when
+it exits. Exits with COMMAND's exit code (128 plus the signal number if a signal ended it), or with
+4 if the lock could not be acquired or was lost. The lock is lost if its lease expires or NAME is
+deleted; COMMAND is then killed.
+
+Processes started by COMMAND are terminated before the lock is released. Only a daemon in its own
+session (`setsid`) survives, and only if COMMAND exited on its own. Signals are forwarded.
+
+A lock alone cannot guarantee mutual exclusion. A holder that stalls past its lease, because of a
+slow disk or a paused machine, can resume and overwrite the next holder's writes. Only the system
+being written to can prevent this. $QUORATE_LOCK is NAME=TOKEN, where the fencing token increases
+with each holder. `quorate put --lock \"$QUORATE_LOCK\"` succeeds only while that token is current.
+Other systems must do the same: record the highest token seen and reject lower ones.")]
+pub(in crate::cli) struct LockArgs {
+    /// Key of the lock
+    name: OsString,
+    /// Lease TTL: how long others must wait if this holder fails
+    #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
+    ttl: Duration,
+    /// Maximum time to wait for the lock [default: unlimited]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Grace period for COMMAND to exit after SIGTERM before it is killed
+    #[arg(long, value_name = "DURATION", default_value = KILL_AFTER, value_parser = parse_duration)]
+    kill_after: Duration,
+    /// Command to run while holding the lock
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate keyspace create jobs --mode strong; export QUORATE_KEYSPACE=jobs
+  quorate elect scheduler host-7
+  quorate get scheduler            # show the current leader
+
+Waits until elected, prints NAME=TOKEN, and stays leader until it is stopped (Ctrl-C resigns
+immediately) or loses leadership (exit code 4). As with `quorate lock`, a leader should fence its
+writes with the token: `quorate put KEY VALUE --lock NAME=TOKEN`.")]
+pub(in crate::cli) struct ElectArgs {
+    /// Key of the election
+    name: OsString,
+    /// Value that identifies this candidate
+    value: OsString,
+    /// Lease TTL: how long others must wait if this leader fails
+    #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
+    ttl: Duration,
+    /// Maximum time to wait to be elected [default: unlimited]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+}
+
+/// The lock that a write is conditional on.
+#[derive(Args, Debug)]
+pub(in crate::cli) struct FenceArgs {
+    /// Write only if this fencing token, from `quorate lock` or `quorate elect`, is still current
+    #[arg(long = "lock", value_name = "NAME=TOKEN", value_parser = parse_fence)]
+    demanded: Option<Fence>,
+}
+
+impl FenceArgs {
+    pub(in crate::cli) fn fence(&self) -> Option<&Fence> {
+        self.demanded.as_ref()
+    }
+}
+
+fn parse_fence(text: &str) -> Result<Fence, String> {
+    const WANTED: &str = "expected NAME=TOKEN, as set by `quorate lock` in $QUORATE_LOCK";
+    let (name, token) = text.rsplit_once('=').ok_or(WANTED)?;
+    let token: u64 = token.parse().map_err(|_| WANTED)?;
+    if name.is_empty() || token == 0 {
+        return Err(WANTED.to_owned());
+    }
+    Ok(Fence {
+        name: Bytes::copy_from_slice(name.as_bytes()),
+        token: Revision(token),
+    })
+}
+
+/// Returns the result of a fenced write, or an error if its token was stale.
+pub(in crate::cli) fn done(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
+    let token = match fenced {
+        Fenced::Done { revision, receipt } => {
+            return Ok(Written {
+                revision,
+                dot: String::new(),
+                receipt,
+            });
+        }
+        Fenced::MovedOn { token, .. } => token,
+    };
+    let now = match token {
+        Some(token) => format!("its token is {token} now"),
+        None => "it is not held".to_owned(),
+    };
+    Err(CliError::refused(
+        Exit::Condition,
+        format!(
+            "lock {:?} no longer has token {}: {now}",
+            shown(&fence.name),
+            fence.token
+        ),
+        "stop: another holder may be active",
+    ))
+}
+
+fn named(fence: &Fence) -> OsString {
+    let text = [&fence.name[..], b"=", fence.token.to_string().as_bytes()].concat();
+    std::os::unix::ffi::OsStringExt::from_vec(text)
+}
+
+/// Acquires the lock, or fails if the wait times out.
+async fn take(
+    client: &Client,
+    (name, value): (Bytes, Bytes),
+    ttl: Duration,
+    wait: Option<Duration>,
+) -> Result<HeldLock, CliError> {
+    let wait = wait.unwrap_or(WAIT_DEFAULT);
+    let taken = client.lock(name.clone(), value, ttl, wait).await?;
+    taken.ok_or_else(|| {
+        CliError::refused(
+            Exit::Condition,
+            format!("lock {:?} is held by another client", shown(&name)),
+            "`quorate get NAME` shows the holder; `--wait 1m` waits longer",
+        )
+    })
+}
+
+pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, output } = session;
+    let mut signals = PassedSignals::for_command()?;
+    let name = input::argument(&args.name);
+    let value = Bytes::from(format!("process {}", std::process::id()));
+    let taking = take(&client, (name, value), args.ttl, args.wait);
+    let mut held = tokio::select! {
+        held = taking => held?,
+        // If the lock was just acquired, it is released when its lease expires.
+        signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
+    };
+    let fence = named(&held.fence);
+    let care = Care {
+        left: Left::Ends,
+        grace: args.kill_after,
+        // A stalled process does not renew the lease.
+        silence: Some(held.lease.ttl),
+    };
+    let job = Job::start(&args.command, care, |command| {
+        command.env("QUORATE_LOCK", fence);
+    });
+    let ended = match job {
+        Ok(job) => supervise(job, &mut held, &mut signals).await,
+        Err(error) => Ended::ByItself(Err(error)),
+    };
+    let ended = match ended {
+        Ended::ByItself(ended) => ended,
+        Ended::LockLost(why) => return Err(lost(&output, &held, why)),
+    };
+    if let Err(error) = held.unlock().await {
+        output.remark(&format!("the lock will be released when its lease expires: {error}"));
+    }
+    match ended? {
+        Exit::Command(0) => Ok(()),
+        exit => Err(CliError::Reported(exit)),
+    }
+}
+
+/// How a command that ran under a lock ended.
+enum Ended {
+    ByItself(Result<Exit, CliError>),
+    LockLost(LeaseLost),
+}
+
+async fn supervise(mut job: Job, held: &mut HeldLock, signals: &mut PassedSignals) -> Ended {
+    let mut care = tokio::time::interval(held.lease.ttl / CARE_PARTS);
+    care.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut cared_at = Instant::now();
+    let mut stood_still = false;
+    loop {
+        tokio::select! {
+            ended = job.ended() => {
+                // If this process stalled, the guard killed the job. Check whether the lease was lost.
+                stood_still |= cared_at.elapsed() >= held.lease.ttl;
+                if stood_still
+                    && let Ok(why) = tokio::time::timeout(LOST_WAIT, held.lost()).await
+                {
+                    return Ended::LockLost(why);
+                }
+                return Ended::ByItself(ended);
+            }
+            _ = care.tick() => {
+                job.is_cared_for();
+                stood_still |= cared_at.elapsed() >= held.lease.ttl;
+                cared_at = Instant::now();
+            }
+            why = held.lost() => {
+                // The job may be running concurrently with the next holder, so there is no grace period.
+                job.kill().await;
+                return Ended::LockLost(why);
+            }
+            signal = signals.next() => {
+                job.pass_on(signal);
+                // Other signals need not mean exit: in `psql`, Ctrl-C cancels a query.
+                if signal == Signal::TERM {
+                    job.kill_in_time();
+                }
+            }
+        }
+    }
+}
+
+fn lost(output: &Output, held: &HeldLock, why: LeaseLost) -> CliError {
+    let name = shown(&held.fence.name);
+    let reason = if held.has_moved_on() {
+        "its key was deleted or overwritten by another client".to_owned()
+    } else {
+        lease::lost(held.lease.id, why).to_string()
+    };
+    output.remark(&reason);
+    CliError::refused(
+        Exit::Condition,
+        format!("lock {name:?} is lost: another client may hold it"),
+        "writes made with `--lock` are safe; check any made without it",
+    )
+}
+
+pub(in crate::cli) async fn elect(args: ElectArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let mut signals = PassedSignals::for_command()?;
+    let (name, value) = (input::argument(&args.name), input::argument(&args.value));
+    let taking = take(&client, (name, value), args.ttl, args.wait);
+    let mut held = tokio::select! {
+        held = taking => held?,
+        signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
+    };
+    print_elected(&mut output, &held.fence)?;
+    tokio::select! {
+        why = held.lost() => return Err(lost(&output, &held, why)),
+        _ = signals.next() => {}
+    }
+    held.unlock().await?;
+    Ok(())
+}
+
+fn print_elected(output: &mut Output, fence: &Fence) -> Result<(), CliError> {
+    if output.is_json() {
+        let mut object = Map::new();
+        put_bytes(&mut object, "name", &fence.name);
+        object.insert("token".to_owned(), json!(fence.token.0));
+        output.json(&object.into())?;
+    } else {
+        output.line(named(fence).display())?;
+    }
+    output.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_fence_is_a_name_and_a_token() {
+        let fence = parse_fence("a=b=7").unwrap();
+        assert_eq!((&fence.name[..], fence.token), (&b"a=b"[..], Revision(7)));
+        for text in ["", "a", "a=", "=7", "a=0", "a=x", "a=-1"] {
+            assert!(parse_fence(text).is_err(), "{text}");
+        }
+    }
+}

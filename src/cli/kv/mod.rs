@@ -1,0 +1,25 @@
+//! Commands that read, write and watch keys, and the options that they share.
+
+pub(super) mod cas;
+mod consistency;
+mod context;
+pub(super) mod converge;
+pub(super) mod delete;
+mod edit;
+pub(super) mod feed;
+pub(super) mod get;
+pub(super) mod history;
+pub(super) mod index;
+pub(super) mod lease;
+pub(super) mod lock;
+pub(super) mod moment;
+pub(super) mod outcome;
+pub(super) mod put;
+pub(super) mod query;
+pub(super) mod resolve;
+pub(super) mod scan;
+pub(super) mod sql;
+pub(super) mod transfer;
+pub(super) mod txn;
+pub(super) mod update;
+pub(super) mod watch;

@@ -1,0 +1,342 @@
+//! `quorate resolve`: shows the concurrent values of a key and replaces them with one value.
+//!
+//! The write uses the context of the command's own read, so concurrent writes are kept as siblings. Editor
+//! support is in `edit`.
+
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use clap::Args;
+use quorate_client::config::merge_values;
+use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
+use quorate_documents::{Form, Node, line, parse, text_of, write_like};
+use quorate_types::Revision;
+use quorate_types::limits::VALUE_MAX_BYTES_CAP;
+use serde_json::{Map, json};
+
+use super::consistency::LevelArgs;
+use super::edit;
+use super::get::{not_found, print};
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::Output;
+use crate::transfer::shown;
+use crate::value_json::put_bytes;
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate resolve title                    # shows the values, numbered
+  quorate resolve title --pick 2           # keeps the second one
+  quorate resolve title --value 'A and B'  # replaces them with this value
+  quorate resolve title --edit             # opens them all in $EDITOR
+  quorate resolve app.json --merge         # merges maps field by field
+  quorate resolve app.json --merge --base 1762000000000000
+
+--merge parses values as JSON, or as YAML or TOML if the key ends in .yaml, .yml or .toml, and
+writes the same format. Comments are lost, except for YAML comments on unchanged fields. With
+--base, values are compared with their common ancestor, and a change made by only one of them is
+accepted. If two values change a field differently, the conflicts are listed, nothing is written,
+and the exit code is 4.
+
+If there is nothing to resolve, the command reports that and exits with 0.")]
+pub(in crate::cli) struct ResolveArgs {
+    /// Key (used as raw bytes)
+    key: OsString,
+    #[command(flatten)]
+    choice: ChoiceArgs,
+    /// Revision of the common ancestor, for --merge
+    #[arg(long, value_name = "REVISION", requires = "merge")]
+    base: Option<u64>,
+    #[command(flatten)]
+    level: LevelArgs,
+}
+
+/// The replacement for the siblings. If none is given, they are only printed.
+#[derive(Args, Debug)]
+#[group(required = false, multiple = false)]
+struct ChoiceArgs {
+    /// Keep this value, identified by its number or dot
+    #[arg(long, value_name = "N")]
+    pick: Option<String>,
+    /// Replace the values with this one
+    #[arg(long, value_name = "VALUE")]
+    value: Option<OsString>,
+    /// Replace the values with this file's contents; `-` for standard input
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Merge the values in $VISUAL or $EDITOR, using conflict markers
+    #[arg(long)]
+    edit: bool,
+    /// Delete the key
+    #[arg(long)]
+    delete: bool,
+    /// Merge the values as maps, combining their changes
+    #[arg(long)]
+    merge: bool,
+}
+
+/// What a resolution writes.
+enum Choice {
+    Value(Bytes),
+    Delete,
+}
+
+impl ChoiceArgs {
+    /// Returns the chosen resolution; `None` to only print the siblings.
+    fn of(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
+        Ok(Some(if let Some(wanted) = &self.pick {
+            Choice::Value(picked(siblings, wanted)?)
+        } else if let Some(value) = &self.value {
+            Choice::Value(input::argument(value))
+        } else if let Some(file) = &self.file {
+            let value = input::read_file_or_stdin(file, VALUE_MAX_BYTES_CAP as u64)?;
+            Choice::Value(value.into())
+        } else if self.edit {
+            Choice::Value(edit::merged(siblings)?)
+        } else if self.delete {
+            Choice::Delete
+        } else {
+            return Ok(None);
+        }))
+    }
+}
+
+fn picked(siblings: &[&Entry], wanted: &str) -> Result<Bytes, CliError> {
+    let by_number = wanted.parse::<usize>().ok().and_then(|number| {
+        let index = number.checked_sub(1)?;
+        siblings.get(index).copied()
+    });
+    let by_dot = || siblings.iter().copied().find(|one| one.dot == wanted);
+    match by_number.or_else(by_dot) {
+        Some(one) => Ok(one.value.clone()),
+        None => Err(CliError::usage(
+            format!(
+                "--pick {wanted}: expected a number from 1 to {} or the dot of a value",
+                siblings.len()
+            ),
+            "`quorate resolve KEY` shows them",
+        )),
+    }
+}
+
+pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let key = input::argument(&args.key);
+    let (read, write) = args.level.resolve()?;
+    let got = client.get_with(key.clone(), read).await?;
+    args.level.remember(&got.receipt)?;
+    let Some(first) = &got.entry else {
+        return Err(not_found(&key, client.keyspace_name(), None));
+    };
+    if got.siblings.is_empty() {
+        return nothing_to_do(&mut output, &key, &got);
+    }
+    let siblings: Vec<&Entry> = std::iter::once(first).chain(&got.siblings).collect();
+    let choice = if args.choice.merge {
+        Some(merged(&client, &args, &siblings, &mut output).await?)
+    } else {
+        args.choice.of(&siblings)?
+    };
+    let Some(choice) = choice else {
+        print(&mut output, first, &got, false)?;
+        output.flush()?;
+        if !output.is_json() {
+            output.remark(
+                "hint: resolve them with --pick N, --value V, --merge, --edit or --delete",
+            );
+        }
+        return Ok(());
+    };
+    let write = WriteOptions {
+        context: Some(got.receipt.context.clone()),
+        ..write
+    };
+    settle(&client, &mut output, key, choice, &args.level, write).await
+}
+
+/// Merges all siblings into one value, or prints the conflicts and fails.
+async fn merged(
+    client: &Client,
+    args: &ResolveArgs,
+    siblings: &[&Entry],
+    output: &mut Output,
+) -> Result<Choice, CliError> {
+    let form = form_of(&args.key);
+    let base = match args.base {
+        Some(revision) => {
+            let read = ReadOptions {
+                at: Some(Revision(revision)),
+                ..ReadOptions::default()
+            };
+            let got = client.get_with(input::argument(&args.key), read).await?;
+            got.entry
+                .map(|entry| parsed("the base", form, &entry.value))
+                .transpose()?
+        }
+        None => None,
+    };
+    let mut values = Vec::new();
+    for (at, sibling) in siblings.iter().enumerate() {
+        values.push(parsed(&format!("value {}", at + 1), form, &sibling.value)?);
+    }
+    let mut values = values.into_iter();
+    let mut whole = values.next();
+    let mut conflicts = Vec::new();
+    for value in values {
+        let merged = merge_values(base.as_ref(), whole.as_ref(), Some(&value));
+        whole = merged.value;
+        conflicts.extend(merged.conflicts);
+    }
+    if conflicts.is_empty() {
+        let texts = siblings.iter().filter_map(|one| text_of(&one.value).ok());
+        let texts: Vec<_> = texts.collect();
+        return Ok(Choice::Value(written(form, whole.as_ref(), &texts)?.into()));
+    }
+    for one in &conflicts {
+        let path = if one.path.is_empty() { "/" } else { &one.path };
+        if output.is_json() {
+            let shown = |value: &Option<Node>| value.as_ref().map_or("null".to_owned(), line);
+            let (base, ours, theirs) = (shown(&one.base), shown(&one.ours), shown(&one.theirs));
+            output.line(format_args!(
+                r#"{{"base":{base},"conflict":{},"ours":{ours},"theirs":{theirs}}}"#,
+                json!(path)
+            ))?;
+        } else {
+            let shown = |value: &Option<Node>| value.as_ref().map_or("removed".to_owned(), line);
+            let (ours, theirs) = (shown(&one.ours), shown(&one.theirs));
+            output.line(format_args!("{path}: {ours} or {theirs}"))?;
+        }
+    }
+    output.flush()?;
+    Err(CliError::refused(
+        Exit::Condition,
+        format!("{} field(s) have conflicting changes", conflicts.len()),
+        "nothing was written; resolve them with `--edit` or `--value`",
+    ))
+}
+
+/// The format of a key's values, by its file extension. Defaults to JSON.
+fn form_of(key: &OsString) -> Form {
+    Form::of_name(key.as_encoded_bytes()).unwrap_or(Form::Json)
+}
+
+fn parsed(what: &str, form: Form, value: &Bytes) -> Result<Node, CliError> {
+    let no_text = |error| unresolved(format!("{what} is not text and cannot be merged: {error}"));
+    let text = text_of(value).map_err(no_text)?;
+    let no_document = |error| unresolved(format!("{what} cannot be merged: {error}"));
+    parse(&text, form).map_err(no_document)
+}
+
+/// Serializes the merged value in the style of its siblings. JSON is written on one line.
+fn written(
+    form: Form,
+    merged: Option<&Node>,
+    siblings: &[Cow<'_, str>],
+) -> Result<String, CliError> {
+    let texts: Vec<&str> = siblings.iter().map(AsRef::as_ref).collect();
+    match (form, merged) {
+        (_, None) => Ok(String::new()),
+        (Form::Json, Some(value)) => Ok(line(value)),
+        (Form::Yaml | Form::Toml, Some(value)) => {
+            write_like(value, form, &texts).map_err(|error| unresolved(error.to_string()))
+        }
+    }
+}
+
+async fn settle(
+    client: &Client,
+    output: &mut Output,
+    key: Bytes,
+    choice: Choice,
+    level: &LevelArgs,
+    options: WriteOptions,
+) -> Result<(), CliError> {
+    let (dot, receipt) = match choice {
+        Choice::Value(value) => {
+            let written = client.put_with(key.clone(), value, options).await?;
+            (written.dot, written.receipt)
+        }
+        Choice::Delete => {
+            let deleted = client.delete_with(key.clone(), options).await?;
+            (deleted.dot, deleted.receipt)
+        }
+    };
+    level.remember(&receipt)?;
+    if output.is_json() {
+        let mut object = Map::new();
+        put_bytes(&mut object, "key", &key);
+        object.insert("resolved".to_owned(), json!(true));
+        object.insert("dot".to_owned(), json!(dot));
+        output.object(object, &receipt)?;
+        return output.flush();
+    }
+    output.line(&dot)?;
+    if receipt.siblings > 0 {
+        output.remark(&format!(
+            "{} more value(s) were written concurrently: resolve again",
+            receipt.siblings
+        ));
+    }
+    output.remark_receipt(&receipt);
+    output.flush()
+}
+
+fn nothing_to_do(output: &mut Output, key: &[u8], got: &Got) -> Result<(), CliError> {
+    if output.is_json() {
+        let mut object = Map::new();
+        put_bytes(&mut object, "key", key);
+        object.insert("resolved".to_owned(), json!(false));
+        object.insert("siblings".to_owned(), json!([]));
+        output.object(object, &got.receipt)?;
+        return output.flush();
+    }
+    let why = match &got.typed {
+        Some(_) => "counters, sets and maps merge automatically",
+        None => "it has one value",
+    };
+    output.line(format_args!(
+        "nothing to resolve for {:?}: {why}",
+        shown(key)
+    ))?;
+    output.flush()
+}
+
+/// The error for a failed or incomplete edit or merge. Nothing was written.
+pub(in crate::cli) fn unresolved(message: impl Into<String>) -> CliError {
+    CliError::refused(
+        Exit::Failed,
+        message,
+        "nothing was written; you can also pass the merged value with `--value` or `-f FILE`",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_sibling_is_picked_by_number_or_dot() {
+        let entry = |value: &'static str, dot: &str| Entry {
+            key: "k".into(),
+            value: value.into(),
+            revision: Revision(1),
+            expires_at: None,
+            dot: dot.to_owned(),
+            siblings: 0,
+        };
+        let (a, b) = (entry("a", "1.1.7"), entry("b", "2.1.1"));
+        let siblings = [&a, &b];
+        assert_eq!(picked(&siblings, "2").unwrap(), "b");
+        assert_eq!(picked(&siblings, "1.1.7").unwrap(), "a");
+        for wanted in ["0", "3", "9.9.9", ""] {
+            let error = picked(&siblings, wanted).unwrap_err();
+            assert_eq!(error.exit(), Exit::Usage, "{wanted}");
+        }
+    }
+}

@@ -1,0 +1,398 @@
+//! `quorate import` and `quorate export`: arguments, progress and summaries; the work itself
+//! is in `crate::transfer`.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{IsTerminal, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_client::{Client, ReadOptions, ScanOptions};
+use quorate_proto::options::from_wire;
+use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, format_duration};
+use serde_json::{Value, json};
+
+use super::consistency::LevelArgs;
+use crate::cli::cluster::backup::from_etcd;
+use crate::cli::error::CliError;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::table;
+use crate::cli::signal::StopSignals;
+use crate::transfer::{
+    self, ImportOptions, ImportSummary, Levels, Observer, Pipelined, SkipKind, Target,
+    TransferError,
+};
+
+/// Interval between redraws of a progress bar.
+pub(in crate::cli) const DRAW_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum number of skipped items to list by name, per kind. The rest are only counted.
+const SKIPPED_NAMED_MAX: u64 = 5;
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate import /etc --prefix etc/
+  quorate import keys.jsonl
+  quorate import snapshot.db
+  quorate import --from-etcd 10.0.0.5:2379
+
+A directory is imported as one key per file, named by its relative path. A JSON Lines file has one
+key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for bytes that are not
+UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
+all its fields: expires_at (microseconds since 1970), siblings, counter, set, map. Unknown fields
+are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run again.")]
+pub(in crate::cli) struct ImportArgs {
+    /// Directory, .jsonl file or etcd snapshot to import
+    #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
+    path: Option<PathBuf>,
+    /// Prefix to prepend to each key
+    #[arg(long, value_name = "P")]
+    prefix: Option<OsString>,
+    /// Follow symbolic links instead of skipping them
+    #[arg(long)]
+    follow_links: bool,
+    #[command(flatten)]
+    level: LevelArgs,
+    #[command(flatten)]
+    etcd: from_etcd::EtcdArgs,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate export etc/ --to etc-copy
+  quorate export --to keys.jsonl
+
+In a directory, each file is named after its key without the prefix. All keys are read at one
+revision, except in eventual keyspaces, which have no revisions. The export gets its final name
+only once it is complete.
+
+JSON Lines preserves TTLs, concurrent values, counters, sets and maps, and `quorate import`
+restores them. In a directory, each file holds one value, and anything omitted is reported. Neither
+format includes keyspace options, history or leases: leased keys are imported as permanent keys.")]
+pub(in crate::cli) struct ExportArgs {
+    /// Key prefix [default: all keys]
+    prefix: Option<OsString>,
+    /// Directory or .jsonl file to create; must not exist
+    #[arg(long, value_name = "PATH")]
+    to: PathBuf,
+    /// Read at this revision instead of the latest
+    #[arg(long, value_name = "REVISION")]
+    at: Option<u64>,
+    #[command(flatten)]
+    level: LevelArgs,
+}
+
+/// Creates the store that an import writes to.
+async fn store(client: &Client, level: &LevelArgs) -> Result<Pipelined, CliError> {
+    // If the keyspace does not exist, the first write reports it.
+    let keyspace = options_of(client).await?.unwrap_or_default();
+    let levels = Levels {
+        merged: level.resolve()?,
+        read: level.read_back(),
+        write: level.write()?,
+        keeps_concurrent: level.is_eventual_or_none(),
+    };
+    Ok(Pipelined::new(client, &keyspace, levels))
+}
+
+/// The keyspace's options; `None` if it does not exist.
+async fn options_of(client: &Client) -> Result<Option<KeyspaceOptions>, CliError> {
+    let keyspace = client.admin().keyspace(client.keyspace_name()).await;
+    let wire = match keyspace {
+        Ok(keyspace) => keyspace.and_then(|keyspace| keyspace.options),
+        Err(error) if error.reason() == Some(Reason::KeyspaceNotFound) => None,
+        Err(error) => return Err(error.into()),
+    };
+    // Options from a newer version fall back to the defaults, so values are treated as plain bytes.
+    Ok(wire.map(|wire| from_wire(&wire, KeyspaceOptions::default()).unwrap_or_default()))
+}
+
+pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result<(), CliError> {
+    let path = match args.path {
+        Some(path) if !quorate_backup::etcd::is_snapshot(&path) => path,
+        _ if args.prefix.is_some() => {
+            return Err(CliError::usage(
+                "keys imported from etcd cannot be prefixed",
+                "omit --prefix",
+            ));
+        }
+        snapshot => return from_etcd::run(snapshot, args.etcd, session).await,
+    };
+    let Session { client, mut output } = session;
+    let store = store(&client, &args.level).await?;
+    let options = ImportOptions {
+        path,
+        prefix: args
+            .prefix
+            .as_deref()
+            .map(input::argument)
+            .unwrap_or_default(),
+        follow_links: args.follow_links,
+    };
+    let mut signals = StopSignals::listen()?;
+    let total = std::io::stderr()
+        .is_terminal()
+        .then(|| transfer::count_items(&options))
+        .flatten();
+    let mut progress = Progress::show(total);
+    let (summary, result) = transfer::import(&store, options, &mut progress, signals.next()).await;
+    progress.finish();
+    if let Err(TransferError::File { .. } | TransferError::NotImportable { .. }) = result {
+        // The import did not start, so there is no summary.
+        return Ok(result?);
+    }
+    if output.is_json() {
+        output.json(&summary_json(&summary))?
+    } else {
+        output.line(summary_text(&summary))?
+    }
+    output.flush()?;
+    Ok(result?)
+}
+
+fn skipped(summary: &ImportSummary) -> u64 {
+    summary.skipped.values().sum()
+}
+
+fn summary_text(summary: &ImportSummary) -> String {
+    let mut text = format!(
+        "written {} ({}), unchanged {}, skipped {}, failed {}",
+        summary.written,
+        table::bytes(summary.bytes_written),
+        summary.unchanged,
+        skipped(summary),
+        summary.failed,
+    );
+    let kinds: Vec<String> = summary
+        .skipped
+        .iter()
+        .map(|(kind, count)| format!("{count} {}", kind.plural()))
+        .collect();
+    if !kinds.is_empty() {
+        text.push_str(&format!("\nskipped: {}", kinds.join(", ")));
+    }
+    text
+}
+
+fn summary_json(summary: &ImportSummary) -> Value {
+    let kinds: BTreeMap<String, u64> = summary
+        .skipped
+        .iter()
+        .map(|(kind, count)| (kind.plural().replace(' ', "_"), *count))
+        .collect();
+    json!({
+        "written": summary.written,
+        "unchanged": summary.unchanged,
+        "skipped": skipped(summary),
+        "skipped_kinds": kinds,
+        "failed": summary.failed,
+        "bytes_written": summary.bytes_written,
+        "interrupted": summary.interrupted,
+    })
+}
+
+/// Counters, sets and maps can only be exported as JSON Lines.
+fn check_form(client: &Client, keyspace: &KeyspaceOptions, to: &Path) -> Result<(), CliError> {
+    match keyspace.conflict {
+        ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map
+            if keyspace.mode != Mode::Strong && !transfer::is_lines(to) =>
+        {
+            Err(CliError::usage(
+                format!(
+                    "keyspace {} has conflict policy {}, but a file can only hold a plain value",
+                    client.keyspace_name(),
+                    keyspace.conflict
+                ),
+                "export to a name that ends in .jsonl",
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let prefix = args
+        .prefix
+        .as_deref()
+        .map(input::argument)
+        .unwrap_or_default();
+    let options = ScanOptions {
+        read: ReadOptions {
+            at: args.at.map(Revision),
+            ..args.level.read()?
+        },
+        ..ScanOptions::prefix(prefix.clone())
+    };
+    // If the keyspace does not exist, the scan reports it.
+    let keyspace = options_of(&client).await?.unwrap_or_default();
+    check_form(&client, &keyspace, &args.to)?;
+    let mut signals = StopSignals::listen()?;
+    let target = Target::create(&args.to, &prefix)?;
+    let mut progress = Progress::show(None);
+    let exporting = async {
+        let rows = transfer::rows(&client, options, &keyspace).await;
+        let rows = rows.map_err(|source| TransferError::Stopped {
+            name: "the first key".to_owned(),
+            source,
+        })?;
+        transfer::export(target, rows, &mut progress).await
+    };
+    let exported = tokio::select! {
+        exported = exporting => exported,
+        () = signals.next() => Err(TransferError::Interrupted),
+    };
+    progress.finish();
+    let (summary, ()) = exported?;
+    if summary.left_out > 0 {
+        output.remark(&format!(
+            "{} key(s) were exported incompletely; use `--to NAME.jsonl` to keep everything",
+            summary.left_out
+        ));
+    }
+    if output.is_json() {
+        output.json(&json!({
+            "keys": summary.keys,
+            "bytes": summary.bytes,
+            "left_out": summary.left_out,
+        }))?
+    } else {
+        output.line(format_args!(
+            "exported {} key(s), {}, to {}",
+            summary.keys,
+            table::bytes(summary.bytes),
+            args.to.display()
+        ))?
+    }
+    output.flush()
+}
+
+/// A spinner with a running count, shown only on a terminal.
+pub(in crate::cli) struct Spinner(ProgressBar);
+
+impl Spinner {
+    pub(in crate::cli) fn show(what: &'static str) -> Self {
+        let style = ProgressStyle::with_template("{spinner} {human_pos} {msg} ({elapsed})")
+            .expect("the template is valid");
+        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
+            .with_style(style)
+            .with_message(what);
+        bar.enable_steady_tick(DRAW_PAUSE);
+        Self(bar)
+    }
+
+    pub(in crate::cli) fn advance(&self, count: u64) {
+        self.0.inc(count);
+    }
+
+    pub(in crate::cli) fn set(&self, count: u64) {
+        self.0.set_position(count);
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+/// Reports the progress of a transfer. The bar is drawn only on a terminal.
+pub(in crate::cli) struct Progress {
+    bar: ProgressBar,
+    bytes: u64,
+    skipped: BTreeMap<SkipKind, u64>,
+    left_out: u64,
+}
+
+impl Progress {
+    pub(in crate::cli) fn show(total: Option<u64>) -> Self {
+        let template = match total {
+            Some(_) => "{bar:40} {human_pos}/{human_len} keys, {per_sec}, {msg}, {eta} left",
+            None => "{spinner} {human_pos} keys, {per_sec}, {msg}",
+        };
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
+        let bar =
+            ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr()).with_style(style);
+        bar.enable_steady_tick(DRAW_PAUSE);
+        Self {
+            bar,
+            bytes: 0,
+            skipped: BTreeMap::new(),
+            left_out: 0,
+        }
+    }
+
+    fn say(&self, text: &str) {
+        self.bar.suspend(|| {
+            // A failure to write to standard error cannot be reported.
+            let _ = writeln!(std::io::stderr().lock(), "{text}");
+        });
+    }
+
+    pub(in crate::cli) fn finish(&self) {
+        let elapsed = Duration::from_millis(self.bar.elapsed().as_millis() as u64);
+        self.bar.finish_and_clear();
+        if !self.bar.is_hidden() {
+            self.say(&format!("took {}", format_duration(elapsed)));
+        }
+    }
+}
+
+impl Observer for Progress {
+    fn skipped(&mut self, kind: SkipKind, name: &str) {
+        let count = self.skipped.entry(kind).or_default();
+        *count += 1;
+        let count = *count;
+        match count {
+            1..=SKIPPED_NAMED_MAX => self.say(&format!("skipped: {name} ({})", kind.singular())),
+            _ if count == SKIPPED_NAMED_MAX + 1 => {
+                self.say(&format!("skipped: … further {}", kind.plural()));
+            }
+            _ => {}
+        }
+    }
+
+    fn left_out(&mut self, name: &str, what: &str) {
+        self.left_out += 1;
+        if self.left_out <= SKIPPED_NAMED_MAX {
+            self.say(&format!("left out: {name}: {what}"));
+        }
+    }
+
+    fn failed(&mut self, name: &str, problem: &str) {
+        self.say(&format!("error: {name}: {problem}"));
+    }
+
+    fn advanced(&mut self, keys: u64, bytes: u64) {
+        self.bytes += bytes;
+        self.bar.inc(keys);
+        self.bar.set_message(table::bytes(self.bytes));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_counts_by_kind() {
+        let summary = ImportSummary {
+            written: 3,
+            unchanged: 2,
+            skipped: BTreeMap::from([(SkipKind::SymbolicLink, 4), (SkipKind::EmptyFolder, 1)]),
+            failed: 1,
+            bytes_written: 2048,
+            interrupted: false,
+        };
+        assert_eq!(
+            summary_text(&summary),
+            "written 3 (2.0 KiB), unchanged 2, skipped 5, failed 1\n\
+             skipped: 4 symbolic links, 1 empty folders"
+        );
+        let json = summary_json(&summary);
+        assert_eq!(json["skipped"], 5);
+        assert_eq!(json["skipped_kinds"]["symbolic_links"], 4);
+    }
+}

@@ -1,0 +1,204 @@
+//! `quorate watch`.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use quorate_client::{Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchState};
+use quorate_types::Revision;
+
+use crate::cli::error::CliError;
+use crate::cli::global::Session;
+use crate::cli::input;
+use crate::cli::output::Output;
+use crate::cli::output::json;
+use crate::cli::signal::StopSignals;
+use crate::value_json::put_typed;
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Prints one line per event. The watch survives leader and node failures: no event
+is lost or duplicated. Press Ctrl-C to stop.
+
+Revisions are printed by `put` and `get --output json`. With --from, past events
+are delivered first, provided that the keyspace still has that history.
+
+With --tentative, an eventual write is reported twice: as `tentative` when it
+becomes visible on the node that serves the watch, and again with the same dot
+when the log commits it (`decided 1.2:34`; a separate `decided` line for a delete
+or a write that was already replaced). Tentative events are best effort: they
+start now, appear at most once, and never follow the committed event. A slow
+reader is told how many were skipped. Eventual keyspaces have no log, so they
+produce only tentative events.
+
+Example:
+  quorate watch config/
+  quorate watch --key config/limits --previous
+  quorate watch config/ --from 1762000000000000 --output json
+  quorate watch config/ --no-deletes --limit 1     # wait for the next put
+  quorate watch config/ --tentative"
+)]
+pub(in crate::cli) struct WatchArgs {
+    /// Key prefix [default: all keys]
+    prefix: Option<OsString>,
+    /// Watch a single key
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["prefix", "start", "end"])]
+    key: Option<OsString>,
+    /// Start of the key range (inclusive)
+    #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
+    start: Option<OsString>,
+    /// End of the key range (exclusive)
+    #[arg(long, value_name = "KEY", conflicts_with = "prefix")]
+    end: Option<OsString>,
+    /// Start at this revision instead of now
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    from: Option<u64>,
+    /// Omit put events
+    #[arg(long, conflicts_with = "no_deletes")]
+    no_puts: bool,
+    /// Omit delete events
+    #[arg(long)]
+    no_deletes: bool,
+    /// Include the previous value in each event
+    #[arg(long)]
+    previous: bool,
+    /// Also show writes that are visible but not yet committed to the log
+    #[arg(long)]
+    tentative: bool,
+    /// Exit after this many events
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+    /// At this interval, report the revision up to which all events have been delivered
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval)]
+    progress: Option<Duration>,
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    quorate_types::parse_duration(text).map_err(|error| error.to_string())
+}
+
+pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    // From here on, Ctrl-C stops the watch and the command exits successfully.
+    let mut signals = StopSignals::listen()?;
+    let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
+    let options = WatchOptions {
+        key: bytes(&args.key),
+        prefix: bytes(&args.prefix),
+        start: bytes(&args.start),
+        end: bytes(&args.end),
+        from: args.from.map(Revision),
+        no_puts: args.no_puts,
+        no_deletes: args.no_deletes,
+        previous: args.previous,
+        tentative: args.tentative,
+        progress_interval: args.progress,
+        ..WatchOptions::default()
+    };
+    let mut watch = tokio::select! {
+        watch = client.watch(options) => watch?,
+        () = signals.next() => return Ok(()),
+    };
+    if output.is_terminal() {
+        output.remark("watching; press Ctrl-C to stop");
+    }
+    tokio::select! {
+        ended = follow(&args, &mut watch, &mut output) => ended?,
+        () = signals.next() => {}
+    }
+    output.flush()
+}
+
+async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Result<(), CliError> {
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    while left > 0 {
+        let batch = watch.next_batch().await?;
+        for event in &batch.events {
+            if left > 0 {
+                print(output, event)?;
+                left -= 1;
+            }
+        }
+        print_beside(output, &batch)?;
+        if args.progress.is_some() && batch.events.is_empty() {
+            print_progress(output, &batch)?;
+        }
+        // Flush so that readers get each event immediately.
+        output.flush()?;
+    }
+    Ok(())
+}
+
+fn print_progress(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {
+    let revision = batch.complete.0;
+    if output.is_json() {
+        return output.json(&serde_json::json!({"type": "progress", "revision": revision}));
+    }
+    output.line(format_args!("{revision}\tcomplete"))
+}
+
+/// Prints which tentative events were committed, and how many were skipped.
+fn print_beside(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {
+    let (settled, skipped) = (&batch.settled, batch.skipped);
+    if output.is_json() {
+        if !settled.is_empty() {
+            output.json(&serde_json::json!({"type": "decided", "dots": settled}))?;
+        }
+        if skipped > 0 {
+            output.json(&serde_json::json!({"type": "skipped", "tentative": skipped}))?;
+        }
+        return Ok(());
+    }
+    if !settled.is_empty() {
+        output.line(format_args!("decided\t{}", settled.join(" ")))?;
+    }
+    if skipped > 0 {
+        output.line(format_args!("skipped\t{skipped} tentative"))?;
+    }
+    Ok(())
+}
+
+fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
+    if output.is_json() {
+        return output.json(&json::event(event).into());
+    }
+    let what = match event.kind {
+        WatchKind::Put => "put",
+        WatchKind::Delete => "delete",
+    };
+    let is_tentative = event.state == WatchState::Tentative;
+    let when = if is_tentative {
+        "tentative".to_owned()
+    } else {
+        event.entry.revision.to_string()
+    };
+    output.bytes(format!("{when}\t{what}\t").as_bytes())?;
+    output.bytes(&event.entry.key)?;
+    if event.kind == WatchKind::Put {
+        output.bytes(b"\t")?;
+        match &event.typed {
+            // Use JSON, because the text format spans several lines.
+            Some(value) => {
+                let mut object = serde_json::Map::new();
+                put_typed(&mut object, value);
+                output.bytes(serde_json::Value::Object(object).to_string().as_bytes())?;
+            }
+            None => output.bytes(&event.entry.value)?,
+        }
+    }
+    if let Some(previous) = &event.previous {
+        output.bytes(b"\twas\t")?;
+        output.bytes(&previous.value)?;
+    } else if event.previous_omitted {
+        output.bytes(b"\twas not kept")?;
+    }
+    if !event.siblings.is_empty() {
+        let count = event.siblings.len();
+        output.bytes(format!("\tand {count} concurrent").as_bytes())?;
+    }
+    if !event.dots.is_empty() {
+        let word = if is_tentative { "" } else { "decided " };
+        output.bytes(format!("\t{word}{}", event.dots.join(" ")).as_bytes())?;
+    }
+    output.bytes(b"\n")
+}

@@ -1,0 +1,335 @@
+//! `quorate jepsen compare`: arguments, progress bar and result table.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_lab::compare::{
+    CompareOptions, ComparePlan, Comparison, CutShape, HEADS, LEGEND, LeaderSide, REGION_HEADS,
+    REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time, write_report,
+};
+use quorate_lab::{HostsKind, LabError, Outcome};
+use quorate_types::parse_duration;
+
+use crate::cli::error::CliError;
+use crate::cli::output::Output;
+use crate::cli::output::table::table;
+use crate::cli::signal::StopSignals;
+
+use super::matrix::end;
+use super::run::told;
+
+const DRAW_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate jepsen compare
+  quorate jepsen compare --leader majority --cut-time 30s --seed 7
+  quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
+  quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
+  quorate jepsen compare --beside earlier/results.json
+  quorate jepsen compare --regions   # nine nodes, oceans apart, and one region cut off
+
+Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
+with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,
+quorum, all; sloppy and strict) and ladders. For each level and side, the report shows how many
+requests were served before, during and after the partition, their latency, the time without
+service, and the staleness of reads relative to all acknowledged writes. It also shows lost
+acknowledged writes, conflicts, and the cost of reconciling both sides.
+
+By default the keys have three replicas. The minority side has one, the leader, so the majority
+must first elect a new leader. The minority also has a node without a replica, which can act as a
+stand-in except at strict levels. --leader majority puts the leader on the majority side, and
+--cut leader isolates only the leader.
+
+etcd is tested under the same partition with the operations it supports: linearizable puts and
+gets, and serializable gets. This requires --hosts netns and an etcd binary, which is taken from
+--etcd-binary, ETCD or PATH.
+
+The output directory contains report.html (start here), its charts as SVG and its data as CSV,
+results.json, samples.jsonl (one line per request) and the node logs. Multiple stores, partitions
+and leader sides run sequentially, each on a new cluster in its own directory, and share one
+report.
+
+Hosts: netns (the kernel drops packets; needs Linux, root, `ip` and `nft`) or proxy (relays stall
+the traffic; works anywhere).
+
+Exit codes: 0 all guarantees held and the cluster recovered, 1 failed, 2 inconclusive.")]
+pub(in crate::cli) struct CompareArgs {
+    /// Store to test: quorate or etcd
+    #[arg(
+        long,
+        value_name = "STORE[,…]",
+        default_value = "quorate",
+        value_delimiter = ','
+    )]
+    target: Vec<TargetKind>,
+    /// Run nine nodes in three regions instead: measure latency by level and region, and isolate one region
+    #[arg(long, conflicts_with_all = ["target", "nodes", "replication", "cut", "leader", "hosts", "beside"])]
+    regions: bool,
+    /// Path to the etcd binary [default: the first in PATH]
+    #[arg(long, value_name = "FILE", env = "ETCD")]
+    etcd_binary: Option<PathBuf>,
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    nodes: usize,
+    /// Replication factor [default: 3; etcd has a replica on every node]
+    #[arg(long, value_name = "N")]
+    replication: Option<u8>,
+    /// Shape of the partition: halves, or leader to isolate the leader
+    #[arg(
+        long,
+        value_name = "CUT[,…]",
+        default_value = "halves",
+        value_delimiter = ','
+    )]
+    cut: Vec<CutShape>,
+    /// Side of the partition that has the leader: minority or majority
+    #[arg(
+        long,
+        value_name = "SIDE[,…]",
+        default_value = "minority",
+        value_delimiter = ','
+    )]
+    leader: Vec<LeaderSide>,
+    /// Time to run before the partition
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    before: Duration,
+    /// Duration of the partition
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
+    cut_time: Duration,
+    /// Time to run after the partition heals
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration)]
+    after: Duration,
+    /// Total requests per second, across all levels and both sides
+    #[arg(long, value_name = "N", default_value_t = 300.0)]
+    rate: f64,
+    /// Timeout of each request; requests are not retried
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
+    call_timeout: Duration,
+    /// Random seed; the same seed makes the same choices, apart from races
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// How nodes are isolated: netns or proxy [default: netns if available]
+    #[arg(long, value_name = "HOSTS")]
+    hosts: Option<HostsKind>,
+    /// Directory for the report, results, samples and logs [default: quorate-jepsen/compare-STORE-SEED]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Keep the nodes' data even if the run succeeds
+    #[arg(long)]
+    keep_data: bool,
+    /// Include the results of earlier comparisons in the report
+    #[arg(long, value_name = "RESULTS.json[,…]", value_delimiter = ',')]
+    beside: Vec<PathBuf>,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text).map_err(|error| error.to_string())
+}
+
+pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
+    let mut signals = StopSignals::listen()?;
+    if args.regions {
+        return in_regions(options(args)?, signals.next(), output).await;
+    }
+    let cases = cases(&args);
+    let first = options(args)?;
+    // Validate all cases before running any of them.
+    let mut plans = Vec::new();
+    for &(target, cut, leader) in &cases {
+        let mut options = CompareOptions {
+            target,
+            cut,
+            leader,
+            ..first.clone()
+        };
+        if cases.len() > 1 {
+            options
+                .dir
+                .push([target.name(), cut.name(), leader.name()].join("-"));
+        }
+        plans.push(ComparePlan::new(options).await.map_err(told)?);
+    }
+    let beside = plans[0].beside().to_vec();
+    let (mut all, mut is_stopped) = (Vec::new(), false);
+    for plan in plans {
+        let stop = async {
+            signals.next().await;
+            is_stopped = true;
+        };
+        let comparison = watched(plan.load_time(), async |tell| {
+            compare(plan, tell, stop).await
+        })
+        .await?;
+        show(&comparison, cases.len() > 1, &mut output)?;
+        all.push(comparison);
+        if is_stopped {
+            break;
+        }
+    }
+    if cases.len() > 1 {
+        write_report(&first.dir, &all[0], &[&all[1..], &beside].concat()).map_err(told)?;
+    }
+    if !output.is_json() {
+        output.line(format!(
+            "report: {}",
+            first.dir.join("report.html").display()
+        ))?;
+    }
+    output.flush()?;
+    let has = |outcome: &Outcome| all.iter().any(|one| one.outcome() == *outcome);
+    end([Outcome::Broken, Outcome::Open]
+        .into_iter()
+        .find(has)
+        .unwrap_or(Outcome::Held))
+}
+
+async fn in_regions(
+    options: CompareOptions,
+    stop: impl Future<Output = ()>,
+    mut output: Output,
+) -> Result<(), CliError> {
+    let report = options.dir.join("report.html");
+    let hosts = Some(HostsKind::Proxy);
+    let plan = ComparePlan::new(CompareOptions { hosts, ..options })
+        .await
+        .map_err(told)?;
+    let load = regions_load_time(&plan);
+    let figures = watched(load, async |tell| compare_regions(plan, tell, stop).await).await?;
+    if output.is_json() {
+        output.json(&figures.to_json())?;
+    } else {
+        output.line(table(&REGION_HEADS, figures.table()))?;
+        output.line(format!("\n{REGION_LEGEND}\n\n{}", figures.summary()))?;
+        output.line(format!("report: {}", report.display()))?;
+    }
+    output.flush()?;
+    end(figures.outcome())
+}
+
+/// Every distinct combination of store, partition shape and leader side.
+fn cases(args: &CompareArgs) -> Vec<(TargetKind, CutShape, LeaderSide)> {
+    let mut cases = Vec::new();
+    for &cut in &args.cut {
+        for &side in &args.leader {
+            // An isolated leader is always in the minority.
+            let side = if cut == CutShape::Leader {
+                LeaderSide::Minority
+            } else {
+                side
+            };
+            for &target in &args.target {
+                if !cases.contains(&(target, cut, side)) {
+                    cases.push((target, cut, side));
+                }
+            }
+        }
+    }
+    cases
+}
+
+fn show(
+    comparison: &Comparison,
+    is_one_of_several: bool,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    if output.is_json() {
+        output.json(&comparison.to_json())?;
+    } else {
+        if is_one_of_several {
+            output.line(format!("\n{}", comparison.name()))?;
+        }
+        output.line(table(&HEADS, comparison.table()))?;
+        output.line(format!("\n{LEGEND}\n"))?;
+        output.line(comparison.summary())?;
+    }
+    output.flush()
+}
+
+/// The options for the first case.
+fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
+    let program = std::env::current_exe();
+    let program =
+        program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
+    let dir = args.dir.unwrap_or_else(|| {
+        let what = if args.regions {
+            "regions"
+        } else {
+            args.target[0].name()
+        };
+        let name = format!("compare-{what}-{}", args.seed);
+        PathBuf::from("quorate-jepsen").join(name)
+    });
+    let dir = std::path::absolute(&dir).map_err(|error| CliError::file("use", &dir, error))?;
+    Ok(CompareOptions {
+        target: args.target[0],
+        etcd_binary: args.etcd_binary,
+        nodes: args.nodes,
+        replication: args.replication,
+        cut: args.cut[0],
+        leader: args.leader[0],
+        before: args.before,
+        cut_time: args.cut_time,
+        after: args.after,
+        rate_per_second: args.rate,
+        timeout: args.call_timeout,
+        seed: args.seed,
+        hosts: args.hosts,
+        dir,
+        program,
+        keep_data: args.keep_data,
+        beside: args.beside,
+    })
+}
+
+/// Runs `work` with a terminal progress bar that shows the current stage.
+async fn watched<T>(
+    load: Duration,
+    work: impl AsyncFnOnce(&dyn Fn(Stage)) -> Result<T, LabError>,
+) -> Result<T, CliError> {
+    let bar = bar(load);
+    let begun = std::cell::Cell::new(None);
+    let tell = |stage: Stage| {
+        bar.set_message(words(stage));
+        if stage == Stage::Before {
+            begun.set(Some(Instant::now()));
+        }
+    };
+    let mut running = std::pin::pin!(work(&tell));
+    let mut drawn = tokio::time::interval(DRAW_PAUSE);
+    let ended = loop {
+        tokio::select! {
+            ended = &mut running => break ended,
+            _ = drawn.tick() => {
+                let passed = begun.get().map_or(Duration::ZERO, |begun: Instant| begun.elapsed());
+                bar.set_position(passed.min(load).as_millis() as u64);
+            }
+        }
+    };
+    bar.finish_and_clear();
+    ended.map_err(told)
+}
+
+fn bar(load: Duration) -> ProgressBar {
+    let style = ProgressStyle::with_template("{spinner} {bar:40} {elapsed} {msg}");
+    let target = ProgressDrawTarget::stderr();
+    let bar = ProgressBar::with_draw_target(Some(load.as_millis() as u64), target);
+    bar.enable_steady_tick(DRAW_PAUSE);
+    match style {
+        Ok(style) => bar.with_style(style),
+        Err(_) => bar,
+    }
+}
+
+fn words(stage: Stage) -> &'static str {
+    match stage {
+        Stage::Starting => "starting nodes",
+        Stage::Before => "before the partition",
+        Stage::Cut => "partitioned",
+        Stage::After => "healed",
+        Stage::Recovering => "waiting for nodes to settle",
+        Stage::Reading => "reading all keys",
+    }
+}

@@ -1,0 +1,43 @@
+//! `quorate jepsen`: fault injection tests, comparison of levels under a partition, and history checking.
+
+mod check;
+mod compare;
+mod matrix;
+mod run;
+
+use clap::Subcommand;
+
+use crate::cli::error::CliError;
+use crate::cli::output::Output;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum JepsenCommand {
+    /// Check a recorded history against a consistency model
+    Check(check::CheckArgs),
+    /// Start a cluster, inject faults, record the clients' history and check it
+    Run(run::RunArgs),
+    /// List the planted bugs that servers can enable, one per line
+    #[cfg(feature = "planted-faults")]
+    #[command(hide = true)]
+    Plants,
+    /// Compare the consistency levels on both sides of a network partition
+    Compare(compare::CompareArgs),
+}
+
+pub(in crate::cli) async fn run(command: JepsenCommand, output: Output) -> Result<(), CliError> {
+    match command {
+        JepsenCommand::Check(args) => check::run(&args, output),
+        JepsenCommand::Run(args) => run::run(args, output).await,
+        #[cfg(feature = "planted-faults")]
+        JepsenCommand::Plants => plants(output),
+        JepsenCommand::Compare(args) => compare::run(args, output).await,
+    }
+}
+
+#[cfg(feature = "planted-faults")]
+fn plants(mut output: Output) -> Result<(), CliError> {
+    for plant in crate::planted::TABLE {
+        output.line(format!("{}\t{}", plant.name, plant.what))?;
+    }
+    output.flush()
+}
