@@ -7,6 +7,7 @@ use prost::Message;
 use quorate_proto::internal::{Chunk, ChunkRef, Draft, Manifest};
 use quorate_proto::v1::SavedCatalog;
 use quorate_types::Timestamp;
+use quorate_types::hex;
 
 use crate::seal::{self, Key};
 use crate::store::Store;
@@ -122,10 +123,7 @@ impl Archive {
         pass: u64,
         chunk: &Chunk,
     ) -> Result<ChunkRef, BackupError> {
-        let name = format!(
-            "{pass:010}-{}{CHUNK}",
-            seal::hexadecimal(&seal::random::<12>())
-        );
+        let name = format!("{pass:010}-{}{CHUNK}", hex::encode(&seal::random::<12>()));
         let path = format!("{id}/{name}");
         let sealed = self.sealed(&path, chunk);
         let sha256 = seal::checksum_of(&sealed);

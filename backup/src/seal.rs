@@ -2,6 +2,7 @@
 //! distinguishes corruption from a wrong key.
 
 use bytes::Bytes;
+use quorate_types::hex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -62,13 +63,9 @@ pub(crate) fn random<const COUNT: usize>() -> [u8; COUNT] {
     bytes
 }
 
-pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// The checksum that a sealed object ends with.
 pub(crate) fn checksum_of(sealed: &[u8]) -> String {
-    hexadecimal(&sealed[sealed.len().saturating_sub(SHA256_OUTPUT_LEN)..])
+    hex::encode(&sealed[sealed.len().saturating_sub(SHA256_OUTPUT_LEN)..])
 }
 
 /// Wraps `content` in the envelope. An encrypted object can be decrypted only under the same

@@ -18,4 +18,3 @@ pub fn without_alarms(mut catalog: Catalog, keyspace: u32) -> Catalog {
         .retain(|name, _| !name.starts_with(&prefix));
     catalog
 }
-

@@ -24,7 +24,7 @@ pub mod stable_hash;
 mod task;
 pub mod time;
 
-mod hex;
+pub mod hex;
 
 pub use causal::{Actor, Context, Dot};
 pub use duration::{format_duration, parse_duration};

@@ -173,6 +173,7 @@ impl ServedNow {
         lost.find(|(_, ranges)| *ranges > 0)
     }
 
+    /// The levels as JSON, for the console.
     pub fn as_json(&self) -> Value {
         let levels = self.levels.iter().map(|level| {
             let without = level.refused_without.iter();

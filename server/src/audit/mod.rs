@@ -7,6 +7,7 @@
 pub mod check;
 pub mod log;
 
+use quorate_types::hex;
 use sha2::{Digest, Sha256};
 
 /// The text before a line's hash, which is its last field.
@@ -19,8 +20,7 @@ fn hash_of(previous: &str, line: &str) -> String {
     let mut hash = Sha256::new();
     hash.update(previous.as_bytes());
     hash.update(line.as_bytes());
-    let hash = hash.finalize();
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash.finalize())
 }
 
 /// Splits a line into the text before its hash, and the hash.

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use quorate_client::config::{Change, Config, ConfigError, Plan, StepInfo};
 use quorate_documents::{LineChange, line_changes};
 use quorate_types::chain;
+use quorate_types::hex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::question::{Question, answer, answer_or_why, failed, overtaken};
-use super::shown::{bytes_shown, hex};
+use super::shown::bytes_shown;
 
 const PREFIXES_MAX: usize = 200;
 const STEPS_MAX: usize = 100;
@@ -119,7 +120,7 @@ fn fingerprint(plan: &Plan) -> String {
             hash.update(part.map(Sha256::digest).unwrap_or_default());
         }
     }
-    hex(&hash.finalize())
+    hex::encode(&hash.finalize())
 }
 
 fn step_shown(step: &StepInfo) -> Value {

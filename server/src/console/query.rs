@@ -1,6 +1,7 @@
 //! Parses URL query strings. Keys may contain any bytes, percent-encoded as `%XX` where necessary.
 
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 
 /// The decoded names and values of a query string, in order.
 #[derive(Debug)]
@@ -30,23 +31,7 @@ impl Query {
 
 /// Decodes each `%XX` to its byte. Invalid escapes are kept unchanged.
 fn plain(text: &str) -> Bytes {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digits = (*first == b'%').then(|| behind.get(..2)).flatten();
-        let escaped = digits.filter(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        let escaped = escaped.and_then(|digits| {
-            let digits = std::str::from_utf8(digits).ok()?;
-            u8::from_str_radix(digits, 16).ok()
-        });
-        bytes.push(escaped.unwrap_or(*first));
-        rest = if escaped.is_some() {
-            &behind[2..]
-        } else {
-            behind
-        };
-    }
-    bytes.into()
+    percent_decode_str(text).collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use quorate_proto::v1;
 use quorate_proto::v1::typed_value;
+use quorate_types::hex;
 use serde_json::{Value, json};
 
 /// Maximum number of bytes shown of a value in a list.
@@ -23,17 +24,8 @@ pub(super) fn bytes_shown(bytes: &[u8], max: usize) -> Value {
     };
     match text {
         Some(text) => json!({"text": text, "bytes": bytes.len()}),
-        None => json!({"hex": hex(first), "bytes": bytes.len()}),
+        None => json!({"hex": hex::encode(first), "bytes": bytes.len()}),
     }
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// Formats a key and its value.

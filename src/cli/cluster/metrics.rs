@@ -1,15 +1,23 @@
 //! `quorate metrics`: fetches a node's metrics from its HTTP port.
 
+use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::client::conn::http1;
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
 use quorate_client::limits::CONNECT_TIMEOUT;
 use quorate_proto::v1::NodeStatus;
 use quorate_tls::{Connector, Credentials};
+use quorate_types::chain;
 use serde_json::{Map, Value, json};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -19,7 +27,7 @@ use crate::cli::global::Session;
 use crate::connection::AccessToken;
 
 /// Maximum response size, in bytes.
-const METRICS_MAX_BYTES: u64 = 64 << 20;
+const METRICS_MAX_BYTES: usize = 64 << 20;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -80,54 +88,59 @@ fn timed_out(after: Duration) -> io::Error {
     )
 }
 
-/// Fetches the metrics from a node's HTTP address.
-///
-/// Uses HTTP/1.0, so the response is not chunked and ends when the connection closes.
+/// The metrics of the node whose HTTP port is there.
 pub(in crate::cli) async fn fetch(
     address: &str,
     credentials: Option<Arc<Credentials>>,
     token: Option<AccessToken>,
 ) -> io::Result<String> {
-    let token = token.map_or(String::new(), |AccessToken(token)| {
-        format!("Authorization: Bearer {token}\r\n")
-    });
+    let mut request = Request::get("/metrics")
+        .header(HOST, address)
+        .header(ACCEPT, "text/plain");
+    if let Some(AccessToken(token)) = token {
+        request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+    }
+    let request = request.body(Empty::new()).map_err(io::Error::other)?;
     let Some(credentials) = credentials else {
-        return exchange(TcpStream::connect(address).await?, address, &token).await;
+        let fetched = exchange(TcpStream::connect(address).await?, request).await;
+        return fetched.map_err(|error| io::Error::other(chain(&*error)));
     };
     let uri = format!("https://{address}");
     let uri = uri.parse().map_err(io::Error::other)?;
     let connector = Connector::to_pages(credentials, CONNECT_TIMEOUT);
     let stream = connector.connect(uri).await.map_err(io::Error::other)?;
-    exchange(stream, address, &token)
-        .await
-        .map_err(|error| io::Error::other(connector.explain(&error, address)))
+    exchange(stream, request).await.map_err(|error| {
+        // With TLS 1.3, a rejected client certificate shows up as an I/O error after the handshake.
+        let cause = error.source().and_then(|cause| cause.downcast_ref());
+        io::Error::other(match cause {
+            Some(cause) => connector.explain(cause, address),
+            None => chain(&*error),
+        })
+    })
 }
 
+/// Sends one request and returns the body of its response, which must have the status 200.
 async fn exchange(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    address: &str,
-    token: &str,
-) -> io::Result<String> {
-    let request =
-        format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\nAccept: text/plain\r\n{token}\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream
-        .take(METRICS_MAX_BYTES)
-        .read_to_end(&mut answer)
-        .await?;
-    body(&String::from_utf8_lossy(&answer))
-}
-
-fn body(answer: &str) -> io::Result<String> {
-    let (head, body) = answer
-        .split_once("\r\n\r\n")
-        .ok_or_else(|| io::Error::other("invalid HTTP response"))?;
-    let status = head.lines().next().unwrap_or_default();
-    if status.split(' ').nth(1) != Some("200") {
-        return Err(io::Error::other(format!("unexpected status `{status}`")));
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Empty<Bytes>>,
+) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let fetched = async {
+        let response = sender.send_request(request).await?;
+        let (version, status) = (response.version(), response.status());
+        if status != StatusCode::OK {
+            return Err(format!("it answered `{version:?} {status}`").into());
+        }
+        let body = Limited::new(response.into_body(), METRICS_MAX_BYTES);
+        let body = body.collect().await?.to_bytes();
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    };
+    tokio::select! {
+        // The connection's error is more specific than that of the request that it cancels.
+        biased;
+        Err(error) = connection => Err(error.into()),
+        fetched = fetched => fetched,
     }
-    Ok(body.to_owned())
 }
 
 /// Parses the samples, keyed by metric name and labels.
@@ -146,17 +159,28 @@ fn samples(text: &str) -> Map<String, Value> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
 
-    #[test]
-    fn only_an_answer_of_200_is_one() {
-        assert_eq!(
-            body("HTTP/1.0 200 OK\r\nA: b\r\n\r\nx 1\n").unwrap(),
-            "x 1\n"
-        );
-        let error = body("HTTP/1.1 404 Not Found\r\n\r\n").unwrap_err();
+    /// The result of a request to a server that sends `response`.
+    async fn body(response: &str) -> Result<String, Box<dyn Error + Send + Sync>> {
+        let (client, mut server) = tokio::io::duplex(1024);
+        let respond = async {
+            server.read_u8().await.unwrap();
+            server.write_all(response.as_bytes()).await.unwrap();
+            server.shutdown().await.unwrap();
+        };
+        tokio::join!(exchange(client, Request::default()), respond).0
+    }
+
+    #[tokio::test]
+    async fn only_an_answer_of_200_is_one() {
+        let ok = body("HTTP/1.0 200 OK\r\nA: b\r\n\r\nx 1\n").await;
+        assert_eq!(ok.unwrap(), "x 1\n");
+        let error = body("HTTP/1.1 404 Not Found\r\n\r\n").await.unwrap_err();
         assert!(error.to_string().contains("404"), "{error}");
-        assert!(body("garbage").is_err());
+        assert!(body("garbage").await.is_err());
     }
 
     #[test]

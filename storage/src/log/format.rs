@@ -2,6 +2,7 @@
 //! the reference. Numbers are little-endian.
 
 use super::{LogError, LogIdentity};
+use quorate_types::hex;
 
 /// The format version that this binary writes, and the newest it reads.
 pub const FORMAT_VERSION: u32 = 1;
@@ -93,14 +94,10 @@ pub(super) fn check_identity(header: &SegmentHeader, own: &LogIdentity) -> Resul
     }
     Err(LogError::Identity {
         found_node: header.identity.node,
-        found_cluster: hexadecimal(&header.identity.cluster),
+        found_cluster: hex::encode(&header.identity.cluster),
         node: own.node,
-        cluster: hexadecimal(&own.cluster),
+        cluster: hex::encode(&own.cluster),
     })
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Whether a header starts a batch or is a seal.

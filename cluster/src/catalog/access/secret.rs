@@ -3,6 +3,7 @@
 
 use hmac::{Hmac, Mac};
 use quorate_types::Timestamp;
+use quorate_types::hex;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -103,7 +104,7 @@ impl Session<'_> {
     fn mac(&self, key: &[u8]) -> String {
         let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
         mac.update(self.content().as_bytes());
-        hex(&mac.finalize().into_bytes())
+        hex::encode(&mac.finalize().into_bytes())
     }
 }
 
@@ -129,10 +130,6 @@ pub fn hash(text: &str) -> [u8; 32] {
 /// Compares in constant time for inputs of equal length.
 pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
     one.ct_eq(other).into()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
