@@ -54,7 +54,7 @@ impl WatchService {
 }
 
 /// The messages of one watch.
-pub pub struct Messages {
+pub struct Messages {
     queue: mpsc::Receiver<Result<v1::WatchResponse, Status>>,
 }
 
