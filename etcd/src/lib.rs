@@ -31,6 +31,7 @@ mod snapshot;
 mod steps;
 mod streams;
 mod traffic;
+mod unserved;
 mod validate;
 mod watch;
 
@@ -42,7 +43,7 @@ use quorate_cluster::transport::CallError;
 use quorate_gateway::Gateway;
 use quorate_gateway::request::deadline;
 use quorate_gateway::request::key::{is_open, known};
-use quorate_gateway::routing::attempt::{Policy, Prefer, Unserved};
+use quorate_gateway::routing::attempt::{Policy, Prefer};
 use quorate_proto::etcd::etcdserverpb::ResponseHeader;
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
@@ -51,6 +52,8 @@ use quorate_types::{Api, Author, NodeId, RangeId, stable_hash, user_interval};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
+
+use self::unserved::Unserved;
 
 pub use self::json::paths_served;
 pub use self::replica::etcd_for_peer;
@@ -169,7 +172,7 @@ impl EtcdStore {
         Err(errors::timed_out())
     }
 
-    async fn ask_here(&self, call: &Call, deadline: Instant) -> Result<Answered, Unserved<Status>> {
+    async fn ask_here(&self, call: &Call, deadline: Instant) -> Result<Answered, Unserved> {
         let catalog = self.gateway.node().catalog();
         let (keyspace, range) = find(&catalog, &self.keyspace)?;
         let Some(group) = self.gateway.node().group(range.id) else {
@@ -196,7 +199,7 @@ impl EtcdStore {
         range: RangeId,
         call: &Call,
         deadline: Instant,
-    ) -> Result<Answered, Unserved<Status>> {
+    ) -> Result<Answered, Unserved> {
         let left = deadline.saturating_duration_since(Instant::now());
         let sent = EtcdCall {
             keyspace: self.keyspace.clone(),

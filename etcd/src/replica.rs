@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_gateway::Gateway;
 use quorate_gateway::request::admission::Admission;
-use quorate_gateway::routing::attempt::{self, ReplicaError};
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseOp};
 use quorate_proto::internal::command::Operation;
@@ -17,10 +16,10 @@ use quorate_proto::internal::{
     Command, EtcdAnswer, EtcdCall, EtcdKept, EtcdLease, EtcdLeaseLook, EtcdLeases, EtcdLook,
     EtcdLooked, EtcdRefused,
 };
+use quorate_raft::Group;
 use quorate_raft::machine::etcd::{EtcdOutcome, RangeAnswer, Revisions, Span, key_value};
 use quorate_raft::machine::leases::LeaseName;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
-use quorate_raft::{Group, ProposeError};
 use quorate_storage::engine::{EngineError, ScanRequest};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{LeaseId, NodeId, RangeId, Revision};
@@ -30,41 +29,13 @@ use tonic::{Code, Status};
 use super::responses::hold_range;
 use super::{Answered, errors, find, prefix};
 use crate::edge::admit_etcd_call;
+use crate::unserved::Unserved;
 
 /// Maximum rows per page, and the size in bytes at which a page ends.
 const PAGE_ROWS: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// Maximum timeout of a call forwarded by another node.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-
-/// The reason why a replica did not serve a call, with errors as etcd statuses.
-type Unserved = attempt::Unserved<Status>;
-
-impl ReplicaError for Status {
-    fn timed_out() -> Status {
-        errors::timed_out()
-    }
-
-    fn too_large(_: &ProposeError) -> Status {
-        errors::request_too_large()
-    }
-
-    fn memory_full(_: usize) -> Status {
-        errors::too_many_requests()
-    }
-}
-
-impl From<Status> for Unserved {
-    fn from(status: Status) -> Self {
-        Unserved::Refused(status)
-    }
-}
-
-impl From<EngineError> for Unserved {
-    fn from(error: EngineError) -> Self {
-        Unserved::Refused(Status::data_loss(format!("etcdserver: {error}")))
-    }
-}
 
 /// Serves a call forwarded by another node's gateway.
 pub fn etcd_for_peer(

@@ -124,8 +124,7 @@ async fn serve(
             .into_axum_router()
             .layer(counted),
     );
-    let json = JsonGateway::new(store, door, routes.clone())
-        .map_err(|error| ServeError::Descriptors(error.into()))?;
+    let json = JsonGateway::new(store, door, routes.clone())?;
     let router = routes.into_axum_router();
     let router = router.route("/metrics", get(metrics::show).with_state(sources));
     let router = router.fallback(move |request| json.clone().serve(request));

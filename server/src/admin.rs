@@ -16,8 +16,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::links::link_step;
-use crate::links::{create_link, drop_link, list_links};
+use crate::links::{create_link, drop_link, link_step, list_links};
 
 /// Maximum number of progress messages of a node replacement that are buffered for the client.
 const REPLACE_STEPS_MAX: usize = 64;

@@ -81,7 +81,8 @@ impl JsonGateway {
             store,
             door,
             services: services.prepare(),
-            pool: DescriptorPool::decode(ETCD_DESCRIPTOR_SET)?,
+            pool: DescriptorPool::decode(ETCD_DESCRIPTOR_SET)
+                .map_err(|error| ServeError::Descriptors(error.into()))?,
         })
     }
 

@@ -176,7 +176,8 @@ impl Gateway {
         })
     }
 
-    pub(crate) fn random_bytes<const COUNT: usize>(&self) -> [u8; COUNT] {
+    /// Returns random bytes from the node's source of randomness.
+    pub fn random_bytes<const COUNT: usize>(&self) -> [u8; COUNT] {
         let mut bytes = [0; COUNT];
         for part in bytes.chunks_mut(size_of::<u64>()) {
             part.copy_from_slice(&self.node().random().to_be_bytes()[..part.len()]);

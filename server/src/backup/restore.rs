@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::meant;
 use crate::backup::replica::backup_at_any;
-use crate::backup::save::has_keys;
+use crate::backup::save;
 
 /// Creates the keyspace to restore into. Fails with `KEYSPACE_EXISTS` if one with this name has keys.
 pub(super) async fn begin_restore(
@@ -79,7 +79,7 @@ async fn gives_way(
     deadline: Instant,
 ) -> Result<bool, GatewayError> {
     let mut is_closed = there.is_closed();
-    let mut has_keys = has_keys(gateway, there, deadline).await?;
+    let mut has_keys = save::has_keys(gateway, there, deadline).await?;
     if !has_keys && !only_look {
         let closed = gateway
             .boxed()
@@ -91,7 +91,7 @@ async fn gives_way(
             .node()
             .await_catalog_everywhere(closed.epoch(), deadline)
             .await;
-        (is_closed, has_keys) = (true, has_keys(gateway, there, deadline).await?);
+        (is_closed, has_keys) = (true, save::has_keys(gateway, there, deadline).await?);
     }
     if has_keys && is_closed {
         let before = there.restore.as_ref().filter(|_| !there.is_closed());

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::memory::{APPLY_TIMEOUT, Memory};
 use super::side::{Changed, Sides, hear};
 use super::{LinkError, compare};
+use crate::links::for_link;
 
 /// Maximum keys and bytes per transaction. A larger source transaction is applied in parts.
 const TXN_KEYS_MAX: usize = 1_000;
@@ -186,9 +187,7 @@ async fn apply([here, _]: &Sides, memory: &mut Memory, values: Values) -> Result
             then,
             ..v1::TxnRequest::default()
         };
-        here.gateway
-            .for_link::<v1::TxnResponse>(Request::Txn(txn), deadline)
-            .await?;
+        for_link::<v1::TxnResponse>(&here.gateway, Request::Txn(txn), deadline).await?;
         memory.progress.applying_until = 0;
         memory.progress.keys_received += count;
     }

@@ -207,9 +207,8 @@ impl Memory {
             if_revision: revision,
             ..v1::DeleteRequest::default()
         });
-        let deleted = self
-            .gateway
-            .for_link::<v1::DeleteResponse>(request, Instant::now() + STEP_TIMEOUT);
+        let deleted =
+            for_link::<v1::DeleteResponse>(&self.gateway, request, Instant::now() + STEP_TIMEOUT);
         deleted.await.map(|_| true)
     }
 
