@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::{FieldValue, TypedValue};
 use serde_json::{Map, Value, json};
 
-/// Puts bytes into an object: as `name` where they are UTF-8, else as `name_base64`.
+/// Inserts bytes into an object: as `name` if they are UTF-8, otherwise as `name_base64`.
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
@@ -17,8 +17,8 @@ pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
-/// Puts what a key has come to into an object, as `counter`, `set` or `map`. Elements and
-/// fields that are not UTF-8 stand in `set_base64` and `map_base64`.
+/// Inserts a typed value into an object as `counter`, `set` or `map`. Elements and fields that are not UTF-8
+/// go in `set_base64` and `map_base64`.
 pub fn put_typed(object: &mut Map<String, Value>, typed: &TypedValue) {
     match typed {
         TypedValue::Counter(sum) => {

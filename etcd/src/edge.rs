@@ -27,13 +27,13 @@ const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 /// etcd's exact message, which clients also compare in full.
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 
-/// Admits an etcd call of the given size. `here` is true if it came from a client rather than another
-/// node.
+/// Admits an etcd call of the given size. `from_client` is true if it came from a client rather than
+/// another node.
 ///
 /// # Errors
 ///
-/// etcd's "too many requests" or "server stopped". If `here` is true, also an error if this node's clock
-/// is wrong, so that the client tries another node.
+/// etcd's "too many requests" or "server stopped". If `from_client` is true, also an error if this node's
+/// clock is wrong, so that the client tries another node.
 pub(super) fn admit_etcd(gateway: &Gateway, bytes: usize, here: bool) -> Result<Admitted, Status> {
     if gateway.is_stopping() {
         return Err(errors::stopped());

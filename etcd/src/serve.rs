@@ -52,7 +52,7 @@ pub struct EtcdOptions {
     pub metrics: PrometheusHandle,
 }
 
-/// The keyspace that etcd's clients see.
+/// Default keyspace served to etcd clients.
 pub const ETCD_KEYSPACE_DEFAULT: &str = "etcd";
 /// The default interval between watch progress notifications. Same as in etcd.
 pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10 * 60);

@@ -131,7 +131,8 @@ impl Gateway {
             }) => Err(GatewayError::field(
                 "keyspace",
                 format!(
-                    "`{keyspace}` is a copy to read: write at {}, or, if that cluster is gone, `quorate link promote {name}`",
+                    "`{keyspace}` is a read-only copy; write to {}, or run `quorate link promote {name}` if \
+                     that cluster is lost",
                     endpoints.join(",")
                 ),
             )),
@@ -150,7 +151,7 @@ impl Gateway {
             // The codec would reject it without reporting its effect, and would close its pipeline.
             if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
                 return Err(GatewayError::ResponseTooLarge {
-                    advice: "ask for less per request".into(),
+                    advice: "request less data at a time".into(),
                     effect,
                     transaction: None,
                 });
@@ -184,7 +185,7 @@ impl Gateway {
     ) -> Result<Response, GatewayError> {
         match request {
             Request::Get(_) | Request::Put(_) => {
-                Err(GatewayError::internal("gets and puts are served before"))
+                Err(GatewayError::internal("gets and puts must be handled by the caller"))
             }
             Request::Delete(delete) => self.delete(delete, context).await.map(Answer::pack),
             Request::Scan(scan) => self.scan(scan, context).await.map(Answer::pack),
@@ -264,7 +265,7 @@ fn no_fence(request: &Request) -> Result<(), GatewayError> {
     match consistency {
         Some(consistency) if consistency.fence => Err(GatewayError::field(
             "consistency.fence",
-            "fences are for gets, puts, deletes and compare-and-sets of one key as of now",
+            "a fence applies only to a get, put, delete or compare-and-set of one key at the latest revision",
         )),
         Some(_) | None => Ok(()),
     }

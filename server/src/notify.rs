@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::notify";
-/// Names the socket: a path, or, behind an `@`, an abstract name.
+/// Holds the socket's path, or an abstract name prefixed with `@`.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// A state to report.

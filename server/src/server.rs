@@ -44,7 +44,7 @@ use crate::start::start_gateway;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::server";
-/// Clients' requests in work when a node stops get so long to be answered.
+/// Time that in-flight client requests get to complete at shutdown.
 const DRAIN_CLIENTS_MAX: Duration = Duration::from_millis(150);
 /// Additional time for the gRPC server to stop, after peer calls have been ended.
 const DRAIN_MAX: Duration = Duration::from_millis(500);

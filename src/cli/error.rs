@@ -65,7 +65,7 @@ pub enum CliError {
     /// A backup operation failed.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// A certificate or key that cannot be used.
+    /// A certificate or key is unusable.
     #[error(transparent)]
     Certs(#[from] CertsError),
     /// Writing to standard output failed.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 /// Of the page, in its own pixels.
 pub const PHONE_WIDTH: u64 = 390;
-/// A browser that takes longer hangs.
+/// The timeout after which the browser is considered hung.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 const END_MAX: Duration = Duration::from_secs(5);
 const LOOK_PAUSE: Duration = Duration::from_millis(30);

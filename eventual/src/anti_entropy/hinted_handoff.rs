@@ -180,7 +180,7 @@ impl<'a> HintedHandoff<'a> {
             if !dots.is_empty()
                 && let Err(error) = replica.do_step(&Step::Forget { dots })
             {
-                tracing::error!(range = %replica.range, %error, "hints cannot be forgotten");
+                tracing::error!(range = %replica.range, %error, "failed to delete hints");
             }
         }
     }

@@ -51,7 +51,7 @@ impl FromStr for Audited {
             "writes" => Ok(Audited::Writes),
             "all" => Ok(Audited::All),
             _ => {
-                let problem = format!("`{text}` is not known; say off, admin, writes or all");
+                let problem = format!("unknown level `{text}`; expected off, admin, writes or all");
                 Err(FieldError::new("audit", problem))
             }
         }

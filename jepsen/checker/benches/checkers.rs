@@ -26,7 +26,7 @@ const REGISTERS: u64 = 1_000;
 const LIST_MAX_ELEMENTS: usize = 32;
 const LISTS: u64 = 50;
 
-/// Clients that take turns at random: each step one of them ends what it began, and begins anew.
+/// Randomly interleaved clients. At each step, one completes its operation and invokes the next.
 struct Clients {
     dice: Dice,
     begun: Vec<(u64, Option<(Value, Value)>)>,

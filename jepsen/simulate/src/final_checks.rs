@@ -89,7 +89,7 @@ impl World {
             let hints = process.eventual.hints().0;
             // Hints for a node that stays down are kept.
             if hints > 0 && !damaged {
-                return Err(format!("node {} keeps {hints} hints", at + 1));
+                return Err(format!("node {} still has {hints} hints", at + 1));
             }
             let hinted = process.eventual.hinted();
             if let Some(other) = self.sound().find(|other| hinted.contains(&id_of(*other))) {

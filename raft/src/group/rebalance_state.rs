@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(looks(1, 100).await, Found::Unmeasured);
         calm.measured(7);
         assert_eq!(looks(1, 100).await, Found::Takes(7));
-        assert_eq!(looks(1, 1_000).await, Found::Busy, "it is written to again");
+        assert_eq!(looks(1, 1_000).await, Found::Busy, "writes have resumed");
         assert_eq!(looks(12, 0).await, Found::Unmeasured);
     }
 

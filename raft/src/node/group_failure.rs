@@ -38,7 +38,7 @@ impl Inner {
         self.alarms.raise(Subject::Stopped(range), text);
         tokio::spawn(async move {
             if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(%range, %error, "a stopped replica did not end well");
+                tracing::warn!(%range, %error, "failed to shut down stopped replica");
             }
         });
     }

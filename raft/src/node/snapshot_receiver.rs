@@ -47,7 +47,7 @@ impl Inner {
         chunk: wire::SnapshotChunk,
     ) {
         let Some(group) = self.group(range) else {
-            return self.refuse(from, range, id, "no replica of the range here");
+            return self.refuse(from, range, id, "this node has no replica of the range");
         };
         match self.take_chunk(from, range, &chunk) {
             Ok(Taken::Answer(answer)) => self.answer_snapshot(from, range, id, answer),
@@ -172,7 +172,7 @@ async fn install(
     // openraft immediately acknowledges a snapshot that the log already covers, even if the log is not
     // synced. The sender then relies on those entries, and could never repair a replica that lost them.
     if let Err(error) = synced(log).await {
-        tracing::error!(range = %group.range, %error, "a snapshot is not acknowledged");
+        tracing::error!(range = %group.range, %error, "failed to sync the log; not acknowledging snapshot");
         return wire::SnapshotResponse::default();
     }
     match installed {
@@ -182,7 +182,7 @@ async fn install(
             ..Default::default()
         },
         Err(error) => {
-            tracing::error!(range = %group.range, %error, "a snapshot was not installed");
+            tracing::error!(range = %group.range, %error, "failed to install snapshot");
             wire::SnapshotResponse::default()
         }
     }

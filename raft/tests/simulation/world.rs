@@ -486,5 +486,5 @@ pub fn must_be_found<Test>(
         let shown = run(seed, settings.clone(), &test);
         shown.violations.into_iter().find(|v| is_found(v))
     });
-    assert!(is_noticed, "{seeds} seeds do not notice {settings:?}");
+    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
 }

@@ -16,7 +16,7 @@ use super::{END, HASH, files_of, hash_of, parts};
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::audit::log";
-/// Lines that wait to be written; further ones are lost.
+/// Maximum number of queued lines. Further lines are dropped.
 const WAITING_MAX: usize = 16_384;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 

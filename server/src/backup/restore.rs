@@ -69,7 +69,7 @@ pub(super) async fn begin_restore(
     })
 }
 
-/// Whether an existing keyspace is empty and can be replaced. Unless `only_look` is set, an empty
+/// Whether an existing keyspace is empty and can be replaced. Unless `dry_run` is set, an empty
 /// keyspace is closed and checked again, because a write between the first check and the replacement
 /// would be lost.
 async fn gives_way(
@@ -114,7 +114,7 @@ pub(super) async fn load_rows(
     let catalog = gateway.node().catalog();
     let keyspace = meant(&catalog, request.keyspace.as_ref())?;
     if !keyspace.is_being_filled() {
-        return Err(GatewayError::field("keyspace", "no restore fills it"));
+        return Err(GatewayError::field("keyspace", "is not being restored"));
     }
     let page = request.page.unwrap_or_default();
     let newest = page.rows.iter().map(|row| row.revision).max();

@@ -108,7 +108,7 @@ pub(super) async fn read_rows(
         return joined_rows(gateway, keyspace, range, &from.position, deadline).await;
     }
     let Answer::Page(mut page) = read_at_follower(gateway, range, request, deadline).await? else {
-        return Err(GatewayError::internal("an answer of another kind"));
+        return Err(GatewayError::internal("unexpected response type"));
     };
     if page.begins_copy {
         page.next = Some(v1::RowCursor {

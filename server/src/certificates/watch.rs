@@ -14,7 +14,7 @@ use crate::address::HostPort;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::certificates::watch";
-/// How often the files are looked at. Whoever has replaced them and will not wait sends SIGHUP.
+/// Polling interval of the files. SIGHUP triggers an immediate reload.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Certificate expiry in Unix seconds, per file. For a file with several certificates, the earliest.
 const ENDS_METRIC: &str = "quorate_certificate_expiry_timestamp_seconds";

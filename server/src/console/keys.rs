@@ -202,5 +202,5 @@ async fn served<A: Answer>(
 ) -> Result<A, Status> {
     let response = gateway.boxed().serve_for(asker, request, context).await?;
     let answer = A::unpack(response);
-    Ok(answer.ok_or_else(|| GatewayError::internal("an answer of another kind"))?)
+    Ok(answer.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

@@ -49,7 +49,7 @@ pub(crate) async fn create_link(
     let theirs = theirs.ok_or_else(|| {
         GatewayError::field(
             "endpoints",
-            "the other cluster's keyspace has options that this one does not know",
+            "the other cluster's keyspace has options that this cluster does not support",
         )
     })?;
     link.incarnation = described.incarnation;
@@ -110,7 +110,7 @@ async fn ask_other_cluster(
         Ok(Ok(answer)) => return Ok(answer),
         Ok(Err(error)) => chain(&error),
         Err(_) => format!(
-            "no node of the other cluster answers node {} at {}",
+            "node {} got no response from the other cluster at {}",
             gateway.node_id(),
             link.endpoints.join(",")
         ),
@@ -120,8 +120,8 @@ async fn ask_other_cluster(
         problem
     } else {
         format!(
-            "{problem}; if that cluster has TLS, each node here takes its `ca.crt`, and a certificate or \
-             `token`, from `links/{}` in its folder",
+            "{problem}; if that cluster uses TLS, put its `ca.crt` and a certificate or `token` in \
+                 `links/{}` in the data directory of each node of this cluster",
             link.name
         )
     };
@@ -165,7 +165,7 @@ pub(crate) async fn drop_link(
     let (catalog, name) = (gateway.node().catalog(), &request.name);
     let refused = |problem: String| Err(GatewayError::field("name", problem));
     let Some(link) = catalog.links().find(|link| link.name == *name) else {
-        return refused(format!("no link `{name}`; `quorate link list` shows all"));
+        return refused(format!("link `{name}` not found; list links with `quorate link list`"));
     };
     let keyspace = &link.keyspace;
     let memory = match (link.kind() == Kind::Copy, request.promote) {
@@ -173,12 +173,14 @@ pub(crate) async fn drop_link(
         (false, false) => None,
         (true, false) => {
             return refused(format!(
-                "`{keyspace}` is a copy: `quorate link promote {name}` has it take writes, `quorate keyspace drop {keyspace}` drops it with its link"
+                "`{keyspace}` is a read-only copy; run `quorate link promote {name}` to make it \
+                     writable, or `quorate keyspace drop {keyspace}` to drop it and its link"
             ));
         }
         (false, true) => {
             return refused(format!(
-                "`{keyspace}` takes writes in both clusters already: `quorate link drop {name}` ends the link"
+                "`{keyspace}` is already writable in both clusters; run `quorate link drop {name}` to \
+                     remove the link"
             ));
         }
     };
@@ -213,7 +215,8 @@ async fn end_copy(
             && (progress.complete == 0 || progress.complete < progress.whole_from)
         {
             let problem = format!(
-                "`{}` is still being filled or mended, and has keys of different moments: wait, or take it as it is with --force",
+                "`{}` is still being copied or repaired and is not a consistent snapshot; wait, or use \
+                     --force to promote it as it is",
                 link.keyspace
             );
             return Err(GatewayError::field("name", problem));
@@ -269,7 +272,8 @@ fn misfit(
     let (name, is_copy) = (&link.keyspace, link.kind() == Kind::Copy);
     if is_copy && theirs.history.is_zero() {
         return Some(format!(
-            "a copy follows its source's history: `quorate keyspace alter {name} --history 5m` there"
+            "the source keyspace must keep history; run `quorate keyspace alter {name} --history 5m` in the \
+             other cluster"
         ));
     }
     let keyspace = catalog.keyspace(name)?;
@@ -281,20 +285,23 @@ fn misfit(
         )
     };
     if keyspace.incarnation == link.incarnation {
-        Some("the endpoints are those of this cluster".to_owned())
+        Some("the endpoints belong to this cluster".to_owned())
     } else if own.api != Api::Quorate || shape(own) != shape(theirs) {
         Some(format!(
-            "`{name}` has {} here, and {} there: drop it on one side, and link from there",
+            "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \
+             link from there",
             shape(own),
             shape(theirs)
         ))
     } else if is_copy && !overwrite {
         Some(format!(
-            "`{name}` is here already: --overwrite makes it a copy, and deletes the keys that the other cluster lacks"
+            "`{name}` already exists; --overwrite turns it into a copy and deletes the keys that the other \
+             cluster lacks"
         ))
     } else if is_copy && (own.ttl_default.is_some() || own.history.is_zero()) {
         Some(format!(
-            "a copy has history, and no ttl of its own: `quorate keyspace alter {name} --ttl 0 --history 5m`"
+            "a copy must keep history and have no default TTL; run `quorate keyspace alter {name} --ttl 0 \
+             --history 5m`"
         ))
     } else {
         None

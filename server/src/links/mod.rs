@@ -147,5 +147,5 @@ async fn for_link<T: Answer>(
 ) -> Result<T, GatewayError> {
     let context = Context::new(Instant::now(), deadline);
     let response = Box::pin(gateway.boxed().execute_through_splits(request, context)).await?;
-    T::unpack(response).ok_or_else(|| GatewayError::internal("an answer of another kind"))
+    T::unpack(response).ok_or_else(|| GatewayError::internal("unexpected response type"))
 }

@@ -60,7 +60,7 @@ pub(crate) async fn link_step(
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
         let problem =
-            "it was dropped or restored since it was linked: drop the link, and make a new one";
+            "was dropped or restored after the link was created; drop the link and create a new one";
         return Err(GatewayError::field("keyspace", problem));
     }
     let link = keyspace
@@ -70,7 +70,7 @@ pub(crate) async fn link_step(
     let mut answer = v1::LinkStepResponse::default();
     match request
         .step
-        .ok_or_else(|| GatewayError::field("step", "none is named"))?
+        .ok_or_else(|| GatewayError::field("step", "no step specified"))?
     {
         Step::Describe(_) => {
             answer.options = to_wire(&keyspace.options).encode_to_vec().into();
@@ -116,7 +116,8 @@ pub(crate) async fn link_step(
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
             let problem =
-                "this cluster has dropped its end: drop the other one too, or make a new link";
+                "this cluster has dropped its end of the link; drop the other end too, or create a new \
+                     link";
             return Err(GatewayError::field("link", problem));
         }
         Step::Write(write) => {
@@ -358,18 +359,18 @@ fn fits(
     let options = &keyspace.options;
     let decoded = decode_key(&options.partitioning, key);
     let (_, user_key) =
-        decoded.ok_or_else(|| GatewayError::field("position", "it is none of a key"))?;
+        decoded.ok_or_else(|| GatewayError::field("position", "is not a valid key position"))?;
     validate::key("key", &user_key, options)?;
     let is_typed = options.conflict.is_typed();
     let max_bytes = options.value_max_bytes as usize + if is_typed { PART_BYTES_MAX } else { 0 };
     if change.adds.len() > ADDS_MAX {
-        let problem = format!("one change adds at most {ADDS_MAX} values");
+        let problem = format!("a change may add at most {ADDS_MAX} values");
         return Err(GatewayError::field("adds", problem));
     }
     for v1::LinkValue { payload, .. } in &change.adds {
         if payload.len() > max_bytes {
             let problem = format!(
-                "{} bytes are above the keyspace's limit of {}",
+                "{} bytes exceed the keyspace's limit of {}",
                 payload.len(),
                 options.value_max_bytes
             );

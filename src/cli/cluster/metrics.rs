@@ -88,7 +88,7 @@ fn timed_out(after: Duration) -> io::Error {
     )
 }
 
-/// The metrics of the node whose HTTP port is there.
+/// Fetches the metrics from a node's HTTP address.
 pub(in crate::cli) async fn fetch(
     address: &str,
     credentials: Option<Arc<Credentials>>,

@@ -8,8 +8,8 @@ use quorate_client::{FieldValue, TypedValue};
 /// Indentation of a nested map field in text output.
 const INDENT: &[u8] = b"  ";
 
-/// A counter as its number, a set one element a line, a map as an indented tree: the bytes as
-/// they are, each line with its newline.
+/// Formats a counter as a number, a set as one element per line, and a map as an indented tree. Bytes are not
+/// escaped, and every line ends with a newline.
 pub(in crate::cli) fn text(typed: &TypedValue) -> Vec<u8> {
     let mut text = Vec::new();
     match typed {

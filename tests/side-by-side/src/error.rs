@@ -10,7 +10,7 @@ use thiserror::Error;
 
 /// Why a comparison ended without a table.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the messages say what the fields are")]
+#[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum CompareError {
     /// A program did not start.
     #[error("cannot start {}", program.display())]

@@ -272,7 +272,7 @@ impl Client {
             });
             let found = asking.query(request).await;
             if found.is_some_and(|(rows, _)| rows.contains(&(name(key), dead))) {
-                let problem = format!("the index names {dead}, which was replaced");
+                let problem = format!("the index still lists the replaced value {dead}");
                 self.world.report_violation(problem);
             }
         }

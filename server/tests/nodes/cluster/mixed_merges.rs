@@ -79,10 +79,10 @@ fn a_stand_in_is_away(seed: u64) {
         write(&world, away, "z").await;
         begin_merge(&world, ask).await;
         let is_over = || world.nodes[ask].catalog().splitting().is_empty();
-        eventually("the merge is over", is_over).await;
+        eventually("the merge has ended", is_over).await;
         world.network.heal();
         absorbed(&world, ask, &["z"]).await;
-        assert_eq!(ranges(&world, ask).len(), 2, "it was given up");
+        assert_eq!(ranges(&world, ask).len(), 2, "it was aborted");
         merge(&world, "m").await;
         absorbed(&world, ask, &["a", "z"]).await;
         settled(&world).await;

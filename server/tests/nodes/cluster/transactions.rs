@@ -407,7 +407,7 @@ fn a_gateway_that_is_cut_off_leaves_nothing_reserved() {
     cut_off_in_turn(76);
 }
 
-/// Plays seeds with a mistake until one shows it.
+/// Runs seeds with a planted bug until one exposes it.
 pub fn must_be_noticed(bug: Bug, seeds: u64, play: impl Fn(u64)) {
     let shown = (0..seeds).find(|seed| {
         plant_in_thread(bug.into());

@@ -187,7 +187,7 @@ impl World {
         self.holders(keyspace, key).1.unwrap()
     }
 
-    /// Cuts one node off from all others.
+    /// Partitions one node from all others.
     pub fn isolate(&self, node: usize) {
         let alone = NodeId(node as u64 + 1);
         let others: Vec<NodeId> = self
@@ -204,7 +204,7 @@ impl World {
 pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !so() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

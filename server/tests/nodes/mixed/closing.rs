@@ -13,15 +13,15 @@ use crate::mixed::run::{must_be_found, number_from, run_all};
 use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::{NODES, PATIENCE, Settings, Shared};
 
-/// Restarts of nodes, unless `QUORATE_RESTARTS` says otherwise.
+/// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 40;
-/// Writes of nodes that are cut off.
+/// Number of writes made on isolated nodes.
 const ROUNDS: u64 = 8;
-/// A clock takes no more, however many starts there were.
+/// Maximum size of an encoded clock, regardless of the number of incarnations.
 const CLOCK_MAX_BYTES: usize = 4 << 10;
 const WITHIN: Duration = Duration::from_millis(200);
 
-/// Starts are closed whenever they can be.
+/// Settings that close incarnations as early as possible.
 fn closing(planted: Bugs) -> Settings {
     let mut settings = Settings::default();
     settings.eventual.close_interval = Duration::ZERO;
@@ -29,14 +29,14 @@ fn closing(planted: Bugs) -> Settings {
     settings
 }
 
-/// Nodes write, crash and start, one after the other.
+/// Nodes write, crash and restart, one at a time.
 async fn start_often(world: Shared) {
     for number in 0..number_from("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
         let at = world.any();
         let key = format!("key-{}", world.roll(4));
         let saw = Saw::default();
         let value = format!("value {number}");
-        // One that fails leaves a gap all the same.
+        // A failed write also leaves a gap.
         let put = world.put_within(at, &key, &value, (ONE, WITHIN), &saw);
         put.await.done();
         world.cut_power(at);
@@ -91,8 +91,8 @@ fn nothing_is_lost_while_starts_are_closed() {
     );
 }
 
-/// Nodes write while they are cut off, crash before anyone else has it, and start again: each time
-/// there is a start to be closed, and a write of it on one node alone.
+/// Nodes write while isolated, crash before replicating, and restart. Each round leaves an
+/// incarnation to close, with a write that only one node has.
 async fn write_alone(world: Shared) {
     let mut kept = Vec::new();
     for number in 0..ROUNDS {

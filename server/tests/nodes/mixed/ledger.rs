@@ -92,7 +92,7 @@ impl Ledger {
         }
     }
 
-    /// A coordinator has named a write.
+    /// Records a write to which a coordinator has assigned dots.
     pub fn named(&mut self, deltas: &[Bytes]) {
         for delta in deltas {
             let delta = Delta::decode(delta).unwrap();

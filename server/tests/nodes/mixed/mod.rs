@@ -2,11 +2,11 @@
 //! strong writes of the same keys through cuts, kills and lost power. What the log committed is one
 //! history; nothing acknowledged is lost, nothing replaced comes back, and no overlay is left.
 //!
-//! `QUORATE_SEEDS` says how many seeds each test tries, `QUORATE_SEED` with which it begins. The
-//! negative controls break the code on purpose, and fail if no seed notices.
+//! `QUORATE_SEEDS` sets how many seeds each test runs, and `QUORATE_SEED` the first one. The
+//! negative controls plant a bug, and fail if no seed detects it.
 //!
-//! A seed decides the whole course only where tokio is built with `--cfg tokio_unstable`: else
-//! tokio wakes those who wait for the same value in an order of its own chance.
+//! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio
+//! wakes the tasks that wait for one value in random order.
 
 mod asking;
 mod clients;

@@ -1,4 +1,4 @@
-//! Running tests by seed: one seed decides the whole course.
+//! Runs tests by seed. The seed determines the whole run.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +6,7 @@ use quorate_simulate::{hear_panics, heard_panics, seeded_runtime};
 
 use crate::mixed::world::{Settings, Shared, World};
 
-/// A number from the environment.
+/// Reads a number from an environment variable.
 pub fn number_from(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
@@ -47,7 +47,7 @@ where
     assert_eq!(shown.violations, Vec::<String>::new(), "seed {seed}");
 }
 
-/// Runs many seeds, none of which may show a violation, and all of which must do something.
+/// Runs many seeds. None may show a violation, and together they must complete enough requests.
 pub fn run_all<Test>(
     name: &str,
     seeds_default: u64,
@@ -71,11 +71,11 @@ pub fn run_all<Test>(
         }
         answered += shown.answered;
     }
-    println!("{seeds} seeds, {answered} answers");
+    println!("{seeds} seeds, {answered} operations");
     assert!(failed.is_empty(), "{name} fails with seeds {failed:?}");
     assert!(
         answered >= seeds * 10,
-        "too little was done for {name} to mean anything: {answered}"
+        "too few operations for {name} to be meaningful: {answered}"
     );
 }
 
@@ -98,5 +98,5 @@ where
     let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds);
     let first = number_from("QUORATE_SEED").unwrap_or(0);
     let is_noticed = (first..first + seeds).any(|seed| show(seed).is_some());
-    assert!(is_noticed, "{seeds} seeds do not notice {settings:?}");
+    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
 }

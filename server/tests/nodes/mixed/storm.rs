@@ -57,7 +57,7 @@ impl Storm {
     };
 }
 
-/// Changing operations of a disk within which a planned cut strikes.
+/// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
 /// Furthest that a clock goes wrong.
 const OFFSET_MAX_MILLIS: u64 = 400;

@@ -196,7 +196,7 @@ impl World {
         self.members[at].lock().clock.clone()
     }
 
-    /// A node's process, if it runs.
+    /// A node's process, or `None` if it is down.
     pub fn process(&self, at: usize) -> Option<Process> {
         self.members[at].lock().process.clone()
     }
@@ -275,7 +275,7 @@ impl World {
         self.answered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Cuts one node off from all others.
+    /// Partitions one node from all others.
     pub fn isolate(&self, at: usize) {
         let others: Vec<usize> = self.all().filter(|other| *other != at).collect();
         self.part(&[at], &others);
@@ -287,12 +287,12 @@ impl World {
         self.network.partition(&ids_of(left), &ids_of(right));
     }
 
-    /// Kills a node's process: what it wrote stays, whether synced or not.
+    /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, at: usize) {
         self.end(at, SimDisk::process_kill);
     }
 
-    /// Cuts a node's power: what was not synced is lost, torn or reordered.
+    /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, at: usize) {
         let seed = self.roll(u64::MAX);
         self.end(at, |disk| disk.power_cut(seed));
@@ -309,7 +309,7 @@ impl World {
         }
     }
 
-    /// Takes nodes down whose log or engine has failed, as the server does.
+    /// Kills nodes whose log or engine has failed, as the server does.
     pub fn reap_failed(&self) {
         for at in self.all() {
             let failed = self.process(at).is_some_and(|process| {
@@ -322,7 +322,7 @@ impl World {
         }
     }
 
-    /// Starts a node that does not run, on what its disk holds.
+    /// Starts a stopped node from its disk.
     pub async fn restart(&self, at: usize) {
         if self.process(at).is_some() {
             return;
@@ -335,7 +335,7 @@ impl World {
                 member.process = Some(process);
                 member.life = Some(alive);
             }
-            Err(problem) => self.report_violation(format!("node {at} does not start: {problem}")),
+            Err(problem) => self.report_violation(format!("node {at} failed to start: {problem}")),
         }
     }
 
@@ -388,7 +388,7 @@ impl World {
         }
     }
 
-    /// Ends all processes, so that the runtime has nothing left to do.
+    /// Kills all nodes, so that the runtime has no tasks left.
     pub fn end_all(&self) {
         self.all().for_each(|at| self.kill(at));
     }
