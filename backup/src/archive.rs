@@ -89,7 +89,10 @@ impl Archive {
         let name = manifest_name(id, number);
         match self.read::<Manifest>(&name).await? {
             Some((manifest, _)) if manifest.number == number => Ok(manifest),
-            Some(_) => Err(BackupError::damaged(name, "does not match the expected object")),
+            Some(_) => Err(BackupError::damaged(
+                name,
+                "does not match the expected object",
+            )),
             None => Err(BackupError::damaged(name, "the object is missing")),
         }
     }
@@ -112,7 +115,10 @@ impl Archive {
         let name = format!("{id}/{}", chunk.name);
         match self.read(&name).await? {
             Some((found, sum)) if sum == chunk.sha256 => Ok(found),
-            Some(_) => Err(BackupError::damaged(name, "does not match the expected object")),
+            Some(_) => Err(BackupError::damaged(
+                name,
+                "does not match the expected object",
+            )),
             None => Err(BackupError::damaged(name, "the object is missing")),
         }
     }

@@ -241,10 +241,8 @@ impl Saver<'_> {
         };
         let now = draft.manifest.as_ref().map_or(0, |pass| pass.through);
         if let Some(earlier) = growing.draft.take() {
-            self.observer.remark(&format!(
-                "resuming interrupted backup {}",
-                growing.id
-            ));
+            self.observer
+                .remark(&format!("resuming interrupted backup {}", growing.id));
             draft = earlier;
         }
         let (before, seen) = (

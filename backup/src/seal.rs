@@ -32,8 +32,9 @@ impl Key {
                 .bytes()
                 .all(|byte| byte.is_ascii_graphic() || byte == b' ')
         {
-            let problem =
-                format!("the key must be one line of at least {KEY_MIN_BYTES} random ASCII characters");
+            let problem = format!(
+                "the key must be one line of at least {KEY_MIN_BYTES} random ASCII characters"
+            );
             return Err(BackupError::refused(
                 problem,
                 "`head -c 32 /dev/urandom | base64 > backup.key` generates one",

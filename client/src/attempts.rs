@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_proto::v1;
-use quorate_types::{Effect, RangeId, Reason, RequestHandle, RequestId, Timestamp};
+use quorate_types::{Effect, RangeId, Reason, RequestHandle, RequestId, Timestamp, boxed_future};
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -162,6 +162,7 @@ impl Errand<'_> {
         }
     }
 
+    #[boxed_future]
     async fn run(&mut self) -> Result<Response, ClientError> {
         let shared = &self.client.shared;
         loop {
@@ -256,7 +257,7 @@ impl Errand<'_> {
                     .await
             }
             // Boxed: a unary call's future is large and would bloat every pipelined request.
-            None => Box::pin(unary::call(endpoint, request, timeout)).await,
+            None => unary::call(endpoint, request, timeout).await,
         }
     }
 

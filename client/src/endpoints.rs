@@ -405,7 +405,11 @@ mod tests {
         let mut visited = Visited::default();
         visited.add(2);
         assert!(visited.leaves_any_of(3));
-        assert_ne!(endpoints.pick(None, visited), 2, "avoided endpoints come before visited ones");
+        assert_ne!(
+            endpoints.pick(None, visited),
+            2,
+            "avoided endpoints come before visited ones"
+        );
         endpoints.is_well(0);
         assert_eq!(endpoints.pick(None, visited), 0);
         visited.add(0);
@@ -421,7 +425,11 @@ mod tests {
         endpoints.rest(0);
         assert_eq!([pick(), pick()], [1, 1]);
         endpoints.is_well(0);
-        assert_eq!(pick(), 1, "the sticky endpoint changes only after a failure");
+        assert_eq!(
+            pick(),
+            1,
+            "the sticky endpoint changes only after a failure"
+        );
         let mut visited = Visited::default();
         visited.add(1);
         assert_eq!(endpoints.pick_at_hand(visited), 2);

@@ -205,7 +205,11 @@ mod tests {
         assert_eq!(fresh.wire().sequence, 1);
         drop(slow);
         drop(fresh);
-        assert_ne!(identity.client(), ClientId(7), "a retired client ID is never reused");
+        assert_ne!(
+            identity.client(),
+            ClientId(7),
+            "a retired client ID is never reused"
+        );
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_types::boxed_future;
+
 use crate::endpoints::Endpoint;
 use crate::failure::Failure;
 use crate::limits::ATTEMPT_GRACE;
@@ -9,6 +11,7 @@ use crate::request::{Request, Response};
 
 /// Sends the request and waits up to `timeout` for the response. The server receives the timeout,
 /// so that it can report what did not finish in time.
+#[boxed_future]
 pub(crate) async fn call(
     endpoint: &Endpoint,
     request: Request,

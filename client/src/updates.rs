@@ -176,7 +176,8 @@ impl Client {
         };
         let got = self.get_with(key.clone(), read).await?;
         if !matches!(got.receipt.level, Some(Level::Eventual { .. })) {
-            let problem = "merging requires an eventual level; at linearizable, use compare_and_set";
+            let problem =
+                "merging requires an eventual level; at linearizable, use compare_and_set";
             return Err(FieldError::new("consistency.rungs", problem).into());
         }
         let context = got.receipt.context.clone();

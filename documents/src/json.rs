@@ -131,7 +131,8 @@ impl<'a> Walk<'a> {
         self.at += 1;
         let text = &self.text[start..self.at];
         // Fails on an unpaired surrogate, such as "\ud800".
-        serde_json::from_str(text).map_err(|_| self.wrong(start, "an escape sequence is not a valid character"))
+        serde_json::from_str(text)
+            .map_err(|_| self.wrong(start, "an escape sequence is not a valid character"))
     }
 
     fn word(&mut self) -> &'a str {

@@ -215,7 +215,10 @@ fn depth_is_limited_after_aliases_and_merge_keys_are_expanded() {
     );
     for text in [aliased(27), merged] {
         let problem = problem_of(&text, Form::Yaml);
-        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
+        assert_eq!(
+            problem.as_deref(),
+            Some("the document is nested too deeply")
+        );
     }
 }
 
@@ -227,7 +230,10 @@ fn expansion_of_aliases_is_proportional_to_the_text() {
     };
     assert_eq!(problem_of(&copies(100), Form::Yaml), None);
     let problem = problem_of(&copies(200), Form::Yaml);
-    assert_eq!(problem.as_deref(), Some("aliases expand beyond the size limit"));
+    assert_eq!(
+        problem.as_deref(),
+        Some("aliases expand beyond the size limit")
+    );
     let tagged = format!("%TAG !e! tag:{}\n--- !e!a 1", "x".repeat(300));
     let problem = problem_of(&tagged, Form::Yaml);
     assert_eq!(problem.as_deref(), Some("a tag prefix exceeds 256 bytes"));
@@ -243,7 +249,10 @@ fn depth_of_toml_counts_dotted_keys_within_inline_tables() {
     assert_eq!(problem_of(&nested(1), Form::Toml), None);
     for tables in [2, 78] {
         let problem = problem_of(&nested(tables), Form::Toml);
-        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
+        assert_eq!(
+            problem.as_deref(),
+            Some("the document is nested too deeply")
+        );
         // A later error must not drop the deep table recursively either.
         assert!(problem_of(&(nested(tables) + "a = 2"), Form::Toml).is_some());
     }

@@ -16,7 +16,7 @@ use quorate_proto::internal::etcd_call::Call;
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Command, command};
 use quorate_proto::v1;
-use quorate_types::Effect;
+use quorate_types::{Effect, boxed_future};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -66,6 +66,7 @@ impl EtcdStore {
     ///
     /// A refusal, or a timeout if no replica served the call. A change whose response was lost may have been
     /// applied, so it is not retried.
+    #[boxed_future]
     pub(crate) async fn call(&self, call: Call, deadline: Instant) -> Result<Answered, Status> {
         let Some((operation, level)) = labels(&call) else {
             return self.ask(call, deadline).await;

@@ -100,7 +100,10 @@ async fn of_range(store: &EtcdStore) -> String {
         .into_iter()
         .find_map(|one| one.replica)
         .unwrap_or_default();
-    let version = head("etcd_server_version", "The etcd API version that is implemented.");
+    let version = head(
+        "etcd_server_version",
+        "The etcd API version that is implemented.",
+    );
     let numbers = [
         (
             "etcd_server_has_leader",

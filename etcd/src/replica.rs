@@ -204,8 +204,7 @@ async fn decide(
         ApplyOutcome::Compared { succeeded, .. } => (current(), Answer::Held(succeeded)),
         ApplyOutcome::Written { .. } => (current(), Answer::Held(true)),
         ApplyOutcome::Refused(ApplyRefusal::LeasesMany) => {
-            let status =
-                Status::resource_exhausted("etcdserver: too many leases");
+            let status = Status::resource_exhausted("etcdserver: too many leases");
             return Err(status.into());
         }
         _ => return Err(super::unexpected_outcome().into()),

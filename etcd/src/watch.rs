@@ -562,8 +562,7 @@ fn revision_of(event: &Event) -> i64 {
 fn told(event: v1::WatchEvent) -> Result<Event, Status> {
     let row = |entry: v1::KeyValue| {
         let decoded = KeyValue::decode(entry.value);
-        let decoded =
-            decoded.map_err(|_| Status::data_loss("etcdserver: failed to decode event"));
+        let decoded = decoded.map_err(|_| Status::data_loss("etcdserver: failed to decode event"));
         Ok::<_, Status>(KeyValue {
             key: entry.key,
             ..decoded?

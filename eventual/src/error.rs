@@ -87,7 +87,9 @@ pub enum EventualError {
     Filling(RangeId),
     /// This node cannot tell whether an earlier attempt was applied, for example because it restarted since.
     /// The outcome is unknown.
-    #[error("the write was first attempted before this node started; whether it was applied is unknown")]
+    #[error(
+        "the write was first attempted before this node started; whether it was applied is unknown"
+    )]
     RetryUnknown,
     /// The request ID belongs to a different write. No effect.
     #[error("{REQUEST_ID_REUSED}")]

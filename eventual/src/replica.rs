@@ -500,7 +500,9 @@ impl Replica {
                     let after = settle(&state.clock, &before.record);
                     self.put_record(state, &key, &before, after.as_ref(), index, changes);
                 }
-                Err(error) => tracing::error!(range = %self.range, %error, "failed to settle record"),
+                Err(error) => {
+                    tracing::error!(range = %self.range, %error, "failed to settle record")
+                }
             }
         }
     }

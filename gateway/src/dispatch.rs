@@ -42,7 +42,7 @@ impl Gateway {
                 if let Some(name) = keyspace_of(&request)
                     && self.node().catalog().keyspace(name).is_none()
                 {
-                    let learned = Box::pin(self.learn_keyspace(name));
+                    let learned = self.learn_keyspace(name);
                     // On timeout, the request is refused based on the local catalog.
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
@@ -168,31 +168,16 @@ impl Gateway {
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        // Each future is boxed separately. Otherwise every request's future would be as large as that of the
-        // largest operation, which wastes memory in callers that hold many.
+        // Each operation returns a boxed future. Otherwise every request's future would be as large as that
+        // of the largest operation, which wastes memory in callers that hold many.
         no_fence(&request)?;
         match request {
-            Request::Get(get) => Box::pin(self.get(get, context)).await.map(Answer::pack),
-            Request::Put(put) => Box::pin(self.put(put, context)).await.map(Answer::pack),
-            other => Box::pin(self.execute_larger(other, context)).await,
-        }
-    }
-
-    async fn execute_larger(
-        &self,
-        request: Request,
-        context: Context,
-    ) -> Result<Response, GatewayError> {
-        match request {
-            Request::Get(_) | Request::Put(_) => {
-                Err(GatewayError::internal("gets and puts must be handled by the caller"))
-            }
+            Request::Get(get) => self.get(get, context).await.map(Answer::pack),
+            Request::Put(put) => self.put(put, context).await.map(Answer::pack),
             Request::Delete(delete) => self.delete(delete, context).await.map(Answer::pack),
             Request::Scan(scan) => self.scan(scan, context).await.map(Answer::pack),
-            Request::Query(query) => Box::pin(self.query(query, context)).await.map(Answer::pack),
-            Request::Aggregate(asked) => Box::pin(self.aggregate(asked, context))
-                .await
-                .map(Answer::pack),
+            Request::Query(query) => self.query(query, context).await.map(Answer::pack),
+            Request::Aggregate(asked) => self.aggregate(asked, context).await.map(Answer::pack),
             Request::Batch(batch) => self.batch(batch, context).await.map(Answer::pack),
             Request::CompareAndSet(cas) => {
                 self.compare_and_set(cas, context).await.map(Answer::pack)

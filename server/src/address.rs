@@ -11,7 +11,8 @@ use serde::Deserialize;
 
 /// Maximum length of a host name (RFC 1035).
 const NAME_MAX_BYTES: usize = 253;
-const WANTED: &str = "expected HOST:PORT, such as 127.0.0.1:7450, [::1]:7450 or node-1.example:7450";
+const WANTED: &str =
+    "expected HOST:PORT, such as 127.0.0.1:7450, [::1]:7450 or node-1.example:7450";
 
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

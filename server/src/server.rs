@@ -145,7 +145,9 @@ pub enum ServerError {
     #[error(transparent)]
     Certificates(#[from] CertsError),
     /// A non-loopback address was given without TLS.
-    #[error("{address} is reachable from other machines ({found}), and this node has no certificate")]
+    #[error(
+        "{address} is reachable from other machines ({found}), and this node has no certificate"
+    )]
     Exposed {
         /// The address as configured.
         address: HostPort,

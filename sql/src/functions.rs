@@ -31,7 +31,9 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
                 let hex = str::from_utf8(bytes).ok().and_then(parse_bytea);
                 Some(hex.unwrap_or_else(|| bytes.to_vec()))
             }
-            ValueRef::Integer(_) | ValueRef::Real(_) => return Err(wrong("cannot cast a number to bytea")),
+            ValueRef::Integer(_) | ValueRef::Real(_) => {
+                return Err(wrong("cannot cast a number to bytea"));
+            }
         })
     })?;
     database.create_scalar_function("split_part", 3, PURE, split_part)

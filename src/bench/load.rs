@@ -141,7 +141,8 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
         let problem = report.messages.first().map(|(message, _)| message.clone());
         return Err(BenchError::NothingServed {
             errors: report.errors,
-            problem: problem.unwrap_or_else(|| "the run was too short to complete a request".to_owned()),
+            problem: problem
+                .unwrap_or_else(|| "the run was too short to complete a request".to_owned()),
         });
     }
     Ok(report)

@@ -235,7 +235,10 @@ pub fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<(), CliError> {
     let runtime = LeftBehind(Some(runtime(&cli.command)?));
-    let entered = runtime.0.as_ref().expect("the runtime is only taken on drop");
+    let entered = runtime
+        .0
+        .as_ref()
+        .expect("the runtime is only taken on drop");
     entered.block_on(dispatch(cli))
 }
 

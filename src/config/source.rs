@@ -67,7 +67,9 @@ impl SourceError {
     /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::Check { .. } => Some("`--no-check` skips the syntax check of a directory's files"),
+            Self::Check { .. } => {
+                Some("`--no-check` skips the syntax check of a directory's files")
+            }
             Self::TooLarge { .. } => Some("split it and apply the parts under separate prefixes"),
             Self::File { .. }
             | Self::Document { .. }
@@ -113,7 +115,10 @@ pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
         read_document(path)?
     };
     if bundle.keys.is_empty() {
-        return Err(refused(path, "the bundle is empty, so there is nothing to apply"));
+        return Err(refused(
+            path,
+            "the bundle is empty, so there is nothing to apply",
+        ));
     }
     let own = RESERVED.as_bytes();
     if let Some(key) = bundle.keys.keys().find(|key| key.starts_with(own)) {
@@ -182,7 +187,10 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
         if entry.path_is_symlink() {
             stays_inside(path, &real)?;
         } else if !entry.file_type().is_file() {
-            return Err(refused(path, "not a regular file, but a socket, pipe or device"));
+            return Err(refused(
+                path,
+                "not a regular file, but a socket, pipe or device",
+            ));
         }
         let value = read_file(path)?;
         let form = Form::of_name(entry.file_name().as_encoded_bytes());
@@ -225,7 +233,10 @@ fn stays_inside(link: &Path, folder: &Path) -> Result<(), SourceError> {
         return Err(refused(link, problem));
     }
     if target.is_dir() {
-        return Err(refused(link, "a link to a directory is not supported; link its files instead"));
+        return Err(refused(
+            link,
+            "a link to a directory is not supported; link its files instead",
+        ));
     }
     Ok(())
 }
@@ -255,7 +266,10 @@ fn read_file(path: &Path) -> Result<Vec<u8>, SourceError> {
             source,
         })?;
     if value.len() as u64 > limit {
-        return Err(refused(path, format!("the file is larger than {limit} bytes")));
+        return Err(refused(
+            path,
+            format!("the file is larger than {limit} bytes"),
+        ));
     }
     Ok(value)
 }

@@ -117,7 +117,12 @@ fn keys(values: &BTreeMap<Bytes, Bytes>, prefix: &str) -> Result<Vec<Value>, Err
 }
 
 fn from_json(text: &str, written: &Written) -> Result<Value, Error> {
-    let no_json = |error| Error::new(ErrorKind::InvalidOperation, format!("invalid JSON: {error}"));
+    let no_json = |error| {
+        Error::new(
+            ErrorKind::InvalidOperation,
+            format!("invalid JSON: {error}"),
+        )
+    };
     let document = parse(text, Form::Json).map_err(no_json)?;
     Ok(value_of(&document, written))
 }

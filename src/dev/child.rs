@@ -75,10 +75,7 @@ impl Node {
             .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
-        let stdin = child
-            .stdin
-            .take()
-            .expect("standard input is piped");
+        let stdin = child.stdin.take().expect("standard input is piped");
         let pid = child.id().expect("the child has not been waited for");
         Ok(Self {
             plan: plan.clone(),

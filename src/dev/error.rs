@@ -113,7 +113,8 @@ impl DevError {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::PortInUse { .. } | Self::PortsPastEnd { .. } => {
-                "use `--port N` to start at another port, or `--port 0` for any free ports".to_owned()
+                "use `--port N` to start at another port, or `--port 0` for any free ports"
+                    .to_owned()
             }
             Self::FolderInUse { .. } => {
                 "stop the other cluster, or choose another directory with --dir".to_owned()
@@ -122,7 +123,9 @@ impl DevError {
                 format!("stop the `quorate server --dir={}` first", dir.display())
             }
             Self::OtherNodeCount { held, .. } => {
-                format!("use `--nodes {held}` to start the existing cluster, or `--dir` to create another")
+                format!(
+                    "use `--nodes {held}` to start the existing cluster, or `--dir` to create another"
+                )
             }
             Self::NotReady { .. } | Self::AllStopped => {
                 "see server.log in each node's directory for the cause".to_owned()

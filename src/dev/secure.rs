@@ -76,7 +76,10 @@ fn read((certificate, key): &(PathBuf, PathBuf)) -> Result<Authority, DevError> 
     let all = files::read_certificates(certificate).map_err(failed)?;
     let of_key = all.iter().find(|(_, it)| it.public_key == public);
     let (der, _) = of_key.ok_or_else(|| {
-        DevError::Certificates(format!("{} does not match the CA key", certificate.display()))
+        DevError::Certificates(format!(
+            "{} does not match the CA key",
+            certificate.display()
+        ))
     })?;
     Authority::new(der, key).map_err(not_made)
 }

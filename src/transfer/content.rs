@@ -300,7 +300,11 @@ mod tests {
         assert_eq!(wanted.writes_over(None, false), writes);
         let there = Content::Values(vec![one.clone()]);
         assert_eq!(wanted.writes_over(Some(&there), false), writes);
-        assert_eq!(there.writes_over(Some(&wanted), false), [], "no sibling is lost");
+        assert_eq!(
+            there.writes_over(Some(&wanted), false),
+            [],
+            "no sibling is lost"
+        );
         let twice = Content::Values(vec![one.clone(), one]);
         assert_eq!(twice.writes_over(Some(&wanted), false).len(), 2);
     }
@@ -315,7 +319,11 @@ mod tests {
                 .len()
         };
         assert_eq!(writes(&stays, &goes, false), 1);
-        assert_eq!(writes(&stays, &goes, true), 0, "the keyspace has a default TTL");
+        assert_eq!(
+            writes(&stays, &goes, true),
+            0,
+            "the keyspace has a default TTL"
+        );
         assert_eq!(writes(&goes, &stays, true), 1);
         let later = held("v", Some(70_000_000));
         assert_eq!(writes(&goes, &later, false), 1);
@@ -336,7 +344,11 @@ mod tests {
             assert_eq!(sum, wanted);
         }
         assert_eq!(increments(5, Some(5)), []);
-        assert_eq!(increments(0, None), [Change::Increment(0)], "the counter must be created");
+        assert_eq!(
+            increments(0, None),
+            [Change::Increment(0)],
+            "the counter must be created"
+        );
     }
 
     #[test]

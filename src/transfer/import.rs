@@ -435,7 +435,10 @@ mod tests {
     #[tokio::test]
     async fn what_cannot_be_imported_is_refused() {
         let folder = tree();
-        for (name, expected) in [("empty", "neither a directory nor"), ("none", "cannot import")] {
+        for (name, expected) in [
+            ("empty", "neither a directory nor"),
+            ("none", "cannot import"),
+        ] {
             let options = ImportOptions {
                 path: folder.path().join(name),
                 prefix: Bytes::new(),

@@ -190,7 +190,8 @@ impl Reading {
     fn share(&self, size_bytes: u64) -> Option<OwnedSemaphorePermit> {
         let size_bytes = usize::try_from(size_bytes).unwrap_or(usize::MAX);
         let units = size_bytes.min(VALUE_MAX_BYTES_CAP) / BUDGET_UNIT_BYTES + 1;
-        let units = u32::try_from(units).expect("the unit count of the largest value fits in 32 bits");
+        let units =
+            u32::try_from(units).expect("the unit count of the largest value fits in 32 bits");
         let budget = Arc::clone(&self.budget);
         self.runtime.block_on(async {
             tokio::select! {
@@ -239,7 +240,10 @@ impl Reading {
         );
         match error.io_error() {
             Some(cause) => self.fail(name, cause),
-            None => self.fail(name, "a symbolic link points to one of its parent directories"),
+            None => self.fail(
+                name,
+                "a symbolic link points to one of its parent directories",
+            ),
         }
     }
 
@@ -309,7 +313,10 @@ impl Reading {
                     // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
                         let key = path::shown(&key);
-                        self.fail(name, format!("key {key:?} already appears in an earlier line"))?;
+                        self.fail(
+                            name,
+                            format!("key {key:?} already appears in an earlier line"),
+                        )?;
                         continue;
                     }
                     if left_out > 0 {

@@ -187,7 +187,10 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
     }
     let began = std::time::Instant::now();
     while opened.engine.stored_history().unwrap().blocks > 0 {
-        assert!(began.elapsed().as_secs() < 10, "history of {stored} blocks was not collected");
+        assert!(
+            began.elapsed().as_secs() < 10,
+            "history of {stored} blocks was not collected"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         last.freeze(Vec::new());
     }

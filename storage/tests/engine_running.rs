@@ -89,7 +89,10 @@ async fn scarce_memory_asks_the_ranges_that_hold_most() {
     assert!(!opened.table.wants_flush());
     let busy = &opened.neighbours[0];
     while !opened.table.wants_flush() {
-        assert!(opened.table.backlog_bytes() < 1 << 20, "no flush was requested");
+        assert!(
+            opened.table.backlog_bytes() < 1 << 20,
+            "no flush was requested"
+        );
         index += 1;
         let change = put(
             bytes(&format!("b{}", index % 50)),

@@ -186,7 +186,10 @@ fn some_sectors_reach_the_disk_early() {
     let file = place.open("file");
     file.write_at(&[9; 64 * 512], 0).unwrap();
     let held = place.tally("held") / 512;
-    assert!((10..54).contains(&held), "{held} of 64 sectors are buffered");
+    assert!(
+        (10..54).contains(&held),
+        "{held} of 64 sectors are buffered"
+    );
     let early = place.on_disk("file");
     let early = early.chunks(512).filter(|sector| **sector == [9; 512]);
     assert_eq!(early.count() as u64, 64 - held);

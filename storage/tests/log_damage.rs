@@ -235,7 +235,10 @@ fn damage_in_a_single_sector_needs_no_proof() {
             assert!(is_damage(&error), "{error}");
         });
     }
-    assert!(unsealed > 10, "only {unsealed} power failures lost the seal");
+    assert!(
+        unsealed > 10,
+        "only {unsealed} power failures lost the seal"
+    );
 }
 
 /// A record with a valid checksum is written over another record.

@@ -100,7 +100,10 @@ async fn a_comparison_that_cannot_be_done_is_refused_before_anything_starts() {
         (&["--nodes=2"][..], "--nodes 2"),
         (&["--replication=4", "--nodes=3"], "--replication 4"),
         (&["--cut=thirds"], "valid values are halves and leader"),
-        (&["--target=etcd"], "proxies cannot be placed between members"),
+        (
+            &["--target=etcd"],
+            "proxies cannot be placed between members",
+        ),
         (&["--rate=0"], "--rate 0"),
     ] {
         let ran = compare(&dir, arguments).await;

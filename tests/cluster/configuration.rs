@@ -511,7 +511,10 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
     let then = config.at_step(3).await.unwrap();
     assert_eq!(then, bundle("3", "y"));
     let gone = config.at_step(2).await.unwrap_err();
-    assert!(gone.to_string().contains("it is no longer retained"), "{gone}");
+    assert!(
+        gone.to_string().contains("it is no longer retained"),
+        "{gone}"
+    );
     // By step 1 `same`; by step 2 `changing` and `back`, which step 3 has replaced; and by each of
     // 3 to 5 its new values, its list of keys and its list of changes.
     let mut kept = contents(&client, "app").await;

@@ -119,7 +119,10 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
         ),
         (&["--nemesis=gremlin"], "unknown nemesis `gremlin`"),
         (&["--workload=set,gremlin"], "invalid value 'gremlin'"),
-        (&["--nemesis=majority-ring", "--nodes=3"], "needs at least 4 nodes"),
+        (
+            &["--nemesis=majority-ring", "--nodes=3"],
+            "needs at least 4 nodes",
+        ),
         (
             &["--workload=mixed", "--mode=strong"],
             "does not support mode strong",

@@ -128,7 +128,10 @@ async fn a_log_in_is_saved(dev: &Dev) {
     );
     let unknown = run("get app/k --context-name there", "").await;
     assert_eq!(unknown.code, 3, "{unknown:?}");
-    assert!(unknown.stderr.contains("available contexts: here"), "{unknown:?}");
+    assert!(
+        unknown.stderr.contains("available contexts: here"),
+        "{unknown:?}"
+    );
     // With the name alone the log-in is made again, whatever became of the last one.
     let again = "login bob --context-name here --password-file -";
     assert_eq!(run(again, "secret\n").await.code, 0);
@@ -342,7 +345,10 @@ async fn a_restored_cluster_knows_who_wrote_and_who_may() {
     .await;
     dev.done(None, "role grant app --all-keyspaces read").await;
     let partial = dev.done(ada, &format!("backup create {backups}-ada")).await;
-    assert!(partial.stderr.contains("not included: users"), "{partial:?}");
+    assert!(
+        partial.stderr.contains("not included: users"),
+        "{partial:?}"
+    );
     dev.done(None, &format!("backup create {backups}")).await;
     let history = dev.done(ada, "history k --authors").await.text();
     assert_eq!(history.matches("ada").count(), 2, "{history}");

@@ -189,7 +189,10 @@ async fn only_nodes_speak_the_protocol_of_peers() {
     let (client, node) = (certs(&cluster, 0), certs(&cluster, 1));
     let refused = speak_as_peer(&mut cluster, &client).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(refused.message().contains("only nodes may call"), "{refused}");
+    assert!(
+        refused.message().contains("only nodes may call"),
+        "{refused}"
+    );
     speak_as_peer(&mut cluster, &node).await.unwrap();
 }
 

@@ -87,8 +87,7 @@ impl Acceptor {
 
     fn config(&self, current: &Current) -> io::Result<Arc<ServerConfig>> {
         let serving = current.server.as_ref();
-        let serving =
-            serving.ok_or_else(|| io::Error::other("no node certificate is loaded"))?;
+        let serving = serving.ok_or_else(|| io::Error::other("no node certificate is loaded"))?;
         let clients = if self.credentials.admits_unproved() {
             &serving.anybody
         } else {

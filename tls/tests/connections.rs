@@ -300,7 +300,10 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
     };
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o644)).unwrap();
     let text = refused(Holder::Node);
-    assert!(text.contains("node.key is readable by other users"), "{text}");
+    assert!(
+        text.contains("node.key is readable by other users"),
+        "{text}"
+    );
     assert!(
         text.contains("mode 0644") && text.contains("chmod 6"),
         "{text}"

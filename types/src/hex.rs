@@ -39,7 +39,7 @@ pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S:
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let text = String::deserialize(from)?;
-    decode(&text).map(Bytes::from).ok_or_else(|| {
-        D::Error::custom("expected an even number of hexadecimal digits")
-    })
+    decode(&text)
+        .map(Bytes::from)
+        .ok_or_else(|| D::Error::custom("expected an even number of hexadecimal digits"))
 }

@@ -26,6 +26,13 @@ pub mod time;
 
 pub mod hex;
 
+/// Makes an `async fn` return a `Pin<Box<dyn Future + Send>>`, at the cost of one allocation per call.
+///
+/// Use it on large functions with many callers. The compiler proves `Send` for a future by walking all the
+/// futures that it awaits, again for every task and handler above it, and generates their code again in every
+/// crate that awaits them. `Box::pin` at the call site prevents neither, because it keeps the concrete type.
+#[doc(hidden)]
+pub use async_recursion::async_recursion as boxed_future;
 pub use causal::{Actor, Context, Dot};
 pub use duration::{format_duration, parse_duration};
 pub use error::{Effect, FieldError, ParseError, Reason, chain};

@@ -306,7 +306,8 @@ impl KeyspaceOptions {
         let problem = if self.quotas.is_empty() {
             return Ok(());
         } else if self.mode == Mode::Eventual {
-            "prefix quotas are not supported in mode eventual, which has no log to count writes".to_owned()
+            "prefix quotas are not supported in mode eventual, which has no log to count writes"
+                .to_owned()
         } else if self.partitioning != Partitioning::Ordered {
             format!(
                 "prefix quotas require ordered partitioning: {} spreads a prefix's keys over many independent ranges",
@@ -315,7 +316,10 @@ impl KeyspaceOptions {
         } else if self.quotas.keys().any(String::is_empty) {
             "the prefix is empty; use `quota_bytes` to limit the whole keyspace".to_owned()
         } else if self.quotas.len() > PREFIX_QUOTAS_MAX {
-            format!("{} quotas exceed the limit of {PREFIX_QUOTAS_MAX}", self.quotas.len())
+            format!(
+                "{} quotas exceed the limit of {PREFIX_QUOTAS_MAX}",
+                self.quotas.len()
+            )
         } else {
             return Ok(());
         };

@@ -57,7 +57,9 @@ impl Script {
         // Each line takes one microsecond, so a second outlasts any script.
         let micros = |text: &str| {
             let seconds = text.trim_end_matches('s').parse::<u64>();
-            seconds.map(|it| it * 1_000_000).map_err(|_| "invalid duration")
+            seconds
+                .map(|it| it * 1_000_000)
+                .map_err(|_| "invalid duration")
         };
         if let Some(ttl) = line.strip_prefix("ttl ") {
             self.ttl = Some(micros(ttl)?);

@@ -278,7 +278,11 @@ fn a_closed_start_has_no_gaps_and_kills_its_late_copies() {
     assert!(a.record(&name).beyond().is_empty());
     assert_eq!(a.record(&name).live().len(), 1);
     let _ = a.accept(&name, &unsent);
-    assert_eq!(a.record(&name).live().len(), 1, "a late copy from a closed incarnation is ignored");
+    assert_eq!(
+        a.record(&name).live().len(),
+        1,
+        "a late copy from a closed incarnation is ignored"
+    );
     // A context from a replica that has closed the incarnation also replaces its value on one that has not.
     let replacing = write(&mut a, &name, Some("new"));
     let _ = b.accept(&name, &replacing);

@@ -282,7 +282,8 @@ fn chosen<'a>(
                     "the backup has no keyspace {old}; it has {}",
                     names.join(", ")
                 ),
-                hint: "to restore a dropped keyspace, choose an earlier time with --at TIME".to_owned(),
+                hint: "to restore a dropped keyspace, choose an earlier time with --at TIME"
+                    .to_owned(),
             }
         })?;
         if chosen.iter().any(|(_, name)| name == new) {

@@ -363,16 +363,23 @@ impl Inner {
     /// Serves a read from the copy, or returns the reason why it cannot.
     fn serve(&self, ladder: &CachedLadder, failed: Vec<String>) -> Result<CachedState, String> {
         let Some(max_age) = ladder.max_age else {
-            return Err("the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned());
+            return Err(
+                "the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned(),
+            );
         };
         let Some(copy) = self.copy.lock().clone() else {
             return Err("there is no local copy".to_owned());
         };
         let Some(age) = age(&copy) else {
-            return Err("the local copy's timestamp is in the future: this machine's clock went backwards".to_owned());
+            return Err(
+                "the local copy's timestamp is in the future: this machine's clock went backwards"
+                    .to_owned(),
+            );
         };
         if age > max_age {
-            return Err(format!("the local copy is {age:.1?} old, which exceeds {max_age:?}"));
+            return Err(format!(
+                "the local copy is {age:.1?} old, which exceeds {max_age:?}"
+            ));
         }
         let entries = copy.entries.iter().map(|(key, (value, revision))| {
             let entry = Entry {

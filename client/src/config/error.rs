@@ -24,7 +24,9 @@ pub enum ConfigError {
         source: ClientError,
     },
     /// The keyspace is hash-partitioned into several ranges, which configuration does not support.
-    #[error("keyspace `{keyspace}` is {partitioning}: its keys cannot be changed in one atomic step")]
+    #[error(
+        "keyspace `{keyspace}` is {partitioning}: its keys cannot be changed in one atomic step"
+    )]
     Spread {
         /// The keyspace's name.
         keyspace: String,

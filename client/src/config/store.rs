@@ -621,7 +621,9 @@ impl Config {
             prefix: self.prefix.to_string(),
             there: match last {
                 Some(last) => format!("the steps are 1 to {last}"),
-                None => "it is no longer retained, or nothing was applied to this prefix".to_owned(),
+                None => {
+                    "it is no longer retained, or nothing was applied to this prefix".to_owned()
+                }
             },
         }
     }

@@ -283,10 +283,7 @@ impl Flag {
             }
         }
         if !rule.split.is_empty() && rule.split.values().sum::<f64>() <= 0.0 {
-            return Err(wrong(
-                format!("{place}.split"),
-                "the shares add up to 0",
-            ));
+            return Err(wrong(format!("{place}.split"), "the shares add up to 0"));
         }
         for (at, condition) in rule.conditions.iter().enumerate() {
             let place = format!("{place}.if[{at}].values");
@@ -294,8 +291,12 @@ impl Flag {
                 !condition.values.is_empty() && condition.values.iter().all(fits)
             };
             let problem = match condition.test {
-                Test::Exists => (!condition.values.is_empty()).then_some("`exists` takes no values"),
-                Test::In | Test::NotIn => condition.values.is_empty().then_some("must not be empty"),
+                Test::Exists => {
+                    (!condition.values.is_empty()).then_some("`exists` takes no values")
+                }
+                Test::In | Test::NotIn => {
+                    condition.values.is_empty().then_some("must not be empty")
+                }
                 Test::StartsWith | Test::EndsWith | Test::Contains => {
                     (!fits(Value::is_string)).then_some("expected strings")
                 }

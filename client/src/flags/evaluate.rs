@@ -184,7 +184,10 @@ impl Flag {
                 },
             };
         }
-        trace.push(format!("no rule matches: using the default, {}", self.default));
+        trace.push(format!(
+            "no rule matches: using the default, {}",
+            self.default
+        ));
         let reason = if self.rules.is_empty() {
             FlagReason::Static
         } else {
@@ -217,7 +220,8 @@ impl Flag {
             Some(Value::String(text)) => text,
             Some(Value::Number(number)) => number.to_string(),
             None if rule.by.is_none() => {
-                let problem = "the rule has a split, but the context has no targeting key".to_owned();
+                let problem =
+                    "the rule has a split, but the context has no targeting key".to_owned();
                 return Err((FlagErrorCode::TargetingKeyMissing, problem));
             }
             Some(_) | None => {

@@ -60,7 +60,10 @@ async fn a_lease_that_nobody_answers_for_is_lost_by_the_clients_own_clock() {
     let lost = tokio::time::timeout(PATIENCE, keeper.lost()).await.unwrap();
     assert!(matches!(lost, LeaseLost::Silence(_)), "{lost}");
     let late = Instant::now().saturating_duration_since(granted.lives_until);
-    assert!(late < Duration::from_millis(500), "{late:?} after the lease expired");
+    assert!(
+        late < Duration::from_millis(500),
+        "{late:?} after the lease expired"
+    );
 }
 
 #[tokio::test]
@@ -75,7 +78,10 @@ async fn a_keeper_that_is_dropped_keeps_nothing() {
     // Twice the time between two renewals.
     let later = Instant::now() + TTL;
     until("time passes", || Instant::now() >= later).await;
-    assert!(renewals(&cluster) <= before + 1, "renewals continue after the drop");
+    assert!(
+        renewals(&cluster) <= before + 1,
+        "renewals continue after the drop"
+    );
 }
 
 /// The scripted servers do not support watches.

@@ -260,7 +260,10 @@ async fn requests_learn_the_way_to_the_leader() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut in_a_row = 0;
     while in_a_row < 12 {
-        assert!(Instant::now() < deadline, "the route to the leader was not learned");
+        assert!(
+            Instant::now() < deadline,
+            "the route to the leader was not learned"
+        );
         client.put("k", "v").await.unwrap();
         let last = cluster.seen().last().unwrap().server;
         in_a_row = if last == leader { in_a_row + 1 } else { 0 };

@@ -101,7 +101,11 @@ async fn an_eventual_put_that_ends_unknown_has_no_handle() {
     cluster.faults([Fault::LoseAnswer]);
     let error = client.put_with("k", "v", eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(error.handle(), None, "the range would report it as not applied");
+    assert_eq!(
+        error.handle(),
+        None,
+        "the range would report it as not applied"
+    );
 }
 
 #[tokio::test]

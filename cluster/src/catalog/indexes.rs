@@ -110,11 +110,20 @@ pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), F
         return Err(FieldError::new("on", error.to_string()));
     }
     let (field, problem) = if options.api != Api::Quorate {
-        ("etcd keyspaces do not support indexes", "keyspaces of etcd's API have no indexes")
+        (
+            "etcd keyspaces do not support indexes",
+            "keyspaces of etcd's API have no indexes",
+        )
     } else if options.conflict.is_typed() {
-        ("counters, sets and maps do not support indexes", "counters, sets and maps have no indexes")
+        (
+            "counters, sets and maps do not support indexes",
+            "counters, sets and maps have no indexes",
+        )
     } else if index.prefix.len() > options.key_max_bytes as usize {
-        ("longer than the maximum key size", "it is longer than any key")
+        (
+            "longer than the maximum key size",
+            "it is longer than any key",
+        )
     } else if index.unique && options.mode != Mode::Strong {
         let problem =
             "a unique index requires mode strong: eventual writes cannot be checked for duplicates";

@@ -44,7 +44,8 @@ impl KeyspaceView {
 pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), CatalogError> {
     all_know(base, REGIONS_VERSION, "links")?;
     if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
-        let why = format!("a link name must have 1 to {NAME_MAX_BYTES} characters from a-z 0-9 . _ -");
+        let why =
+            format!("a link name must have 1 to {NAME_MAX_BYTES} characters from a-z 0-9 . _ -");
         return Err(CatalogError::Refused(why));
     }
     let mut links = base.keyspaces.iter().filter_map(|it| it.link.as_ref());

@@ -377,7 +377,10 @@ mod tests {
 
     fn held_for(catalog: &wire::Catalog, pair: [RangeId; 2], number: u64) -> wire::Catalog {
         let one = with_held(catalog, pair[0], number).unwrap();
-        assert!(with_held(&one, pair[0], number).is_err(), "the hold is already recorded");
+        assert!(
+            with_held(&one, pair[0], number).is_err(),
+            "the hold is already recorded"
+        );
         with_held(&one, pair[1], number).unwrap()
     }
 
@@ -422,7 +425,11 @@ mod tests {
         assert_eq!(keys("z", middle), None);
         assert_eq!(keys("z", right).unwrap().0, key("t"));
         assert_eq!(keys("z", left), None);
-        assert_eq!(keys("h", first), Some((key("g"), key("t"))), "it had all keys");
+        assert_eq!(
+            keys("h", first),
+            Some((key("g"), key("t"))),
+            "it had all keys"
+        );
     }
 
     #[test]
@@ -465,9 +472,15 @@ mod tests {
         };
         let apart = merge(&moved(&base, from, free).unwrap(), "m").unwrap();
         let number = apart.epoch;
-        assert!(moved(&apart, nodes[1], from).is_err(), "the move does not align them");
+        assert!(
+            moved(&apart, nodes[1], from).is_err(),
+            "the move does not align them"
+        );
         let both = with_held(&apart, pair[0], number).unwrap();
-        assert!(with_held(&both, pair[1], number).is_err(), "the nodes differ");
+        assert!(
+            with_held(&both, pair[1], number).is_err(),
+            "the nodes differ"
+        );
         let now = view(&apart, &[]);
         let [one, other] = pair.map(|range| now.range(range).unwrap().1);
         assert_eq!(nearer(&now, other, one), Some((free, from)));

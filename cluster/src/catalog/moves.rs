@@ -124,15 +124,18 @@ pub fn with_move(
     }
     let mut next = advance(base);
     if present(&mut next, to)?.draining {
-        let why = format!("node {to} is being drained; cancel that with `quorate node drain {to} --cancel`");
+        let why = format!(
+            "node {to} is being drained; cancel that with `quorate node drain {to} --cancel`"
+        );
         return Err(refused(why));
     }
-    let holders =
-        holders(&mut next, range).ok_or_else(|| refused(format!("range {range} does not exist")))?;
+    let holders = holders(&mut next, range)
+        .ok_or_else(|| refused(format!("range {range} does not exist")))?;
     let moves = holders.moves;
     if let Some(current) = &moves.current {
         let (from, to) = (current.from, current.to);
-        let why = format!("range {range} is moving from node {from} to node {to}; wait for it to finish");
+        let why =
+            format!("range {range} is moving from node {from} to node {to}; wait for it to finish");
         return Err(refused(why));
     }
     if !holders.replicas.contains(&from.0) {

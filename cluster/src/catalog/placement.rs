@@ -430,7 +430,11 @@ mod tests {
             for (at, range) in (0..).zip(&mut base.ranges) {
                 range.replicas = vec![1 + at % 4];
             }
-            assert_eq!(settle(base.clone(), &EQUAL).1, 0, "replica counts are already balanced");
+            assert_eq!(
+                settle(base.clone(), &EQUAL).1,
+                0,
+                "replica counts are already balanced"
+            );
             let ids = base.ranges.iter().map(|range| RangeId(range.id));
             let heavy: Vec<RangeId> = ids.clone().step_by(4).take(heavy).collect();
             let costs = ids.map(|id| (id, if heavy.contains(&id) { 30.0 } else { 1.0 }));

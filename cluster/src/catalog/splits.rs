@@ -239,7 +239,8 @@ pub(crate) fn is_settled(range: &CatalogRange) -> Result<(), CatalogError> {
     let moves = range.moves.as_ref();
     if let Some(current) = moves.and_then(|moves| moves.current) {
         let (from, to) = (current.from, current.to);
-        let why = format!("range {id} is moving from node {from} to node {to}; wait for it to finish");
+        let why =
+            format!("range {id} is moving from node {from} to node {to}; wait for it to finish");
         return Err(refused(why));
     }
     if let Some(leaving) = moves.and_then(|moves| moves.leaving.first()) {
@@ -320,7 +321,9 @@ pub fn with_heir_begun(base: &wire::Catalog, heir: RangeId) -> Result<wire::Cata
     let waits = |known: &&mut CatalogRange| !known.parents.is_empty() && !known.has_begun;
     let mut known = next.ranges.iter_mut().filter(|known| known.id == heir.0);
     let Some(known) = known.find(waits) else {
-        return Err(refused(format!("range {heir} has already started, or was dropped")));
+        return Err(refused(format!(
+            "range {heir} has already started, or was dropped"
+        )));
     };
     known.has_begun = true;
     let parents = known.parents.clone();

@@ -208,8 +208,9 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
-    let failed =
-        |error: io::Error| Status::unavailable(format!("etcdserver: failed to create snapshot: {error}"));
+    let failed = |error: io::Error| {
+        Status::unavailable(format!("etcdserver: failed to create snapshot: {error}"))
+    };
     done.map_err(io::Error::other)
         .and_then(|done| done)
         .map_err(failed)

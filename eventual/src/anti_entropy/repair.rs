@@ -21,7 +21,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Task};
+use quorate_types::{NodeId, RangeId, Task, boxed_future};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -194,6 +194,7 @@ impl<'a> Repairer<'a> {
     }
 
     /// Compares a range with a peer, and brings both to the same state.
+    #[boxed_future]
     pub(crate) async fn repair_with(
         &self,
         replica: &Arc<Replica>,

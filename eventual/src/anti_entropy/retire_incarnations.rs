@@ -220,7 +220,9 @@ impl Inner {
                 held.hinted.clear();
             }
             if held.is_leaving {
-                return Err(EventualError::Peer(format!("{node} has not finished its handoff")));
+                return Err(EventualError::Peer(format!(
+                    "{node} has not finished its handoff"
+                )));
             }
             all.push((node, held));
         }

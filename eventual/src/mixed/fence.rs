@@ -21,9 +21,9 @@ use quorate_proto::internal::{
     Collect, Collected, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
-use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Dots, KeyState};
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{RangeId, boxed_future};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -146,6 +146,7 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`] if no majority responds, or the log does not commit in time. A late commit is
     /// harmless.
+    #[boxed_future]
     pub async fn fence(
         &self,
         range: RangeId,
@@ -382,7 +383,9 @@ fn states_of(answer: Response) -> Result<Shown, EventualError> {
         return Err(EventualError::Peer("unexpected response type".to_owned()));
     };
     if !collected.primary {
-        return Err(EventualError::Peer("the node is no longer a primary".to_owned()));
+        return Err(EventualError::Peer(
+            "the node is no longer a primary".to_owned(),
+        ));
     }
     let states = collected.states.into_iter();
     let states = states.map(|known| Ok((known.key, KeyState::decode(&known.state)?)));

@@ -57,9 +57,7 @@ fn nobody_waits_twice_for_a_primary_that_comes_and_goes() {
         }
         println!("latencies of writes to all three replicas, right after one failed: {took:?}");
         if took[0] < PROMPT || took[1..].iter().any(|took| *took > PROMPT) {
-            world.report_violation(format!(
-                "only the first write should be delayed: {took:?}"
-            ));
+            world.report_violation(format!("only the first write should be delayed: {took:?}"));
         }
         world.converge(SIBLINGS).await;
         for at in 0..PRIMARIES {

@@ -8,7 +8,7 @@ use quorate_cluster::access::view::{Need, Refusal, User};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::LEASE_KEYS_MAX;
-use quorate_types::{LeaseId, RequestHandle};
+use quorate_types::{LeaseId, RequestHandle, boxed_future};
 
 use super::Asker;
 use super::audit::{Line, code_of};
@@ -67,7 +67,7 @@ impl Gateway {
         if let Some(name) = keyspace_of(&request)
             && self.node().catalog().keyspace(name).is_none()
         {
-            let learned = Box::pin(self.learn_keyspace(name));
+            let learned = self.learn_keyspace(name);
             // On timeout, the request is refused based on this node's catalog.
             let _ = tokio::time::timeout_at(context.deadline, learned).await;
             // Check again, against the catalog that will serve the request.
@@ -96,6 +96,7 @@ impl Gateway {
     }
 
     /// Checks that the caller may revoke a lease, which needs write permission on all attached keys.
+    #[boxed_future]
     async fn permit_lease(
         &self,
         asker: &Asker,
@@ -150,8 +151,7 @@ impl Gateway {
                 ..
             }) => {
                 let id = LeaseId(id);
-                let what =
-                    format!("all keys attached to lease {id} in keyspace `{keyspace}`");
+                let what = format!("all keys attached to lease {id} in keyspace `{keyspace}`");
                 GatewayError::Access(Refusal::Missing {
                     user,
                     keyspace,

@@ -79,7 +79,10 @@ impl Gateway {
         let catalog = self.node().catalog();
         let known = catalog.access().user(user);
         // Do not log an unknown name: it may be a password typed into the wrong field.
-        asker.note_change(format!("login as {}", known.map_or("unknown user", |_| user)));
+        asker.note_change(format!(
+            "login as {}",
+            known.map_or("unknown user", |_| user)
+        ));
         let hash = known.map(|known| known.password().to_owned());
         let address = asker.from.map(|from| from.ip());
         let is_right = self

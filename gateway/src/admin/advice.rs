@@ -309,8 +309,9 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
             usize::try_from(node.hints).unwrap_or(usize::MAX),
             "eventual write",
         );
-        let text =
-            format!("Node {id} holds {hints} for unreachable nodes and will hand off automatically.");
+        let text = format!(
+            "Node {id} holds {hints} for unreachable nodes and will hand off automatically."
+        );
         notices.push(Notice::new(Urgency::Note, text, &[]));
     }
     notices
@@ -366,8 +367,7 @@ fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
     if least <= status.cluster_version {
         return None;
     }
-    let text =
-        "All nodes run a newer version, but its features are not enabled yet.".to_owned();
+    let text = "All nodes run a newer version, but its features are not enabled yet.".to_owned();
     let remedies = [(
         "Finish the upgrade. Nodes can be downgraded until then, but not afterwards:",
         "quorate upgrade finish".to_owned(),

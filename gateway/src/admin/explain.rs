@@ -226,7 +226,8 @@ impl Seen {
     fn shown(&self, wanted: usize) -> Outlook {
         let mut outlook = self.counted(wanted, true, "holders");
         if outlook.problem.is_none() && self.reachable(false).is_empty() {
-            let problem = "no primary is reachable, and stand-ins hold only the writes sent to them";
+            let problem =
+                "no primary is reachable, and stand-ins hold only the writes sent to them";
             outlook.problem = Some(problem.to_owned());
         }
         outlook

@@ -55,7 +55,9 @@ fn halves<'a>(keyspace: &'a KeyspaceView, at: &[u8]) -> Option<[&'a RangeView; 2
 fn told([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
     let waits = |range: &&RangeView| !range.lineage.parents.is_empty();
     let step = match [left, right].into_iter().find(waits) {
-        Some(range) if range.lineage.has_begun => "waiting for the other half to elect a leader".to_owned(),
+        Some(range) if range.lineage.has_begun => {
+            "waiting for the other half to elect a leader".to_owned()
+        }
         Some(range) => {
             let parents = range.lineage.parents.iter().map(ToString::to_string);
             let parents: Vec<String> = parents.collect();

@@ -216,8 +216,7 @@ impl Gateway {
             let lives = |node: NodeId| self.node().peer_reachable(node);
             let to = placement.target(*range, node, lives);
             let is_here = holders.contains(&node);
-            (is_here && to.is_none())
-                .then(|| format!("no reachable node can take range {range}"))
+            (is_here && to.is_none()).then(|| format!("no reachable node can take range {range}"))
         };
         held.iter().filter_map(why).take(BLOCKED_MAX).collect()
     }

@@ -133,7 +133,7 @@ impl Gateway {
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
             let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
-            let page = Box::pin(self.query_of(keyspace, index, &request, context)).await?;
+            let page = self.query_of(keyspace, index, &request, context).await?;
             for (row, term) in page.entries.into_iter().zip(page.terms) {
                 let Some(term) = term_from_wire(Some(term))? else {
                     continue;

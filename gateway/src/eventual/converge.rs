@@ -12,7 +12,7 @@ use quorate_cluster::transport::CallError;
 use quorate_eventual::EventualError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::causal::{Context as Sealed, Dots};
-use quorate_types::{Mode, NodeId, RangeId, Revision};
+use quorate_types::{Mode, NodeId, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -53,6 +53,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `NOT_CONVERGED`, which lists the missing writes by primary; an invalid token or context.
+    #[boxed_future]
     pub(crate) async fn await_converged(
         &self,
         request: v1::AwaitConvergedRequest,

@@ -75,7 +75,7 @@ impl Gateway {
             }),
             at_revision: 0,
         };
-        let committed = Box::pin(self.get(get, Context::new(now, half)));
+        let committed = self.get(get, Context::new(now, half));
         let shown = self.eventual().read(ReadRequest {
             range: place.range.id,
             key: place.key.clone(),

@@ -20,7 +20,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{
-    ConflictPolicy, Effect, Mode, NodeId, Operation, RangeId, Revision, Timestamp,
+    ConflictPolicy, Effect, Mode, NodeId, Operation, RangeId, Revision, Timestamp, boxed_future,
 };
 use tokio::time::Instant;
 
@@ -318,7 +318,9 @@ impl Gateway {
     ) -> Result<EventualWritten, GatewayError> {
         let place = &write.place;
         let rung = write.plan.rung_to_wire(done.rung);
-        let rung = rung.ok_or_else(|| GatewayError::internal("the write succeeded on a rung that was not requested"))?;
+        let rung = rung.ok_or_else(|| {
+            GatewayError::internal("the write succeeded on a rung that was not requested")
+        })?;
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
         // After a split or merge this is a successor of `place.range`, with dots of its own.
@@ -459,6 +461,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`]; the outcome is unknown only where the error says so.
+    #[boxed_future]
     pub(crate) async fn update(
         &self,
         mut request: v1::UpdateRequest,
@@ -481,8 +484,7 @@ impl Gateway {
             },
             WritePlan::Strong(_) => {
                 return Err(GatewayError::NotImplemented {
-                    what: "updating a counter, set or map in a strong keyspace"
-                        .to_owned(),
+                    what: "updating a counter, set or map in a strong keyspace".to_owned(),
                     instead: "use a keyspace in mixed or eventual mode",
                 });
             }

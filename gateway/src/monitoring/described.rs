@@ -31,11 +31,7 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "quorate_absorptions_total",
         "Log entries that absorbed eventual writes.",
     ),
-    (
-        Gauge,
-        "quorate_alarms",
-        "Active alarms, by kind.",
-    ),
+    (Gauge, "quorate_alarms", "Active alarms, by kind."),
     (
         Counter,
         "quorate_audit_lost_total",
@@ -197,7 +193,11 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
         "quorate_log_queue_bytes",
         "Bytes of log entries waiting to be written to disk.",
     ),
-    (Gauge, "quorate_log_segments", "Number of log segment files."),
+    (
+        Gauge,
+        "quorate_log_segments",
+        "Number of log segment files.",
+    ),
     (
         Gauge,
         "quorate_nodes_wanted",

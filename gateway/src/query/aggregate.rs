@@ -19,7 +19,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_types::limits::AGGREGATE_EXPRESSIONS_MAX;
 use quorate_types::query::{Expression, Row, Summary, Term};
-use quorate_types::{KeyInterval, ReadLevel, Revision, keyspace_interval};
+use quorate_types::{KeyInterval, ReadLevel, Revision, boxed_future, keyspace_interval};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -60,7 +60,9 @@ struct Question {
 impl Question {
     fn of(request: &v1::AggregateRequest) -> Result<Question, GatewayError> {
         if request.group_by.len() + request.summarize.len() > AGGREGATE_EXPRESSIONS_MAX {
-            let problem = format!("more than {AGGREGATE_EXPRESSIONS_MAX} expressions, including those in group_by");
+            let problem = format!(
+                "more than {AGGREGATE_EXPRESSIONS_MAX} expressions, including those in group_by"
+            );
             return Err(GatewayError::field("summarize", problem));
         }
         let parsed = |field: &'static str, texts: &[String]| {
@@ -149,7 +151,9 @@ impl Groups {
             };
             self.all.insert(self.name.clone(), alike);
         }
-        self.all.get_mut(&self.name).expect("the group was just inserted")
+        self.all
+            .get_mut(&self.name)
+            .expect("the group was just inserted")
     }
 
     /// Adds a row. `term` is called for each expression of the question, in order.
@@ -241,6 +245,7 @@ impl Gateway {
     /// # Errors
     ///
     /// As [`Gateway::scan`].
+    #[boxed_future]
     pub(crate) async fn aggregate(
         &self,
         request: v1::AggregateRequest,

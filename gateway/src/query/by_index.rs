@@ -12,7 +12,7 @@ use quorate_proto::query::{span_from_wire, term_from_wire};
 use quorate_proto::v1;
 use quorate_types::limits::QUERY_SPANS_MAX;
 use quorate_types::query::{IndexPlace, TermSpan};
-use quorate_types::{RangeId, Revision};
+use quorate_types::{RangeId, Revision, boxed_future};
 
 use super::forwarded_range;
 use super::range_rows::Lookup;
@@ -77,6 +77,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `INDEX_NOT_FOUND`, `INDEX_BUILDING`; else as [`Gateway::scan`].
+    #[boxed_future]
     pub(crate) async fn query(
         &self,
         request: v1::QueryRequest,
@@ -92,6 +93,7 @@ impl Gateway {
     }
 
     /// Like `query`, for an index in any state.
+    #[boxed_future]
     pub(crate) async fn query_of(
         &self,
         keyspace: &KeyspaceView,

@@ -372,7 +372,12 @@ fn copies_of(rung: &v1::Rung) -> Result<Copies, String> {
                 ));
             }
         },
-        Err(_) => return Err(format!("{} is not a valid value of quorate.v1.Copies", rung.copies)),
+        Err(_) => {
+            return Err(format!(
+                "{} is not a valid value of quorate.v1.Copies",
+                rung.copies
+            ));
+        }
     })
 }
 

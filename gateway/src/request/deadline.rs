@@ -42,7 +42,8 @@ pub fn asked(metadata: &MetadataMap) -> Result<Option<Duration>, GatewayError> {
     };
     let timeout = value.to_str().ok().and_then(parse_header);
     let refused = || {
-        let problem = "invalid timeout: expected 1 to 8 digits, without a sign, and one of H, M, S, m, u, n";
+        let problem =
+            "invalid timeout: expected 1 to 8 digits, without a sign, and one of H, M, S, m, u, n";
         GatewayError::field(TIMEOUT_HEADER, problem)
     };
     timeout.ok_or_else(refused).map(Some)

@@ -48,7 +48,10 @@ struct Types {
 static TYPES: LazyLock<Types> = LazyLock::new(|| {
     let mut types = Types::default();
     for descriptors in [FILE_DESCRIPTOR_SET, ETCD_DESCRIPTOR_SET] {
-        types.add(&DescriptorPool::decode(descriptors).expect("the descriptors generated at build time are valid"));
+        types.add(
+            &DescriptorPool::decode(descriptors)
+                .expect("the descriptors generated at build time are valid"),
+        );
     }
     types
 });

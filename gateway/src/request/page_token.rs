@@ -49,7 +49,9 @@ impl PageToken {
         let body = opaque::open(kind, cluster, sealed).map_err(refused)?;
         let token = Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(refused("token belongs to a request with different parameters"));
+            return Err(refused(
+                "token belongs to a request with different parameters",
+            ));
         }
         Ok(token)
     }

@@ -111,9 +111,12 @@ impl SessionToken {
             return Err(refused("token is longer than the limit of 64 KiB"));
         }
         let body = opaque::open(Kind::Session, binding.0, sealed).map_err(refused)?;
-        let (keyspace, token) = Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
+        let (keyspace, token) =
+            Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
         if keyspace != binding.1 {
-            return Err(refused("token belongs to another keyspace, or predates a restore"));
+            return Err(refused(
+                "token belongs to another keyspace, or predates a restore",
+            ));
         }
         if token.is_full {
             let problem = "token is full: the session has seen more uncommitted writes than fit in \

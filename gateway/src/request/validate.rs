@@ -57,10 +57,7 @@ fn within_length(field: &'static str, key: &[u8], max: usize) -> Result<(), Gate
     if key.len() <= max {
         return Ok(());
     }
-    let problem = format!(
-        "{} bytes exceed the keyspace's limit of {max}",
-        key.len()
-    );
+    let problem = format!("{} bytes exceed the keyspace's limit of {max}", key.len());
     refused(field, Reason::KeyTooLong, problem)
 }
 
@@ -74,10 +71,7 @@ pub fn value(
     if value.len() <= max {
         return Ok(());
     }
-    let problem = format!(
-        "{} bytes exceed the keyspace's limit of {max}",
-        value.len()
-    );
+    let problem = format!("{} bytes exceed the keyspace's limit of {max}", value.len());
     refused(field, Reason::ValueTooLong, problem)
 }
 
@@ -145,7 +139,10 @@ pub fn request_id(
         .saturating_add(CLOCK_OFFSET_MAX)
         .saturating_add(CLOCK_OFFSET_MAX);
     if id.first_tried > latest.0 {
-        let problem = format!("{} is in the future; the current time is {now}", id.first_tried);
+        let problem = format!(
+            "{} is in the future; the current time is {now}",
+            id.first_tried
+        );
         refused("request_id.first_tried", Reason::ClockOffset, problem)?;
     }
     let name = RequestId {
@@ -249,9 +246,8 @@ fn all_of(
         bytes += operation_bytes(operation);
     }
     if bytes > OPERATIONS_MAX_BYTES {
-        let problem = format!(
-            "{bytes} bytes of keys and values exceed the limit of {OPERATIONS_MAX_BYTES}"
-        );
+        let problem =
+            format!("{bytes} bytes of keys and values exceed the limit of {OPERATIONS_MAX_BYTES}");
         refused(list, Reason::FieldInvalid, problem)?;
     }
     Ok(())

@@ -184,13 +184,10 @@ impl Search<'_> {
                         return None;
                     }
                     self.probe_leader();
-                    // Boxed, so that this rare path does not enlarge every request's future.
-                    Box::pin(
-                        self.gateway
-                            .node()
-                            .pause_for_leader(self.range.id, pause, deadline),
-                    )
-                    .await;
+                    self.gateway
+                        .node()
+                        .pause_for_leader(self.range.id, pause, deadline)
+                        .await;
                     let first = self.gateway.first_choice(self.range, self.policy.prefer);
                     self.order.hint(first);
                 }

@@ -147,6 +147,8 @@ fn taken<T: Answer>(answer: ForwardResponse) -> Result<Option<T>, GatewayError> 
     match answer.response.and_then(|answer| answer.response) {
         Some(Response::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
         Some(response) => Ok(T::unpack(response)),
-        None => Err(GatewayError::internal("the coordinator returned an empty response")),
+        None => Err(GatewayError::internal(
+            "the coordinator returned an empty response",
+        )),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{RangeId, RequestHandle};
+use quorate_types::{RangeId, RequestHandle, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -60,13 +60,14 @@ impl Gateway {
         };
         match self.execute(request.clone(), context).await {
             Err(ended @ GatewayError::RangeEnded { .. }) => {
-                Box::pin(self.execute_again(request, context, ended)).await
+                self.execute_again(request, context, ended).await
             }
             served => served,
         }
     }
 
     /// Retries a request whose range has ended on the successor ranges.
+    #[boxed_future]
     async fn execute_again(
         &self,
         request: Request,

@@ -274,7 +274,10 @@ impl Gateway {
                     (Some(handle), CallError::AnswerTooLarge { .. }) => {
                         GatewayError::OutcomeUnknown { handle }
                     }
-                    _ => GatewayError::field("message", format!("{error}; request less data at a time")),
+                    _ => GatewayError::field(
+                        "message",
+                        format!("{error}; request less data at a time"),
+                    ),
                 }))
             }
         }

@@ -11,8 +11,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_cluster::catalog::CatalogView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::RangeId;
 use quorate_types::causal::Context as CausalContext;
+use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -115,7 +115,7 @@ impl Gateway {
         ranges.splice(..0, issuer);
         let mut skipped = self.first_newer(&ranges);
         if skipped.is_some() {
-            Box::pin(self.learn_ranges(&ranges, context.deadline)).await;
+            self.learn_ranges(&ranges, context.deadline).await;
             skipped = self.first_newer(&ranges);
         }
         if let Some(range) = skipped
@@ -142,6 +142,7 @@ impl Gateway {
     }
 
     /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
+    #[boxed_future]
     async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout = self.node().time_for(LEARN_TIMEOUT).min(left / 2);

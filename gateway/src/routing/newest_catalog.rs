@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_raft::UpdateError;
-use quorate_types::{RangeId, validate_keyspace_name};
+use quorate_types::{RangeId, boxed_future, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -48,6 +48,7 @@ impl Gateway {
     }
 
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.
+    #[boxed_future]
     pub(crate) async fn learn_keyspace(&self, name: &str) {
         let is_known = || self.node().catalog().keyspace(name).is_some();
         if is_known() || validate_keyspace_name(name).is_err() {

@@ -66,9 +66,7 @@ impl ForwardHandler for Handler {
             ..
         }) = forward.request
         else {
-            return refused(GatewayError::internal(
-                "the forwarded request is empty",
-            ));
+            return refused(GatewayError::internal("the forwarded request is empty"));
         };
         let arrived = Instant::now();
         let context = Context {

@@ -159,7 +159,8 @@ async fn served(
 ) -> Result<Response, GatewayError> {
     let now = Instant::now();
     let deadline = deadline::of_pipelined(request.timeout_ms, now)?;
-    let wanted = "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
+    let wanted =
+        "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
     let request = request
         .request
         .ok_or_else(|| GatewayError::field("request", wanted))?;

@@ -11,7 +11,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::{WriteBatch, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
-use quorate_types::{Effect, Operation, RequestHandle, Revision};
+use quorate_types::{Effect, Operation, RequestHandle, Revision, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::budget::{ResponseBudget, omitted, parts_at_once};
@@ -56,6 +56,7 @@ impl Gateway {
     ///
     /// The request is invalid, or no part of it succeeded. Otherwise each result has its own error. A get
     /// whose value does not fit the response fails with `RESPONSE_TOO_LARGE`; that does not affect writes.
+    #[boxed_future]
     pub(crate) async fn batch(
         &self,
         request: v1::BatchRequest,
@@ -152,7 +153,7 @@ impl Gateway {
                 consistency,
                 request_id: wire_name(&name),
             };
-            let mut again = Box::pin(self.again_in_heirs(asked, lost, context)).await;
+            let mut again = self.again_in_heirs(asked, lost, context).await;
             if let Ok(answer) = &mut again {
                 budget.fit(&mut answer.results);
             }
@@ -165,6 +166,7 @@ impl Gateway {
 
     /// Retries the parts whose ranges have ended on their successors, with the same request ID. The other
     /// parts must not be resent: a merged range would treat the batch as a duplicate.
+    #[boxed_future]
     async fn again_in_heirs(
         &self,
         asked: v1::BatchRequest,

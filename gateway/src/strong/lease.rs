@@ -16,7 +16,7 @@ use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_raft::machine::leases::LeaseName;
 use quorate_types::limits::{KEEP_ALIVES_MAX, LEASE_KEYS_MAX};
-use quorate_types::{LeaseId, RangeId, Reason, Revision};
+use quorate_types::{LeaseId, RangeId, Reason, Revision, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::consistency;
@@ -45,6 +45,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `ALREADY_EXISTS` if the ID is in use; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn lease_grant(
         &self,
         request: v1::LeaseGrantRequest,
@@ -97,6 +98,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `LEASE_NOT_FOUND`; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn lease_revoke(
         &self,
         request: v1::LeaseRevokeRequest,
@@ -146,6 +148,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn lease_keep_alive(
         &self,
         request: v1::LeaseKeepAliveRequest,
@@ -244,6 +247,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `LEASE_NOT_FOUND`; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn lease_show(
         &self,
         request: v1::LeaseShowRequest,
@@ -294,6 +298,7 @@ impl Gateway {
 
     /// Asks the leader of one range for a lease that it stores, for the keys attached to a lease there, or
     /// which of some leases have ended.
+    #[boxed_future]
     pub(crate) async fn show_in(
         &self,
         keyspace: &KeyspaceView,
@@ -408,7 +413,7 @@ impl Gateway {
             forwarded: None,
             ..write.context
         };
-        let shown = Box::pin(self.show_in(keyspace, home, request, context)).await?;
+        let shown = self.show_in(keyspace, home, request, context).await?;
         let granted = shown.granted;
         Ok(Attach { lease, granted })
     }

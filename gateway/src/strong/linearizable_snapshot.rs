@@ -23,7 +23,7 @@ use quorate_proto::internal::transaction_answer::{Answer, Marked};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{MarkRange, VerifyRange};
 use quorate_raft::{Group, WRITE_PAUSE_MAX, WritePause};
-use quorate_types::Revision;
+use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -67,6 +67,7 @@ impl Gateway {
     /// # Errors
     ///
     /// A range is unavailable or has ended, its revisions are far in the future, or the deadline passed.
+    #[boxed_future]
     pub(crate) async fn linearizable_revision(
         &self,
         ranges: &[&RangeView],
@@ -185,6 +186,7 @@ impl Gateway {
     }
 
     /// A replica's part of the second round.
+    #[boxed_future]
     pub(crate) async fn verify_here(
         &self,
         group: &Group,

@@ -9,7 +9,7 @@ use quorate_proto::v1::{self, outcome_response::State, pipeline_request::Request
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{Group, Proposed};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{RangeId, RequestHandle};
+use quorate_types::{RangeId, RequestHandle, boxed_future};
 
 use crate::gateway::Gateway;
 use crate::request::consistency;
@@ -26,6 +26,7 @@ impl Gateway {
     /// # Errors
     ///
     /// The handle is invalid, or its range does not exist; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn outcome(
         &self,
         request: v1::OutcomeRequest,
@@ -68,7 +69,10 @@ impl Gateway {
                 .or(Some(answer));
         }
         told.ok_or_else(|| {
-            let problem = format!("there is no range {}: it never existed, or was removed", handle.range);
+            let problem = format!(
+                "there is no range {}: it never existed, or was removed",
+                handle.range
+            );
             GatewayError::field("handle", problem)
         })
     }

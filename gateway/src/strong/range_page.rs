@@ -8,7 +8,9 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_storage::engine::ScanRequest;
-use quorate_types::{Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, user_interval};
+use quorate_types::{
+    Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, boxed_future, user_interval,
+};
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
@@ -224,6 +226,7 @@ impl Scan<'_> {
 impl Gateway {
     /// Reads a page of one range at `at`. Without `at`, the replica chooses a revision that fits the level,
     /// and returns it in the response (zero if the keyspace keeps no history).
+    #[boxed_future]
     pub(crate) async fn range_page(
         &self,
         scan: &Scan<'_>,

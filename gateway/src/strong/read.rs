@@ -13,7 +13,7 @@ use quorate_raft::Group;
 use quorate_raft::machine::ByteBudget;
 use quorate_storage::engine::{HistoryEntry, Version};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Api, Copies, Effect, Mode, Operation, ReadLevel, Revision};
+use quorate_types::{Api, Copies, Effect, Mode, Operation, ReadLevel, Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -94,6 +94,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`]. A missing key is not an error.
+    #[boxed_future]
     pub(crate) async fn get(
         &self,
         request: v1::GetRequest,
@@ -296,6 +297,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn history(
         &self,
         request: v1::HistoryRequest,

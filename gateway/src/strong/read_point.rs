@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_raft::{Group, ReadError};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ReadLevel, Revision, Timestamp};
+use quorate_types::{ReadLevel, Revision, Timestamp, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -63,13 +63,13 @@ impl Gateway {
         // The larger branches are boxed, except `confirm`. Otherwise every read's future would be as large as
         // the largest branch.
         match want {
-            ReadRequirement::At(at) => Box::pin(self.stand_at(group, at, spent, deadline)).await,
+            ReadRequirement::At(at) => self.stand_at(group, at, spent, deadline).await,
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
                 self.confirm(group, key, spent, deadline).await
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
                 close(group, wanted, deadline).await?;
-                Box::pin(self.stand_within(group, key, age, spent, deadline)).await
+                self.stand_within(group, key, age, spent, deadline).await
             }
             ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, wanted) => {
                 if group.closed() == Revision::ZERO && self.has_former(group) {
@@ -128,6 +128,7 @@ impl Gateway {
         found.is_some_and(|(_, range)| !range.lineage.before.is_empty())
     }
 
+    #[boxed_future]
     async fn stand_at(
         &self,
         group: &Group,
@@ -166,6 +167,7 @@ impl Gateway {
 
     /// A `bounded` read is served if local time - closed timestamp <= `age` - clock uncertainty. A closed
     /// timestamp that is too old, as on an idle range, is advanced on demand.
+    #[boxed_future]
     async fn stand_within(
         &self,
         group: &Arc<Group>,
@@ -246,7 +248,7 @@ impl Gateway {
 /// Waits until the replica has everything up to `wanted`.
 async fn close(group: &Group, wanted: Revision, deadline: Instant) -> Result<(), Unserved> {
     let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
-    if group.closed() < wanted && Box::pin(group.close_at(wanted, limit)).await.is_err() {
+    if group.closed() < wanted && group.close_at(wanted, limit).await.is_err() {
         let range = group.range_id();
         return Err(Unserved::NotNow(GatewayError::NotCaughtUp {
             range,

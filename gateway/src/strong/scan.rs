@@ -15,7 +15,9 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::version::LINEARIZABLE_SCANS_VERSION;
 use quorate_proto::v1;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Mode, Operation, Partitioning, ReadLevel, Revision, Timestamp, prefix_end};
+use quorate_types::{
+    Mode, Operation, Partitioning, ReadLevel, Revision, Timestamp, boxed_future, prefix_end,
+};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -65,6 +67,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `PAGE_TOKEN_MISMATCH`, `REVISION_COLLECTED`, `REVISION_FUTURE`; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn scan(
         &self,
         request: v1::ScanRequest,
@@ -107,7 +110,7 @@ impl Gateway {
                 }
                 let at = match at {
                     None if !others.is_empty() && self.verifies_snapshot(&scan) => {
-                        Some(Box::pin(self.snapshot_with(&scan, bounds, others)).await?)
+                        Some(self.snapshot_with(&scan, bounds, others).await?)
                     }
                     at => at,
                 };
@@ -234,7 +237,9 @@ impl Gateway {
     ) -> Result<Revision, GatewayError> {
         if self.verifies_snapshot(scan) {
             self.await_session_writes(scan, ranges).await?;
-            return Box::pin(self.linearizable_revision(ranges, scan.context.deadline)).await;
+            return self
+                .linearizable_revision(ranges, scan.context.deadline)
+                .await;
         }
         let known = self.ask_all(scan, ranges).await?;
         let newest = known.iter().copied().max().unwrap_or(Revision::ZERO);
@@ -275,6 +280,7 @@ impl Gateway {
     }
 
     /// The revision of a linearizable snapshot of the scan's keys and of `others`.
+    #[boxed_future]
     async fn snapshot_with(
         &self,
         scan: &Scan<'_>,

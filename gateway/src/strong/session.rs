@@ -15,7 +15,7 @@ use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision};
+use quorate_types::{Copies, Mode, RangeId, ReadLevel, Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -334,7 +334,7 @@ impl Gateway {
     ) -> Result<ReadSnapshot, Unserved> {
         let missing = match (want, session.is_some()) {
             (ReadRequirement::Level(..), true) => {
-                let covered = Box::pin(self.cover(group, key, session, deadline));
+                let covered = self.cover(group, key, session, deadline);
                 covered.await.map_err(Unserved::NotNow)?
             }
             (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
@@ -361,6 +361,7 @@ impl Gateway {
 
     /// Waits until the locally applied log has the writes that the session has seen, for `key` or for the
     /// whole range. With `best_available`, returns a description of the missing writes instead of failing.
+    #[boxed_future]
     pub(crate) async fn cover(
         &self,
         group: &Group,

@@ -23,9 +23,9 @@ use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{Claim, Group, ProposeError, Proposed};
 use quorate_storage::engine::{EngineError, IndexRequest};
-use quorate_types::KeyInterval;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
+use quorate_types::{KeyInterval, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -173,6 +173,7 @@ pub(crate) fn is_unchecked(proposed: &Proposed) -> bool {
 
 impl Gateway {
     /// Checks and proposes a single-range write, and retries until the log accepts the check as valid.
+    #[boxed_future]
     pub(crate) async fn propose_checked(
         &self,
         group: &Group,
@@ -202,6 +203,7 @@ impl Gateway {
 
     /// Checks and proposes once. `None`: no effect; retry. A cross-range transaction has already reserved its
     /// keys, and passes the lists of all its ranges.
+    #[boxed_future]
     pub(crate) async fn try_checked(
         &self,
         group: &Group,
@@ -279,6 +281,7 @@ impl Gateway {
 
     /// On a range's leader, finds the other keys that have the given terms, or pending writes that claim
     /// them.
+    #[boxed_future]
     pub(crate) async fn holders_here(
         &self,
         group: &Group,

@@ -15,6 +15,7 @@ use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
     KeyspaceOptions, LeaseId, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
+    boxed_future,
 };
 
 use crate::gateway::Gateway;
@@ -167,7 +168,7 @@ impl Gateway {
             let (session, until) = (&write.session, write.context.deadline);
             let key = (!write.key.is_empty()).then_some(&write.key[..]);
             let missing = if write.looks {
-                let covered = Box::pin(self.cover(&group, key, session, until));
+                let covered = self.cover(&group, key, session, until);
                 covered.await.map_err(Unserved::NotNow)?
             } else {
                 String::new()
@@ -186,7 +187,7 @@ impl Gateway {
             let proposed = match proposed {
                 Some(proposed) => proposed,
                 // Boxed, so that this rare path does not enlarge every write's future.
-                None => Box::pin(self.propose_checked(&group, command(), until)).await?,
+                None => self.propose_checked(&group, command(), until).await?,
             };
             let committed = self.committed(write, &group, proposed, spent);
             let answered = committed.and_then(|mut committed| {
@@ -313,6 +314,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`]; the outcome is unknown only where the error says so.
+    #[boxed_future]
     pub(crate) async fn put(
         &self,
         mut request: v1::PutRequest,
@@ -398,6 +400,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `COMPARE_FAILED` if `if_revision` does not match; else see [`GatewayError`].
+    #[boxed_future]
     pub(crate) async fn delete(
         &self,
         mut request: v1::DeleteRequest,
@@ -456,6 +459,7 @@ impl Gateway {
     /// # Errors
     ///
     /// See [`GatewayError`]. A failed condition is not an error here.
+    #[boxed_future]
     pub(crate) async fn compare_and_set(
         &self,
         request: v1::CompareAndSetRequest,

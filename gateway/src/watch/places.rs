@@ -342,7 +342,11 @@ mod tests {
         );
         let at = |range: u64, revision| (RangeId(range), EventPosition::behind(Revision(revision)));
         let resumed = |told: &[(RangeId, EventPosition)]| resumed(&whole, keys("a", "z"), told);
-        assert_eq!(resumed(&[at(4, 10)]), None, "the other keys have no position");
+        assert_eq!(
+            resumed(&[at(4, 10)]),
+            None,
+            "the other keys have no position"
+        );
         let apart = resumed(&[at(1, 5), at(4, 10), at(5, 30)]).unwrap();
         assert_eq!(apart.behind, [part(4, "a", "m", 10)]);
         assert_eq!(apart.place, Some(at(0, 30).1));

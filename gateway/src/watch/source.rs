@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::EventsRequest;
 use quorate_raft::EventPosition;
-use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason};
+use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason, boxed_future};
 use tokio::time::Instant;
 
 use super::events::{Asked, Page};
@@ -52,6 +52,7 @@ fn unserved(error: GatewayError) -> Unserved {
 impl Gateway {
     /// The next events of a range after a position, from any replica. Returns an empty page if none arrive in
     /// time.
+    #[boxed_future]
     pub(crate) async fn next_page(
         &self,
         watched: &Watched,

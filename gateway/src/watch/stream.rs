@@ -135,7 +135,9 @@ fn progress_interval(millis: u32) -> Result<Duration, GatewayError> {
         }
         millis => {
             let (least, most) = (PROGRESS_INTERVAL_MS.start(), PROGRESS_INTERVAL_MS.end());
-            let problem = format!("{millis} is not between {least} and {most}; 0 selects the default of 5,000");
+            let problem = format!(
+                "{millis} is not between {least} and {most}; 0 selects the default of 5,000"
+            );
             Err(GatewayError::field("progress_interval_ms", problem))
         }
     }

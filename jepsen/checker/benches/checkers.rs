@@ -203,7 +203,9 @@ fn measure(
     let mut take = |chunk: &mut Vec<Operation>| {
         spent.on(|| {
             for operation in chunk.iter() {
-                checker.operation(operation).expect("the operation fits the model");
+                checker
+                    .operation(operation)
+                    .expect("the operation fits the model");
             }
         });
         chunk.clear();

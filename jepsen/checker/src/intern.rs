@@ -14,7 +14,8 @@ pub struct Interner {
 impl Interner {
     /// Returns the value's ID, assigning a new one on first use.
     pub fn id(&mut self, value: &Value) -> u32 {
-        let next = u32::try_from(self.values.len()).expect("the operation limit bounds the value count");
+        let next =
+            u32::try_from(self.values.len()).expect("the operation limit bounds the value count");
         let id = match value {
             Value::Int(number) => *self.numbers.entry(*number).or_insert(next),
             other => match self.others.get(other) {

@@ -114,7 +114,12 @@ fn what_a_log_says_beside_events_is_counted() {
         other_lines: 5,
     };
     assert_eq!(told.tally(), expected);
-    refused("jepsen.log", "INFO jepsen.util - 3\t:inv", 1, "`type` must be");
+    refused(
+        "jepsen.log",
+        "INFO jepsen.util - 3\t:inv",
+        1,
+        "`type` must be",
+    );
     refused("h.log", "0\t:ok\t:read\t[1\n", 1, "truncated");
     refused("h.log", "0 :ok :read 4 1 :ok :read 5\n", 1, "two lines");
 }
@@ -155,10 +160,20 @@ fn empty_files_are_no_histories() {
 
 #[test]
 fn files_that_were_cut_off_say_where() {
-    refused("h.edn", format!("{INVOKE}{{:process 0 :type"), 2, "truncated");
+    refused(
+        "h.edn",
+        format!("{INVOKE}{{:process 0 :type"),
+        2,
+        "truncated",
+    );
     refused("h.edn", format!("[{INVOKE}{OK}"), 3, "truncated");
     refused("h.json", r#"{"process":0,"type":"inv"#, 1, "truncated");
-    refused("h.json", r#"[{"process":0,"type":"invoke"}"#, 1, "truncated");
+    refused(
+        "h.json",
+        r#"[{"process":0,"type":"invoke"}"#,
+        1,
+        "truncated",
+    );
     refused("h.edn", "{:process 0 :error \"never ends", 1, "truncated");
 }
 

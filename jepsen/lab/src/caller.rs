@@ -138,7 +138,8 @@ impl Caller {
 
     /// The caller's current process ID.
     pub(crate) fn process(&self) -> i64 {
-        i64::try_from(self.number).expect("the caller count fits in an i64") + self.lives * self.stride
+        i64::try_from(self.number).expect("the caller count fits in an i64")
+            + self.lives * self.stride
     }
 
     /// Returns a client for the home node or, with probability `strays_percent`, for a random node.

@@ -54,9 +54,7 @@ pub enum LabError {
         problem: String,
     },
     /// A node that has lost its data was not replaced.
-    #[error(
-        "node {node} lost its data and was not replaced within {waited_seconds} s: {problem}"
-    )]
+    #[error("node {node} lost its data and was not replaced within {waited_seconds} s: {problem}")]
     NotReplaced {
         node: usize,
         /// How long the lab waited.

@@ -64,8 +64,7 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
         let line = line.split('#').next().unwrap_or_default();
         let words: Vec<&str> = line.split_whitespace().collect();
         let wrong = |what: String| {
-            let hint =
-                "expected WORKLOADS NEMESES LEVELS MODES as comma-separated lists, or `-` for the default";
+            let hint = "expected WORKLOADS NEMESES LEVELS MODES as comma-separated lists, or `-` for the default";
             LabError::refused(format!("line {}: {what}", number + 1), hint)
         };
         match words.as_slice() {
@@ -78,7 +77,12 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
                 let cells = product([workloads, nemeses, levels, modes]).map_err(wrong)?;
                 matrix.cells.extend(cells);
             }
-            _ => return Err(wrong(format!("unexpected number of fields: {}", words.len()))),
+            _ => {
+                return Err(wrong(format!(
+                    "unexpected number of fields: {}",
+                    words.len()
+                )));
+            }
         }
     }
     if matrix.cells.is_empty() || matrix.cells.len() > CELLS_MAX {

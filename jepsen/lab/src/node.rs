@@ -100,7 +100,8 @@ impl Node {
         let Some(pid) = pid.and_then(Pid::from_raw) else {
             return Ok(false);
         };
-        kill_process(pid, signal).map_err(|error| self.failed("failed to send a signal")(error.into()))?;
+        kill_process(pid, signal)
+            .map_err(|error| self.failed("failed to send a signal")(error.into()))?;
         Ok(true)
     }
 

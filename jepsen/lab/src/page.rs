@@ -158,10 +158,7 @@ fn faults(faults: &[Fault]) -> String {
     let mut table =
         "<h2>Faults</h2><table><tr><th>from<th>to<th>nemesis<th>fault<th>evidence".to_owned();
     for fault in faults {
-        let proof = fault
-            .proof
-            .as_deref()
-            .unwrap_or("not confirmed");
+        let proof = fault.proof.as_deref().unwrap_or("not confirmed");
         let _ = write!(
             table,
             "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{}",

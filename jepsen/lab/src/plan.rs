@@ -90,19 +90,26 @@ impl Plan {
         within("--nodes", options.nodes, 1, NODES_MAX)?;
         within("--clients", options.clients, 1, CLIENTS_MAX)?;
         if options.time.is_zero() || options.time > TIME_MAX {
-            let what = format!("--time {:?} must be above 0 and at most {TIME_MAX:?}", options.time);
+            let what = format!(
+                "--time {:?} must be above 0 and at most {TIME_MAX:?}",
+                options.time
+            );
             return Err(LabError::refused(what, ""));
         }
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= 100_000.0) {
             let what = format!("--rate {} is out of range", options.rate_per_second);
-            return Err(LabError::refused(what, "use a rate above 0 and at most 100000"));
+            return Err(LabError::refused(
+                what,
+                "use a rate above 0 and at most 100000",
+            ));
         }
         for nemesis in &options.nemeses {
             nemesis.check(options.nodes)?;
         }
         if options.nemeses.contains(&Nemesis::Upgrade) != options.before.is_some() {
             let what = "the nemesis upgrade and --upgrade-from must be used together";
-            let hint = "use --nemesis upgrade --upgrade-from PROGRAM with the previous release's binary";
+            let hint =
+                "use --nemesis upgrade --upgrade-from PROGRAM with the previous release's binary";
             return Err(LabError::refused(what, hint));
         }
         check_copies(&options)?;
@@ -224,7 +231,8 @@ fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
             continue;
         };
         if has(Nemesis::BitFlip) && matches!(copies, Copies::One | Copies::Count(1)) {
-            let what = format!("a write at {level} may exist only on the disk that bit-flip corrupts");
+            let what =
+                format!("a write at {level} may exist only on the disk that bit-flip corrupts");
             return Err(LabError::refused(what, "try --level eventual:quorum"));
         }
         let cuts = has(Nemesis::PowerCut) || has(Nemesis::PowerCutAll);

@@ -42,7 +42,8 @@ pub fn free_row(count: u16) -> io::Result<u16> {
     for _ in 0..firsts {
         let own = std::process::id().wrapping_mul(PROCESS_STRIDE);
         let offset = own.wrapping_add(given.tried) % firsts;
-        let first = PORT_FIRST + u16::try_from(offset).expect("the offset is within the port range");
+        let first =
+            PORT_FIRST + u16::try_from(offset).expect("the offset is within the port range");
         match (first..first + count)
             .map(claim)
             .collect::<io::Result<Vec<_>>>()

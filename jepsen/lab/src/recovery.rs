@@ -191,9 +191,7 @@ fn eventual_at_rest(replicas: &[ReplicaStatus]) -> Result<(), String> {
         }
         if eventual.overlay_rows > 0 {
             let rows = eventual.overlay_rows;
-            return Err(format!(
-                "node {node} has {rows} uncommitted keys"
-            ));
+            return Err(format!("node {node} has {rows} uncommitted keys"));
         }
         match first {
             None => first = Some(&eventual.hash),

@@ -202,9 +202,7 @@ impl Results {
                 (Some(Ok(after)), true) => {
                     format!("recovery: replicas converged after {after:.1?}\n")
                 }
-                (None, true) => {
-                    "recovery: all nodes serve; replicas were not checked\n".to_owned()
-                }
+                (None, true) => "recovery: all nodes serve; replicas were not checked\n".to_owned(),
                 _ => format!("recovery: {}\n", recovery.problems().join("; ")),
             };
         }

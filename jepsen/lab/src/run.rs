@@ -279,7 +279,10 @@ async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload
 pub(crate) fn fresh_folder(dir: &Path, record: &str) -> Result<(), LabError> {
     let is_used = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_used(dir) && !dir.join(record).exists() {
-        let what = format!("{} is not empty and is not the output of an earlier run", dir.display());
+        let what = format!(
+            "{} is not empty and is not the output of an earlier run",
+            dir.display()
+        );
         return Err(LabError::refused(what, "pass an empty directory to --dir"));
     }
     fs::create_dir_all(dir).map_err(|error| LabError::file(dir, error))?;

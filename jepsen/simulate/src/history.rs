@@ -167,7 +167,9 @@ impl Tape {
         let operations = operations(Cursor::new(lines), Path::new("history.jsonl"));
         let name = self.work.name();
         match check(operations, model, &options, &mut budget) {
-            Err(error) => vec![Found::other(format!("{name}: failed to check the history: {error}"))],
+            Err(error) => vec![Found::other(format!(
+                "{name}: failed to check the history: {error}"
+            ))],
             Ok(report) if report.verdict == Verdict::Invalid => {
                 let findings = report.findings.iter();
                 let told = findings.map(|finding| {

@@ -240,11 +240,7 @@ impl Names {
             Body::AppendResponse(response) => Said::new(appended(response)),
             Body::Vote(vote) => {
                 let term = vote.vote.map_or(0, |vote| vote.term);
-                let what = if vote.pre_vote {
-                    "pre-vote"
-                } else {
-                    "vote"
-                };
+                let what = if vote.pre_vote { "pre-vote" } else { "vote" };
                 Said::new(format!("{what} request for term {term}"))
             }
             Body::VoteResponse(response) => {
@@ -263,7 +259,9 @@ impl Names {
             Body::SnapshotResponse(response) if response.installed => {
                 Said::new("snapshot installed")
             }
-            Body::TransferLeader(transfer) => Said::new(format!("transfer leadership to n{}", transfer.to)),
+            Body::TransferLeader(transfer) => {
+                Said::new(format!("transfer leadership to n{}", transfer.to))
+            }
             Body::Forward(forward) => self.forward(forward),
             Body::ForwardResponse(response) => self.forwarded(response),
             Body::TransferLeaderResponse(response) => {
@@ -423,11 +421,7 @@ impl Names {
             }
             Answers::StoresTaken(taken) => Said::new(format!("stored {}", holder(taken.primary))),
             Answers::Fetched(fetched) => {
-                let beside = if fetched.tentative {
-                    ", tentative"
-                } else {
-                    ""
-                };
+                let beside = if fetched.tentative { ", tentative" } else { "" };
                 Said::new(format!("{}{beside}", self.state(&fetched.state)))
             }
             Answers::Joined(joined) => with_states("joined", self.key_states(&joined.states)),

@@ -237,7 +237,10 @@ async fn left_over(world: Shared) -> Option<String> {
     let deadline = Instant::now() + ENDED_MAX;
     while alive() > 0 {
         if Instant::now() >= deadline {
-            return Some(format!("{} tasks are still running after shutdown", alive()));
+            return Some(format!(
+                "{} tasks are still running after shutdown",
+                alive()
+            ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -98,7 +98,9 @@ pub fn apart<T: Send + 'static>(what: impl FnOnce() -> T + Send + 'static) -> Op
         .send(Box::new(job))
         .expect("the worker thread outlives its sender");
     // A thread that panics exits without sending a result.
-    let done = receiver.recv().expect("the job panicked on the worker thread");
+    let done = receiver
+        .recv()
+        .expect("the job panicked on the worker thread");
     if done.is_some() {
         APART.set(Some(thread));
     }

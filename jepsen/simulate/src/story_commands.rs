@@ -231,9 +231,7 @@ impl Scene {
         let world = self.world()?;
         let process = world.all().find_map(|at| world.process(at));
         let catalog = process.ok_or("no node is running")?.raft.catalog();
-        let keyspace = catalog
-            .keyspace(keyspace)
-            .ok_or("keyspace not found")?;
+        let keyspace = catalog.keyspace(keyspace).ok_or("keyspace not found")?;
         let (range, _) = keyspace.route(b"");
         let at = |node: &NodeId| (node.0 - 1) as usize;
         let mut primaries: Vec<usize> = range.replicas.iter().map(at).collect();
@@ -408,9 +406,7 @@ impl Scene {
             return quiet();
         }
         let mut groups = primaries.iter().filter_map(|at| world.group(*at, range));
-        let leader = groups
-            .find(|group| group.is_leader())
-            .ok_or("no leader")?;
+        let leader = groups.find(|group| group.is_leader()).ok_or("no leader")?;
         let deadline = Instant::now() + WITHIN;
         leader
             .move_leader(id_of(to), deadline)
@@ -428,9 +424,8 @@ impl Scene {
         let words: Vec<&str> = rest.split(' ').collect();
         match words[..] {
             ["whole"] => {
-                let same = world.eventually("all replicas converge", AWAIT_MAX, || {
-                    world.rest().is_ok()
-                });
+                let same =
+                    world.eventually("all replicas converge", AWAIT_MAX, || world.rest().is_ok());
                 match (same.await, world.rest()) {
                     (Err(problem), Err(why)) => Err(format!("{problem}: {why}")),
                     (_, _) => quiet(),

@@ -257,7 +257,10 @@ impl<'a> Teller<'a> {
         match self.told.last_mut() {
             Some(told) if told.text.starts_with(&begin) => {
                 let asked = told.text.split_off(begin.len());
-                told.text = format!("[{}–{number}] {client}: {asked}; result: {text}", number - 1);
+                told.text = format!(
+                    "[{}–{number}] {client}: {asked}; result: {text}",
+                    number - 1
+                );
                 told.calls.push(number);
             }
             _ => {

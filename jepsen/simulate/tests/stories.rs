@@ -51,7 +51,11 @@ fn every_story_opens_with_what_it_tells() {
         let comment = story.text.lines().take_while(|line| line.starts_with('#'));
         let words: Vec<&str> = comment.collect();
         let sentences = words.join(" ").matches(['.', ':']).count();
-        assert!(sentences >= 3, "the description of {} is too short", story.name);
+        assert!(
+            sentences >= 3,
+            "the description of {} is too short",
+            story.name
+        );
         assert!(
             story.text.contains("\n---\n"),
             "{} has no output",

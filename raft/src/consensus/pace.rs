@@ -326,7 +326,11 @@ mod tests {
         let pace = Arc::new(Pace::default());
         pace.follow(ms(120), ms(200), ms(60));
         let began = PacedInstant::now();
-        assert_eq!((began + ms(100)).0 - began.0, ms(100), "unscaled outside a paced task");
+        assert_eq!(
+            (began + ms(100)).0 - began.0,
+            ms(100),
+            "unscaled outside a paced task"
+        );
         at_pace(pace.clone(), async {
             assert_eq!((began + ms(100)).0 - began.0, ms(200));
             assert_eq!((began + ms(100)) - began, ms(100));
@@ -383,7 +387,11 @@ mod tests {
         (10..50).for_each(|echo| seen.take(ms(3_000), echo));
         assert_eq!(seen.usual(), Some(ms(5)), "a burst counts as one sample");
         beats(&mut seen, [50; 40], 3_000).await;
-        assert_eq!(seen.usual(), Some(ms(5)), "repeated echoes count as one sample");
+        assert_eq!(
+            seen.usual(),
+            Some(ms(5)),
+            "repeated echoes count as one sample"
+        );
     }
 
     #[test]

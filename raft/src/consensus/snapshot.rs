@@ -231,7 +231,9 @@ impl Spool {
         self.file.read_at(&mut length, offset)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > CHUNK_BYTES_MAX {
-            return Err(std::io::Error::other(format!("snapshot chunk too large: {length} bytes")));
+            return Err(std::io::Error::other(format!(
+                "snapshot chunk too large: {length} bytes"
+            )));
         }
         let mut data = vec![0; length];
         self.file.read_at(&mut data, offset + LENGTH_BYTES)?;

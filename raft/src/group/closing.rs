@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, command};
-use quorate_types::Revision;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::group::{Group, ProposeError, ReadError, leader_calls};
@@ -22,6 +22,7 @@ impl Group {
     }
 
     /// Waits until `revision` is closed on this replica, asking the leader to close it if necessary.
+    #[boxed_future]
     pub async fn close_at(&self, revision: Revision, deadline: Instant) -> Result<(), ReadError> {
         if self.closed() >= revision {
             return Ok(());

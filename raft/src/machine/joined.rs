@@ -228,7 +228,11 @@ mod tests {
             (held.number(), held.is_held())
         };
         assert_eq!(hold(5, false), (5, true));
-        assert_eq!(hold(4, true), (5, true), "lifting another merge's hold has no effect");
+        assert_eq!(
+            hold(4, true),
+            (5, true),
+            "lifting another merge's hold has no effect"
+        );
         assert_eq!(hold(5, true), (5, false));
         assert_eq!(hold(5, false), (5, false), "a late hold has no effect");
         assert_eq!(hold(8, false), (8, true));

@@ -391,7 +391,10 @@ impl Machine {
         self.transactions.validate()?;
         self.etcd.as_ref().map_or(Ok(()), |etcd| etcd.validate())?;
         if self.floor > self.last_revision {
-            return Err(format!("GC floor {} is above the last revision {}", self.floor, self.last_revision));
+            return Err(format!(
+                "GC floor {} is above the last revision {}",
+                self.floor, self.last_revision
+            ));
         }
         Ok(())
     }

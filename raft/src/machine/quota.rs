@@ -477,7 +477,11 @@ mod tests {
         apply(options(300));
         assert_eq!(apply(put(2, "b", 99)), written, "200 of 300");
         assert_eq!(apply(put(3, "c", 100)), refused, "301 of 300");
-        assert_eq!(apply(put(4, "b", 199)), written, "the replaced value is freed");
+        assert_eq!(
+            apply(put(4, "b", 199)),
+            written,
+            "the replaced value is freed"
+        );
         assert_eq!(apply(put(5, "c", 1)), refused, "302 of 300");
         let closed = ApplyOutcome::Remembered {
             succeeded: false,

@@ -299,7 +299,9 @@ impl Transactions {
         for (key, holders) in &self.keys {
             let writers = holders.iter().filter(|(_, writes)| *writes).count();
             if writers > 1 || (writers == 1 && holders.len() > 1) {
-                return Err(format!("key {key:?} has a write reservation and other reservations"));
+                return Err(format!(
+                    "key {key:?} has a write reservation and other reservations"
+                ));
             }
             if let Some((by, _)) = holders.iter().find(|(by, _)| !self.has_reserved(*by)) {
                 return Err(format!("key {key:?} is reserved by unknown attempt {by:?}"));

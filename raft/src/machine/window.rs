@@ -255,7 +255,10 @@ impl Windows {
     /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
         if self.clients.len() > WINDOW_CLIENTS_MAX {
-            return Err(format!("too many clients in the deduplication window: {}", self.clients.len()));
+            return Err(format!(
+                "too many clients in the deduplication window: {}",
+                self.clients.len()
+            ));
         }
         for (id, client) in &self.clients {
             let mut results = client.results.iter().map(|(place, _)| place);

@@ -18,7 +18,7 @@ use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, 
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_storage::disk::apart;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, chain, encode_key};
+use quorate_types::{NodeId, RangeId, boxed_future, chain, encode_key};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -102,6 +102,16 @@ impl Inner {
         deadline: Instant,
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
     ) -> Result<Arc<CatalogView>, UpdateError> {
+        self.retry_update(deadline, &change).await
+    }
+
+    /// The body of `update_catalog`. It is not generic, so that it is compiled only once.
+    #[boxed_future]
+    async fn retry_update(
+        &self,
+        deadline: Instant,
+        change: &(dyn Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync),
+    ) -> Result<Arc<CatalogView>, UpdateError> {
         let mut base = self.catalog.borrow().wire().clone();
         let mut hint = None;
         let mut turn = 0;
@@ -133,6 +143,7 @@ impl Inner {
 
     /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
     /// joining node knows only addresses and may first reach a node that is not the leader.
+    #[boxed_future]
     pub(crate) async fn newest_catalog(
         &self,
         mut hint: Option<NodeId>,

@@ -217,7 +217,10 @@ impl Inner {
             0 => tracing::warn!(
                 "no --peer given: bootstrapping a single-node cluster, with one copy of each key"
             ),
-            others => tracing::info!(others, "all initial members are new: bootstrapping the cluster"),
+            others => tracing::info!(
+                others,
+                "all initial members are new: bootstrapping the cluster"
+            ),
         }
         for (node, disk) in disks {
             self.disks.meet(node, disk);
@@ -409,7 +412,11 @@ mod tests {
             quorate_cluster::version::with_version_raised(&base, |_| Some(DISKS_VERSION)).unwrap();
         let next = with_next_disk(&base, &one, &own).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(99, 1)));
-        assert_eq!(with_next_disk(&next, &one, &own), None, "already registered");
+        assert_eq!(
+            with_next_disk(&next, &one, &own),
+            None,
+            "already registered"
+        );
         let next = with_next_disk(&next, &one, &disk(98, 0)).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(98, 2)));
         // This also works for a node that never registered a disk.

@@ -13,7 +13,7 @@ use quorate_cluster::transport::NODE;
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::{NodeStatus, PeerView, ReplicaStatus};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::group::Group;
@@ -137,6 +137,7 @@ pub(crate) fn of_no_replica() -> wire::StatusRequest {
 }
 
 impl Inner {
+    #[boxed_future]
     pub(crate) async fn ask_report(
         &self,
         node: NodeId,

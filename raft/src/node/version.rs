@@ -74,7 +74,8 @@ impl Inner {
         limit: ClusterVersion,
     ) -> Result<Arc<CatalogView>, UpdateError> {
         let known = |node: NodeId| Some(self.version_known_by(node)?.min(limit));
-        let nothing = || CatalogError::Refused("not all nodes support a higher version".to_string());
+        let nothing =
+            || CatalogError::Refused("not all nodes support a higher version".to_string());
         let id = self.seams.randomness.next();
         let change = |base: &wire::Catalog| {
             let mut next = with_version_raised(base, known).ok_or_else(nothing)?;

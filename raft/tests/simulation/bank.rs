@@ -80,7 +80,10 @@ async fn create_keyspace(world: &Shared, replication: u8) {
         views.all(|view| view.keyspace(BANK).is_some())
     };
     while !known() {
-        assert!(Instant::now() < deadline, "timed out waiting for the keyspace");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for the keyspace"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -182,8 +182,9 @@ impl Clients {
         }
         if rows.len() > self.registers.len() {
             let node = node + 1;
-            self.world
-                .report_violation(format!("node {node} has keys that were never written: {rows:?}"));
+            self.world.report_violation(format!(
+                "node {node} has keys that were never written: {rows:?}"
+            ));
         }
     }
 }

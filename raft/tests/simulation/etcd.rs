@@ -158,7 +158,9 @@ async fn look(world: &Shared, ledger: &Ledger) {
     if group.read_barrier(within(WITHIN)).await.is_ok() {
         let seen = group.etcd(Revisions::current);
         if seen < least {
-            world.report_violation(format!("read revision {seen} after {least} was acknowledged"));
+            world.report_violation(format!(
+                "read revision {seen} after {least} was acknowledged"
+            ));
         }
         world.count_answer();
     }

@@ -157,7 +157,10 @@ async fn a_read_of_a_lost_index(world: Shared) {
     world.network.cut(id_of(leader), id_of(follower));
     let reader = group.clone();
     let read = tokio::spawn(async move { reader.read_barrier(within(SOON)).await });
-    until("the follower sends ReadIndex", async || asked.lock().is_some()).await;
+    until("the follower sends ReadIndex", async || {
+        asked.lock().is_some()
+    })
+    .await;
     let answer = wire::ReadIndexResponse {
         ok: true,
         log_id: Some(wire::LogId {
@@ -225,7 +228,10 @@ async fn answers_from_before_a_read(world: Shared) {
         false
     })
     .await;
-    assert!(group.is_leader(), "the old leader has not learned of the new one");
+    assert!(
+        group.is_leader(),
+        "the old leader has not learned of the new one"
+    );
     let read = tokio::spawn(async move { group.read_barrier(within(SOON)).await });
     for (from, answers) in answers {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -266,9 +272,10 @@ async fn a_leader_with_another_past(world: Shared) {
     let follower = (leader + 1) % 3;
     let range = world.group(follower).unwrap().range_id();
     let log = world.raft(follower).unwrap().log().group(range.0);
-    until("the follower knows that the entry is committed", async || {
-        log.committed().is_some_and(|id| id.index >= last.index)
-    })
+    until(
+        "the follower knows that the entry is committed",
+        async || log.committed().is_some_and(|id| id.index >= last.index),
+    )
     .await;
     let stale = contradiction(last, last.term - 1, leader);
     deliver(&world, (leader, follower), range, 1, stale);
@@ -281,7 +288,10 @@ async fn a_leader_with_another_past(world: Shared) {
     let append = contradiction(last, last.term, leader);
     deliver(&world, (leader, follower), range, 2, append);
     tokio::time::sleep(SOON).await;
-    assert!(world.group(follower).is_none(), "the replica must have stopped");
+    assert!(
+        world.group(follower).is_none(),
+        "the replica must have stopped"
+    );
     assert_eq!(log.last(), before, "the log must be unchanged");
     let report = world.raft(follower).unwrap().local_report(false, "").await;
     let said = report.node.unwrap().trouble;

@@ -113,7 +113,10 @@ async fn alone(world: Shared) {
     let began = Instant::now();
     let (led, _) = world.raft(0).unwrap().hand_over().await;
     if led == 0 || began.elapsed() > Duration::from_millis(100) {
-        world.report_violation(format!("handover of {led} ranges took {:?}", began.elapsed()));
+        world.report_violation(format!(
+            "handover of {led} ranges took {:?}",
+            began.elapsed()
+        ));
     }
     clients.settle().await;
 }

@@ -20,7 +20,9 @@ use quorate_proto::v1;
 use quorate_raft::{Group, PageWanted};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Actor, Mode, NodeId, RangeId, Revision, position_of, user_interval};
+use quorate_types::{
+    Actor, Mode, NodeId, RangeId, Revision, boxed_future, position_of, user_interval,
+};
 use tokio::time::Instant;
 
 /// Maximum time for a replica to catch up before another one is tried.
@@ -38,6 +40,7 @@ pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> 
 }
 
 /// Runs a step on one node. Returns `None` if the node did not perform it, or did not respond.
+#[boxed_future]
 pub(super) async fn backup_at(
     gateway: &Gateway,
     node: NodeId,

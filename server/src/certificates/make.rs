@@ -156,8 +156,7 @@ pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(KeyPair, Vec<u8>), MakeEr
 ///
 /// Returns a message that describes the expected format.
 pub fn parse_host(text: &str) -> Result<SanType, String> {
-    const WANTED: &str =
-        "expected a name or an IP address without a port, such as node-1.example, 10.0.0.1 or fd00::1";
+    const WANTED: &str = "expected a name or an IP address without a port, such as node-1.example, 10.0.0.1 or fd00::1";
     let bare = text
         .strip_prefix('[')
         .and_then(|inner| inner.strip_suffix(']'))

@@ -92,6 +92,8 @@ fn change(range: &RangeView) -> Option<String> {
     match &lineage.heirs[..] {
         [] => None,
         [heir] => Some(format!("is merging into range {heir}")),
-        [first, ..] => Some(format!("is splitting into two ranges, starting with range {first}")),
+        [first, ..] => Some(format!(
+            "is splitting into two ranges, starting with range {first}"
+        )),
     }
 }

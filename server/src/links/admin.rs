@@ -165,7 +165,9 @@ pub(crate) async fn drop_link(
     let (catalog, name) = (gateway.node().catalog(), &request.name);
     let refused = |problem: String| Err(GatewayError::field("name", problem));
     let Some(link) = catalog.links().find(|link| link.name == *name) else {
-        return refused(format!("link `{name}` not found; list links with `quorate link list`"));
+        return refused(format!(
+            "link `{name}` not found; list links with `quorate link list`"
+        ));
     };
     let keyspace = &link.keyspace;
     let memory = match (link.kind() == Kind::Copy, request.promote) {

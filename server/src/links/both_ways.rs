@@ -206,7 +206,9 @@ impl Carrier<'_> {
             .map(|row| self.memory.remember(row))
             .collect();
         if keys.is_empty() || try_join_all(saves).await?.contains(&false) {
-            return Err(LinkError::Other("another node has taken over the link".to_owned()));
+            return Err(LinkError::Other(
+                "another node has taken over the link".to_owned(),
+            ));
         }
         Ok(keys.len())
     }
@@ -292,7 +294,9 @@ async fn write(
         }
     };
     if written.len() != count {
-        return Err(LinkError::Other("the response lacks results for some changes".to_owned()));
+        return Err(LinkError::Other(
+            "the response lacks results for some changes".to_owned(),
+        ));
     }
     let mut written = written.into_iter();
     Ok(changes

@@ -65,8 +65,7 @@ fn row_of(position: &[u8]) -> Bytes {
 
 fn decoded<T: Message + Default>(entry: Option<v1::KeyValue>) -> Result<(T, u64), GatewayError> {
     let entry = entry.unwrap_or_default();
-    let damaged =
-        |error| GatewayError::internal(format!("failed to decode link state: {error}"));
+    let damaged = |error| GatewayError::internal(format!("failed to decode link state: {error}"));
     Ok((T::decode(entry.value).map_err(damaged)?, entry.revision))
 }
 
@@ -135,8 +134,8 @@ impl Memory {
         let saved = self
             .replace(PROGRESS_KEY, self.revision, &self.progress)
             .await?;
-        self.revision =
-            saved.ok_or_else(|| LinkError::Other("another node has taken over the link".to_owned()))?;
+        self.revision = saved
+            .ok_or_else(|| LinkError::Other("another node has taken over the link".to_owned()))?;
         self.saved = Instant::now();
         Ok(())
     }

@@ -12,7 +12,7 @@ use futures::stream::{self, BoxStream, StreamExt};
 use quorate_client::{Client, ClientOptions, TlsOptions, WatchBatch, WatchKind, WatchOptions};
 use quorate_gateway::Gateway;
 use quorate_proto::v1::{self, link_step_request::Step};
-use quorate_types::Revision;
+use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 
 use super::{LinkError, STEP_TIMEOUT};
@@ -111,6 +111,7 @@ impl Side {
         })
     }
 
+    #[boxed_future]
     pub(super) async fn step(&self, step: Step) -> Result<v1::LinkStepResponse, LinkError> {
         let request = v1::LinkStepRequest {
             keyspace: self.keyspace.clone(),
@@ -172,8 +173,7 @@ impl Side {
                 has_gap: message.tentative_skipped > 0,
             }
         };
-        let ended =
-            |why: &str| LinkError::Other(format!("the local watch ended {why}"));
+        let ended = |why: &str| LinkError::Other(format!("the local watch ended {why}"));
         let messages = messages
             .map(move |message| message.map(heard).map_err(|status| ended(status.message())));
         Ok(messages.chain(stream::iter([Err(ended(""))])).boxed())

@@ -59,8 +59,7 @@ pub(crate) async fn link_step(
     let catalog = gateway.node().catalog();
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
-        let problem =
-            "was dropped or restored after the link was created; drop the link and create a new one";
+        let problem = "was dropped or restored after the link was created; drop the link and create a new one";
         return Err(GatewayError::field("keyspace", problem));
     }
     let link = keyspace
@@ -115,8 +114,7 @@ pub(crate) async fn link_step(
             }
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
-            let problem =
-                "this cluster has dropped its end of the link; drop the other end too, or create a new \
+            let problem = "this cluster has dropped its end of the link; drop the other end too, or create a new \
                      link";
             return Err(GatewayError::field("link", problem));
         }

@@ -215,8 +215,7 @@ fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
 
 /// The error for an isolation level above `READ COMMITTED`.
 pub(crate) fn one_snapshot() -> SqlError {
-    let hint =
-        "each statement has its own snapshot; use SET at = REVISION to share one";
+    let hint = "each statement has its own snapshot; use SET at = REVISION to share one";
     SqlError::unsupported("one snapshot for a whole transaction", hint)
 }
 

@@ -87,9 +87,7 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
         };
         let until = ends.map_or(String::new(), |ends| format!(", until {ends}"));
         let nodes = context.endpoints.join(",");
-        output.line(format_args!(
-            "using {nodes}{who}{until} (context {name})"
-        ))?;
+        output.line(format_args!("using {nodes}{who}{until} (context {name})"))?;
     }
     output.flush()
 }

@@ -78,7 +78,10 @@ pub(in crate::cli) async fn run(
 async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError> {
     if args.valid_for.is_zero() {
         let hint = "for example --valid-for 30d";
-        return Err(CliError::usage("--valid-for must be greater than zero", hint));
+        return Err(CliError::usage(
+            "--valid-for must be greater than zero",
+            hint,
+        ));
     }
     let admin = session.client.admin();
     let user = args.name.as_deref().unwrap_or_default();
@@ -95,7 +98,10 @@ async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError
             "secret": made.secret,
         }));
     }
-    let remark = format!("token {} for user {}, valid until {ends}", token.id, made.user);
+    let remark = format!(
+        "token {} for user {}, valid until {ends}",
+        token.id, made.user
+    );
     session.output.remark(&remark);
     session.output.line(made.secret)
 }

@@ -87,9 +87,7 @@ fn geography(geography: &v1::Geography, has_regions: bool) -> Option<String> {
         region => said.push(format!("leaders are in {region}")),
     }
     if let Some(bound) = geography.lease_reads_ms.filter(|bound| *bound > 0) {
-        said.push(format!(
-            "lease reads assume a clock bound of {bound} ms"
-        ));
+        said.push(format!("lease reads assume a clock bound of {bound} ms"));
     }
     (!said.is_empty()).then(|| said.join("; "))
 }

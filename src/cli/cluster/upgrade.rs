@@ -63,7 +63,9 @@ impl Stage {
 
     const fn words(self) -> &'static str {
         match self {
-            Stage::Finished => "Nothing to do: the cluster uses the latest version its nodes support.",
+            Stage::Finished => {
+                "Nothing to do: the cluster uses the latest version its nodes support."
+            }
             Stage::UnderWay => {
                 "In progress: nodes run different versions, or one is unreachable. Each can still be rolled \
                  back to the older version."

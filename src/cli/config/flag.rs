@@ -306,10 +306,7 @@ fn of_percent(percent: f64, there: Option<Flag>) -> Result<Flag, CliError> {
     };
     let (Some(on), Some(off)) = (named(true), named(false)) else {
         let hint = "for other variants, define a split and pass it with `-f FILE`";
-        return Err(CliError::usage(
-            "--percent requires a boolean flag",
-            hint,
-        ));
+        return Err(CliError::usage("--percent requires a boolean flag", hint));
     };
     flag.rules = vec![Rule {
         split: BTreeMap::from([(on, percent), (off, 100.0 - percent)]),

@@ -120,9 +120,7 @@ impl From<ConfigError> for CliError {
             ConfigError::Client(error) => return error.into(),
             ConfigError::Key { ref source, .. } => {
                 let hint = match source.reason() {
-                    Some(Reason::SchemaViolated) => {
-                        "`quorate config schema show` shows the schema"
-                    }
+                    Some(Reason::SchemaViolated) => "`quorate config schema show` shows the schema",
                     Some(Reason::ValueTooLong) => {
                         "`quorate keyspace alter NAME --value-max-bytes N` sets the limit"
                     }
@@ -135,16 +133,18 @@ impl From<ConfigError> for CliError {
                 "`quorate keyspace create NAME --mode strong` creates a keyspace for configuration",
             ),
             ConfigError::Invalid(_) => (Exit::Usage, ""),
-            ConfigError::TooLarge { .. } => {
-                (Exit::Usage, "split it and apply the parts under separate prefixes")
-            }
+            ConfigError::TooLarge { .. } => (
+                Exit::Usage,
+                "split it and apply the parts under separate prefixes",
+            ),
             ConfigError::Moved { .. } => (
                 Exit::Condition,
                 "nothing was changed; review `quorate config diff` and apply again",
             ),
-            ConfigError::NoStep { .. } => {
-                (Exit::NotFound, "`quorate config history PREFIX` lists the steps")
-            }
+            ConfigError::NoStep { .. } => (
+                Exit::NotFound,
+                "`quorate config history PREFIX` lists the steps",
+            ),
             ConfigError::Damaged { .. } => (Exit::DataLoss, ""),
         };
         CliError::refused(exit, quorate_types::chain(&error), hint)

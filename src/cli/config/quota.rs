@@ -137,7 +137,9 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
     match in_force(client, &prefix, Some(quota)).await? {
         Some(one) => print(output, &[one]),
         None => {
-            output.remark("the quota is saved but not enforced yet: its range has no leader tracking it");
+            output.remark(
+                "the quota is saved but not enforced yet: its range has no leader tracking it",
+            );
             Ok(())
         }
     }

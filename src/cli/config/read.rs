@@ -322,7 +322,11 @@ fn export_document(
     let source = source.map(|(_, _, document)| document);
     let keys = values.iter().map(|(key, (value, _))| (key, value));
     let document = nest(keys, source.as_ref()).map_err(|error| {
-        CliError::refused(Exit::Failed, error.to_string(), "export to a directory instead")
+        CliError::refused(
+            Exit::Failed,
+            error.to_string(),
+            "export to a directory instead",
+        )
     })?;
     let text = write(&document, form).map_err(|error| {
         let hint = "export to a .json file or a directory instead";

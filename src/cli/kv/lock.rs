@@ -198,7 +198,9 @@ pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(),
         Ended::LockLost(why) => return Err(lost(&output, &held, why)),
     };
     if let Err(error) = held.unlock().await {
-        output.remark(&format!("the lock will be released when its lease expires: {error}"));
+        output.remark(&format!(
+            "the lock will be released when its lease expires: {error}"
+        ));
     }
     match ended? {
         Exit::Command(0) => Ok(()),

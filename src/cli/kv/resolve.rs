@@ -145,9 +145,8 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         print(&mut output, first, &got, false)?;
         output.flush()?;
         if !output.is_json() {
-            output.remark(
-                "hint: resolve them with --pick N, --value V, --merge, --edit or --delete",
-            );
+            output
+                .remark("hint: resolve them with --pick N, --value V, --merge, --edit or --delete");
         }
         return Ok(());
     };

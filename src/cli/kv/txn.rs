@@ -239,7 +239,10 @@ mod tests {
     #[test]
     fn wrong_files_say_where() {
         for (text, expected) in [
-            (r#"{"compare":[{"key":"a"}]}"#, "compare[0]: expected one of"),
+            (
+                r#"{"compare":[{"key":"a"}]}"#,
+                "compare[0]: expected one of",
+            ),
             (
                 r#"{"compare":[{"key":"a","absent":true,"revision":1}]}"#,
                 "compare[0]: expected one of",

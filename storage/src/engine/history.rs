@@ -434,7 +434,10 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
         };
         let block = Block::open(stored.value())?;
         if block.first_from((key, complement)) == block.frames.len() {
-            return Err(EngineError::corrupt(key, "block stored under the wrong key"));
+            return Err(EngineError::corrupt(
+                key,
+                "block stored under the wrong key",
+            ));
         }
         Ok(Some(block))
     }
@@ -448,7 +451,10 @@ pub(super) fn decode<'a>(
 ) -> Result<(Record<'a>, Ending), EngineError> {
     let (record, ending) = record::decode_ended(key, stored)?;
     if ending.revision > run {
-        return Err(EngineError::corrupt(key, "version is newer than its history run"));
+        return Err(EngineError::corrupt(
+            key,
+            "version is newer than its history run",
+        ));
     }
     Ok((record, ending))
 }

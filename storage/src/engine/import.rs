@@ -187,7 +187,9 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> Items<I> {
     fn next(&mut self) -> Result<Item, EngineError> {
         let head = self.take(ITEM_HEAD_BYTES)?;
         let length = |at: usize| {
-            let bytes = head[at..at + 4].try_into().expect("the slice is four bytes long");
+            let bytes = head[at..at + 4]
+                .try_into()
+                .expect("the slice is four bytes long");
             u32::from_le_bytes(bytes) as usize
         };
         let (key_len, value_len) = (length(1), length(5));

@@ -287,7 +287,8 @@ impl FileView {
             };
             let (name, _) = found?;
             let id = name.value().first_chunk().map(|id| u64::from_be_bytes(*id));
-            let id = id.ok_or_else(|| EngineError::corrupt(name.value(), "metadata key too short"))?;
+            let id =
+                id.ok_or_else(|| EngineError::corrupt(name.value(), "metadata key too short"))?;
             if let Some(meta) = self.range_meta(id, kind)? {
                 see(id, meta);
             }

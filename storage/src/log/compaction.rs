@@ -111,10 +111,7 @@ impl Moves {
             }
             let place = buffer.len() as u32;
             let alive = encode_entry(moving, shared, buffer)?;
-            let moving = self
-                .entries
-                .pop_front()
-                .expect("the queue is not empty");
+            let moving = self.entries.pop_front().expect("the queue is not empty");
             if alive {
                 written.push((place, Written::MovedEntry(moving)));
             }

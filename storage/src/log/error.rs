@@ -41,7 +41,9 @@ pub enum LogError {
         cluster: String,
     },
     /// The log has a format version that this binary does not support. Nothing was modified.
-    #[error("the log has unsupported format version {found}; this build supports up to {supported}")]
+    #[error(
+        "the log has unsupported format version {found}; this build supports up to {supported}"
+    )]
     Version {
         /// The version on disk.
         found: u32,

@@ -119,7 +119,9 @@ impl Index {
             Partitioning::Hash(buckets) => buckets,
         });
         encoded.put_u8(self.is_eventual.into());
-        encoded.put_u32_le(u32::try_from(self.prefix.len()).expect("a prefix is no longer than a key"));
+        encoded.put_u32_le(
+            u32::try_from(self.prefix.len()).expect("a prefix is no longer than a key"),
+        );
         encoded.put_slice(&self.prefix);
         encoded.put_slice(self.on.to_string().as_bytes());
         encoded

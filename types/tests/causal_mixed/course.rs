@@ -171,9 +171,11 @@ impl Kind {
     /// The inverse of [`Kind::payload`].
     pub fn value_of(self, payload: &Bytes) -> u64 {
         match self {
-            Self::Values | Self::Timed => {
-                u64::from_be_bytes(payload[..].try_into().expect("model payloads are eight bytes"))
-            }
+            Self::Values | Self::Timed => u64::from_be_bytes(
+                payload[..]
+                    .try_into()
+                    .expect("model payloads are eight bytes"),
+            ),
             Self::Counters => match Part::decode(payload) {
                 Ok(Part::Amount(amount)) => u64::try_from(amount).expect("no amount is negative"),
                 other => panic!("a counter holds {other:?}"),

@@ -197,7 +197,11 @@ impl Primary {
         let outcome = real(&mut self.clock, &before);
         if let Some(exact) = &mut self.exact {
             if is_new && seeds {
-                let table = self.table.exact.as_ref().expect("the table has a reference model too");
+                let table = self
+                    .table
+                    .exact
+                    .as_ref()
+                    .expect("the table has a reference model too");
                 exact.rows.live[key] = table.live[key].clone();
                 exact.rows.beyond[key] = table.context(key);
             }
@@ -457,7 +461,9 @@ impl Primary {
                 let dots =
                     |state: &KeyState| -> Vec<Dot> { state.live().map(|(dot, _)| *dot).collect() };
                 if dots(&before) != dots(&durable) {
-                    return Err(format!("dropping the row of key {key} would change its values"));
+                    return Err(format!(
+                        "dropping the row of key {key} would change its values"
+                    ));
                 }
             }
             self.drop_row(key);

@@ -281,7 +281,10 @@ fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
     }
     let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
     script.exchange(0, 1);
-    assert!(script.nodes[1].rows.is_empty(), "the committed state covers it");
+    assert!(
+        script.nodes[1].rows.is_empty(),
+        "the committed state covers it"
+    );
     script.nodes[1].restart();
     // Neither disk has any log entry, so the merge would not wait.
     if goes_on {

@@ -379,7 +379,10 @@ impl Disk {
             // These planted bugs do not report their changes.
             self.table.causal = memory.causal.clone();
         }
-        assert!(self.table.is_like(memory), "the stored state matches memory");
+        assert!(
+            self.table.is_like(memory),
+            "the stored state matches memory"
+        );
     }
 
     /// Planted bug: drops the causal metadata that a snapshot must contain.

@@ -163,7 +163,9 @@ impl Truth {
                 (true, true) => return Err(format!("resurrected: {dot}")),
                 (false, false) => return Err(format!("lost: {dot}")),
                 (false, true) if values.contains(&value) => {
-                    return Err(format!("the value of {dot} was resurrected under another dot"));
+                    return Err(format!(
+                        "the value of {dot} was resurrected under another dot"
+                    ));
                 }
                 (false, true) | (true, false) => {}
             }

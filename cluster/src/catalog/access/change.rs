@@ -410,7 +410,9 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
     if let Some(end) = grant.end.as_ref().filter(|end| !end.is_empty())
         && (*end <= grant.prefix || end.len() > PREFIX_MAX_BYTES + 1)
     {
-        return Err(refused("the end of a grant must be a valid key after its start"));
+        return Err(refused(
+            "the end of a grant must be a valid key after its start",
+        ));
     }
     let is_known = |it: &i32| {
         Permission::ALL
@@ -418,7 +420,9 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
             .any(|known| known.to_wire() as i32 == *it)
     };
     if grant.permissions.is_empty() || !grant.permissions.iter().all(is_known) {
-        return Err(refused("specify one or more permissions: read, write, admin"));
+        return Err(refused(
+            "specify one or more permissions: read, write, admin",
+        ));
     }
     let present = role.grants.iter().position(|it| is_on_same(it, grant));
     let at = present.unwrap_or(role.grants.len());

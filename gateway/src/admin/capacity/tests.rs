@@ -82,7 +82,8 @@ fn grows(gib_a_day: i64) -> impl Fn(&mut NodeStatus) {
 
 #[test]
 fn a_calm_cluster_has_enough_nodes() {
-    let calm = "3 nodes are enough: CPU usage is 12 % and data uses 30 % of the available disk space";
+    let calm =
+        "3 nodes are enough: CPU usage is 12 % and data uses 30 % of the available disk space";
     busy(&[0.12; 3]).check(Verdict::Enough, 3, &[calm]);
     let lasts = "lasts for 70 days at the current growth rate";
     busy(&[0.12; 3])

@@ -143,9 +143,15 @@ fn measured(load: &Load<'_>) -> String {
     let processors = processors.map(|share| format!("CPU usage is {}", percent(share)));
     let disk = load.disk_share(load.staying).map(|share| {
         let lasts = load.full_in_days().map_or_else(String::new, |days| {
-            format!(", which lasts for {} at the current growth rate", lasting(days))
+            format!(
+                ", which lasts for {} at the current growth rate",
+                lasting(days)
+            )
         });
-        format!("data uses {} of the available disk space{lasts}", percent(share))
+        format!(
+            "data uses {} of the available disk space{lasts}",
+            percent(share)
+        )
     });
     let parts: Vec<String> = processors.into_iter().chain(disk).collect();
     series(&parts)

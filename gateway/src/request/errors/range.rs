@@ -47,7 +47,10 @@ pub fn stored(error: EngineError) -> GatewayError {
 /// An outcome that this kind of command cannot have.
 pub(crate) fn unexpected_outcome(proposed: &Proposed) -> GatewayError {
     GatewayError::Internal {
-        what: format!("unexpected outcome from the range: {:?}", proposed.applied.outcome),
+        what: format!(
+            "unexpected outcome from the range: {:?}",
+            proposed.applied.outcome
+        ),
         effect: Effect::Applied,
     }
 }

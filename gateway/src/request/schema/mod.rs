@@ -87,7 +87,10 @@ impl Schemas {
                 let compiled = budget::attempt(|| self.compile(text));
                 let compiled = compiled.unwrap_or_else(|exceeded| Err(compile_failure(exceeded)));
                 compiled.map(drop).map_err(|problem| {
-                    GatewayError::field("options.schemas", format!("invalid schema for `{prefix}`: {problem}"))
+                    GatewayError::field(
+                        "options.schemas",
+                        format!("invalid schema for `{prefix}`: {problem}"),
+                    )
                 })
             };
             self.check(options, deadline, compile).await?;

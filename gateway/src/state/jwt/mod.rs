@@ -114,7 +114,8 @@ impl Issuer {
     }
 
     fn signed_claims(&self, token: &str) -> Result<Value, &'static str> {
-        const MALFORMED: &str = "it is malformed: expected a header, claims and signature in base64url";
+        const MALFORMED: &str =
+            "it is malformed: expected a header, claims and signature in base64url";
         let object = |part| serde_json::from_slice::<Value>(&decoded(part)?).ok();
         let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
@@ -156,7 +157,9 @@ impl Issuer {
         let begins = claims.get("nbf").map_or(Some(Timestamp(0)), time);
         let user = claims[user_claim].as_str();
         Ok(Proved {
-            user: user.ok_or("it lacks the claim named by --jwt-user-claim")?.into(),
+            user: user
+                .ok_or("it lacks the claim named by --jwt-user-claim")?
+                .into(),
             begins: begins.ok_or("its `nbf` claim is not a number")?,
             ends: time(&claims["exp"]).ok_or("its `exp` claim is missing or not a number")?,
         })

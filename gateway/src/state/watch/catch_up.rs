@@ -114,7 +114,8 @@ impl CatchUp {
             return Ok(stretch.page(from, wanted));
         }
         let turn = self.reads.acquire().await;
-        let _turn = turn.map_err(|_| GatewayError::internal("the semaphore for history reads is closed"))?;
+        let _turn =
+            turn.map_err(|_| GatewayError::internal("the semaphore for history reads is closed"))?;
         // Another watch may have read it meanwhile.
         if let Some(stretch) = self.kept(range, interval, from) {
             return Ok(stretch.page(from, wanted));

@@ -25,7 +25,7 @@ use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{Group, Proposed};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Effect, Mode, ReadLevel, Revision};
+use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
 use tokio::time::Instant;
 
 use super::{Ready, complete};
@@ -178,13 +178,13 @@ impl Gateway {
             &across.ready.otherwise
         };
         let tokens = match write.session.is_some() {
-            true if across.is_mixed() => Box::pin(self.tokens_of_mixed(across, ran)).await?,
+            true if across.is_mixed() => self.tokens_of_mixed(across, ran).await?,
             true => across.tokens(revision),
             false => Vec::new(),
         };
         let results = match own {
             Some(own) => results(across, ran, own, (prepared, succeeded), revision),
-            None => Box::pin(self.remembered_across(across, ran, revision)).await?,
+            None => self.remembered_across(across, ran, revision).await?,
         };
         let mut receipt = committed.receipt;
         if !tokens.is_empty() {
@@ -202,6 +202,7 @@ impl Gateway {
 
     /// The session tokens for the other ranges of a mixed keyspace, once their parts are applied. Their
     /// eventual stores identify the writes by the entries that applied them, which follow the decision.
+    #[boxed_future]
     async fn tokens_of_mixed(
         &self,
         across: &Across<'_>,
@@ -214,7 +215,7 @@ impl Gateway {
         });
         let gets = written.map(|one| {
             let newest = Some(session.anew(ReadLevel::Linearizable));
-            Box::pin(self.get_of(across, one, newest, 0))
+            self.get_of(across, one, newest, 0)
         });
         // The transaction is committed, but its session token cannot be built now.
         let got = try_join_all(gets).await.map_err(|_| Unserved::Unknown)?;
@@ -223,6 +224,7 @@ impl Gateway {
     }
 
     /// Reads the key of an operation, from any range.
+    #[boxed_future]
     async fn get_of(
         &self,
         across: &Across<'_>,
@@ -282,7 +284,8 @@ impl Gateway {
         } else {
             let whole = command::Operation::Transaction(across.ready.command(across.keyspace));
             let lists = Lists::of(Some(&whole));
-            Box::pin(self.try_checked(group, command, (&lists, Some(attempt)), deadline)).await
+            self.try_checked(group, command, (&lists, Some(attempt)), deadline)
+                .await
         };
         let proposed = match proposed {
             // The decision may still commit, so the reservations must stay.
@@ -460,6 +463,7 @@ impl Gateway {
 
     /// Reconstructs from history the results of a transaction that was decided earlier, since the home range
     /// remembers only its revision.
+    #[boxed_future]
     async fn remembered_across(
         &self,
         across: &Across<'_>,

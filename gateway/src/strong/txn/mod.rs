@@ -15,7 +15,7 @@ use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Effect, Mode, Operation, Revision};
+use quorate_types::{Effect, Mode, Operation, Revision, boxed_future};
 
 use self::across::{Across, parts, resend};
 use crate::gateway::Gateway;
@@ -45,6 +45,7 @@ impl Gateway {
     ///
     /// `RANGES_SPANNED` if the keys span ranges and not all nodes support that; else see [`GatewayError`]. A
     /// failed compare is not an error.
+    #[boxed_future]
     pub(crate) async fn txn(
         &self,
         request: v1::TxnRequest,

@@ -16,7 +16,7 @@ use quorate_proto::v1;
 use quorate_raft::machine::transactions::{Attempt, Verdict as Decided};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{Group, ProposeError};
-use quorate_types::{LeaseId, NodeId, RangeId};
+use quorate_types::{LeaseId, NodeId, RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
@@ -53,6 +53,7 @@ impl Gateway {
     }
 
     /// As [`Gateway::take_step`], for a transaction or read that began at `began`.
+    #[boxed_future]
     pub(crate) async fn take_step_since(
         &self,
         range: &RangeView,
@@ -237,7 +238,7 @@ impl Gateway {
                 self.reserve(&group, prepare, waits, deadline).await
             }
             Step::Mark(mark) => Box::pin(mark_here(&group, mark, began, deadline)).await,
-            Step::Verify(verify) => Box::pin(self.verify_here(&group, verify, deadline)).await,
+            Step::Verify(verify) => self.verify_here(&group, verify, deadline).await,
             Step::Resume(pause_id) => {
                 group.resume_writes(pause_id);
                 Ok(Answer::Finished(true))
@@ -248,7 +249,7 @@ impl Gateway {
                 Ok(Answer::Finished(true))
             }
             Step::Find(question) => {
-                let holders = Box::pin(self.holders_here(&group, question, deadline));
+                let holders = self.holders_here(&group, question, deadline);
                 holders.await.map(Answer::Holders)
             }
             Step::Guard(guard) => {

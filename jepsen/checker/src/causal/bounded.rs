@@ -36,7 +36,12 @@ struct Read {
 
 fn whole(operation: &Operation, of: &crate::value::Value, name: &str) -> Result<i64, Misfit> {
     let found = of.field(name).and_then(|value| value.as_int());
-    found.ok_or_else(|| Misfit::new(operation, format!("expected a numeric field `{name}` in `{of}`")))
+    found.ok_or_else(|| {
+        Misfit::new(
+            operation,
+            format!("expected a numeric field `{name}` in `{of}`"),
+        )
+    })
 }
 
 impl Checker for Bounded {

@@ -65,10 +65,7 @@ pub(super) fn item<R: Read>(
             return Ok(Item::Closed);
         }
         if levels == 0 {
-            return Err(ReadError::syntax(
-                line,
-                "collections are nested too deeply",
-            ));
+            return Err(ReadError::syntax(line, "collections are nested too deeply"));
         }
         let value = match byte {
             b'[' => Value::list(collection(cursor, b']', levels)?),
@@ -116,7 +113,8 @@ fn dispatched<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Option<V
     match cursor.peek()? {
         Some(b'{') => {
             let set = Value::set(collection(cursor, b'}', levels)?);
-            let twice = |value: Value| format!("duplicate element `{}` in a set", value.shortened());
+            let twice =
+                |value: Value| format!("duplicate element `{}` in a set", value.shortened());
             set.map(Some)
                 .map_err(|value| ReadError::syntax(line, twice(value)))
         }

@@ -29,8 +29,14 @@ const FOREIGN: [(&[u8], &str); 6] = [
         b"\x28\xb5\x2f\xfd",
         "the file is compressed with zstd: decompress it first (unzstd)",
     ),
-    (b"\xfd7zXZ", "the file is compressed with xz: decompress it first (unxz)"),
-    (b"BZh", "the file is compressed with bzip2: decompress it first (bunzip2)"),
+    (
+        b"\xfd7zXZ",
+        "the file is compressed with xz: decompress it first (unxz)",
+    ),
+    (
+        b"BZh",
+        "the file is compressed with bzip2: decompress it first (bunzip2)",
+    ),
     (
         b"JEPSEN",
         "the file is in Jepsen's binary format: use the history.edn in the same directory",

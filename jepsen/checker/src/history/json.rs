@@ -118,7 +118,12 @@ fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
         match cursor.next()?.ok_or_else(cut_off)? {
             b'"' => return text(bytes, line),
             b'\\' => escape(cursor, &mut bytes, line)?,
-            b'\n' => return Err(ReadError::syntax(line, "unterminated string at end of line")),
+            b'\n' => {
+                return Err(ReadError::syntax(
+                    line,
+                    "unterminated string at end of line",
+                ));
+            }
             byte => bytes.push(byte),
         }
     }

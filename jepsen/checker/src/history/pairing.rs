@@ -149,7 +149,9 @@ impl Pairing {
                     process: event.process.to_string(),
                     f: event.f.to_string(),
                     hint: match event.process {
-                        Process::Named(_) => "; a process that is not a client must be named `nemesis`",
+                        Process::Named(_) => {
+                            "; a process that is not a client must be named `nemesis`"
+                        }
                         Process::Client(_) | Process::Unnamed | Process::Nemesis(_) => "",
                     },
                 };

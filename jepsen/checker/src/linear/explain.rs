@@ -95,7 +95,10 @@ impl<A: Copy> Told<'_, A> {
             }
             Unique::Unwritten(read) => Finding::new(
                 ANOMALY,
-                format!("{} returned a value that was never written", self.call(*read)),
+                format!(
+                    "{} returned a value that was never written",
+                    self.call(*read)
+                ),
             ),
             Unique::FromTheFuture(read, write) => Finding::new(
                 ANOMALY,

@@ -195,7 +195,8 @@ impl Checker for AppendKv {
         budget.grant(u64::MAX);
         if !left.is_empty() {
             let count = left.len();
-            let remark = format!("{count} more keys were left undecided: one key is already invalid");
+            let remark =
+                format!("{count} more keys were left undecided: one key is already invalid");
             report.remarks.push(remark);
         }
         report

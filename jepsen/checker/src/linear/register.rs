@@ -64,7 +64,8 @@ fn compared(operation: &Operation) -> Result<(&Value, &Value), Misfit> {
         .as_pair()
         .ok_or_else(|| wrong("`cas` takes [OLD NEW]"))?;
     if !seen.is_nil() && seen.as_list().is_none() && value.as_pair().is_some() {
-        let what = "`cas` takes [OLD NEW] of the same type (for [KEY [OLD NEW]], use --independent)";
+        let what =
+            "`cas` takes [OLD NEW] of the same type (for [KEY [OLD NEW]], use --independent)";
         return Err(wrong(what));
     }
     Ok((seen, value))

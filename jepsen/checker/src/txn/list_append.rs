@@ -137,7 +137,8 @@ impl Checker for ListAppend {
                     self.store.keys.value(step.key),
                     self.store.values.value(element),
                 );
-                let what = format!("{value} is appended to key {key} twice: elements must be unique");
+                let what =
+                    format!("{value} is appended to key {key} twice: elements must be unique");
                 return Err(Misfit::new(operation, what));
             }
         }

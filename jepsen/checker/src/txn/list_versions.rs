@@ -175,7 +175,8 @@ fn aborted_read(store: &Store, key: u32, element: u32, writer: u32, reader: u32)
 
 fn dirty_update(store: &Store, key: u32, aborted: u32, by: u32, over: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(aborted));
-    let summary = format!("a transaction appended to key {key} after {element}, whose transaction failed");
+    let summary =
+        format!("a transaction appended to key {key} after {element}, whose transaction failed");
     Finding::new("dirty-update", summary).steps(vec![
         format!("failed: {}", told(store, by)),
         format!("later append: {}", told(store, over)),

@@ -276,8 +276,7 @@ impl RwRegister {
                     Ground::Realtime => "-realtime",
                 };
                 let key = self.store.keys.value(key);
-                let summary =
-                    format!("the version order of key {key} is cyclic: {values}");
+                let summary = format!("the version order of key {key} is cyclic: {values}");
                 report.mention(Finding::new(format!("cyclic-versions{suffix}"), summary));
             }
             if !report.findings.is_empty() {

@@ -142,7 +142,8 @@ impl Store {
     ) -> Result<Step, Misfit> {
         let wrong = || {
             let part = part.shortened();
-            let what = format!("invalid step `{part}`: expected [r KEY VALUE] or [{write} KEY VALUE]");
+            let what =
+                format!("invalid step `{part}`: expected [r KEY VALUE] or [{write} KEY VALUE]");
             Misfit::new(operation, what)
         };
         let Some([name, key, value]) = part.as_list() else {

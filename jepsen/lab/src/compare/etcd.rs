@@ -249,7 +249,9 @@ fn failed(error: &HttpError) -> Answer {
     let (came_to, problem) = match error {
         HttpError::Status { body, .. } => {
             let body: Json = serde_json::from_str(body).unwrap_or_default();
-            let message = body["message"].as_str().unwrap_or("error without a message");
+            let message = body["message"]
+                .as_str()
+                .unwrap_or("error without a message");
             let silent = message.contains("timed out") || message.contains("deadline");
             (
                 if silent { End::Silent } else { End::Refused },

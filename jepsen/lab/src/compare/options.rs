@@ -286,7 +286,10 @@ fn within(flag: &str, time: Duration, least: Duration, most: Duration) -> Result
 fn earlier(path: &Path) -> Result<Comparison, LabError> {
     let text = std::fs::read_to_string(path).map_err(|error| LabError::file(path, error))?;
     Comparison::parse(&text).map_err(|problem| {
-        let what = format!("{} is not a comparison results file: {problem}", path.display());
+        let what = format!(
+            "{} is not a comparison results file: {problem}",
+            path.display()
+        );
         LabError::refused(what, "pass the results.json of an earlier comparison")
     })
 }
@@ -297,7 +300,8 @@ fn etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
         HostsKind::Proxy => {
             // With one proxy per pair, each peer would need a different address for the same member.
             let what = "each etcd member has a single address, so proxies cannot be placed between members";
-            let hint = "use --hosts netns, which needs Linux, root, `ip` (iproute2) and `nft` (nftables)";
+            let hint =
+                "use --hosts netns, which needs Linux, root, `ip` (iproute2) and `nft` (nftables)";
             Err(LabError::refused(what, hint))
         }
     }

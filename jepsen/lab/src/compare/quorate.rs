@@ -95,7 +95,8 @@ impl Quorate {
                 let reads = READS.map(|(level, promise)| Probe::read(level, promise));
                 let writes = WRITES.map(|(level, shows)| Probe::write(level, shows));
                 let probes: Vec<Probe> = reads.into_iter().chain(writes).collect();
-                let ladder = |probe: &Probe| probe.level.parse().expect("the built-in levels are valid");
+                let ladder =
+                    |probe: &Probe| probe.level.parse().expect("the built-in levels are valid");
                 Ok(Self {
                     ladders: probes.iter().map(ladder).collect(),
                     probes,

@@ -404,9 +404,7 @@ impl Actor {
             breach,
         };
         let faults = self.scene.faults.lock();
-        faults
-            .expect("lock is not poisoned")
-            .push(fault);
+        faults.expect("lock is not poisoned").push(fault);
     }
 }
 

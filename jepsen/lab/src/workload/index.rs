@@ -124,7 +124,9 @@ impl Index {
                 return Ok(Told::Done(json!(values), ()));
             }
             if values.len() > 1 {
-                self.accuse(format!("the index has key {key} under several values: {values:?}"));
+                self.accuse(format!(
+                    "the index has key {key} under several values: {values:?}"
+                ));
             }
             Ok(Told::Done(json!(values.first()), ()))
         });

@@ -88,9 +88,7 @@ impl Ladders {
         }
         if is_strong {
             let strong = self.strong.lock();
-            strong
-                .expect("lock is not poisoned")
-                .insert(key);
+            strong.expect("lock is not poisoned").insert(key);
         }
     }
 
@@ -157,7 +155,9 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
         return Err(format!("rung {place} is {wanted}, not {level:?}"));
     }
     if place > 0 && !said.says_why {
-        return Err(format!("rung {place} was used, but no earlier failure is reported"));
+        return Err(format!(
+            "rung {place} was used, but no earlier failure is reported"
+        ));
     }
     let took_part = said.took_part;
     let needed = match rung.level {
@@ -218,9 +218,7 @@ impl Workload for Ladders {
 
     fn breaches(&self) -> Vec<String> {
         let breaches = self.breaches.lock();
-        breaches
-            .expect("lock is not poisoned")
-            .clone()
+        breaches.expect("lock is not poisoned").clone()
     }
 
     fn model(&self) -> (Model, Options) {
@@ -248,7 +246,10 @@ mod tests {
         let check = |said: Said| honest(&ladder, &said, 3);
         assert_eq!(check(said(0, Level::Linearizable, 0)), Ok(()));
         assert_eq!(check(said(1, quorum, 2)), Ok(()));
-        assert!(check(said(1, quorum, 1)).is_err(), "one node is not a quorum");
+        assert!(
+            check(said(1, quorum, 1)).is_err(),
+            "one node is not a quorum"
+        );
         assert!(check(said(0, quorum, 3)).is_err(), "another rung's level");
         assert!(check(said(7, quorum, 3)).is_err(), "no such rung");
         let silent = Said {

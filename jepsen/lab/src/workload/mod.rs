@@ -308,7 +308,10 @@ impl WorkloadKind {
             return self.check_foreign(options);
         }
         if let Some(level) = level.filter(|level| !self.knows(level)) {
-            let what = format!("the workload {} does not support level {level}", self.name());
+            let what = format!(
+                "the workload {} does not support level {level}",
+                self.name()
+            );
             return Err(LabError::refused(
                 what,
                 format!("supported: {}", self.levels()),
@@ -343,10 +346,7 @@ impl WorkloadKind {
         match known {
             Some(nemesis) => {
                 let what = format!("the nemesis {} is not supported", nemesis.name());
-                refused(
-                    &what,
-                    "it needs Quorate's status or control interfaces",
-                )
+                refused(&what, "it needs Quorate's status or control interfaces")
             }
             None => Ok(()),
         }

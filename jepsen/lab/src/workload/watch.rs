@@ -329,9 +329,7 @@ impl Watch {
         if let Some(why) = late {
             let (number, complete) = (watcher.number, watcher.complete);
             let what = "is stuck at revision";
-            self.breach(format!(
-                "watcher {number} {what} {complete}: {why}"
-            ));
+            self.breach(format!("watcher {number} {what} {complete}: {why}"));
         }
     }
 }

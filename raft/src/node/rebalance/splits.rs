@@ -13,7 +13,7 @@ use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::splits::with_heir_begun;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, End, command};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::EndHook;
@@ -56,6 +56,7 @@ impl RaftNode {
     /// A request's backoff between two rounds over a range's replicas, limited by `deadline`. If the range is
     /// about to open on this node, it instead waits briefly for a leader, because polling other nodes would
     /// only take CPU time from opening the range.
+    #[boxed_future]
     pub async fn pause_for_leader(
         &self,
         range: RangeId,

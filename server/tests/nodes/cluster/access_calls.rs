@@ -269,7 +269,9 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
     match timeout(WAIT, answered).await {
         Err(_) | Ok(Ok(None)) => Verdict::LetIn,
         // A login that was let in, and failed.
-        Ok(Err(status)) if status.message().contains("invalid user name or password") => Verdict::LetIn,
+        Ok(Err(status)) if status.message().contains("invalid user name or password") => {
+            Verdict::LetIn
+        }
         Ok(Err(status)) if status.message() == NOBODY => Verdict::Unknown,
         Ok(Err(status)) => status.code().into(),
         Ok(Ok(Some(answer))) => within(&answer),

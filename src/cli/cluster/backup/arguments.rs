@@ -249,9 +249,10 @@ impl Args for TypedKeyspaces {
                 .long(KEYSPACE)
                 .value_name("NAME")
                 .action(ArgAction::Append)
-
-                .help("Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
-                    [default: all]"),
+                .help(
+                    "Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
+                    [default: all]",
+                ),
         )
     }
 

@@ -41,7 +41,10 @@ fn pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
     let Some(path) = path else { return Ok(None) };
     let text = quorate_documents::into_text(input::read_file(&path, PEM_MAX_BYTES)?);
     text.map(Some).map_err(|error| {
-        CliError::usage(format!("{}: {error}", path.display()), "the file must be in PEM format")
+        CliError::usage(
+            format!("{}: {error}", path.display()),
+            "the file must be in PEM format",
+        )
     })
 }
 

@@ -133,9 +133,8 @@ async fn verify(
     if output.is_json() {
         output.json(&json!({"good": good, "problems": problems}))?;
     } else {
-        good.iter().try_for_each(|id| {
-            output.line(format_args!("{id}: all files are intact"))
-        })?;
+        good.iter()
+            .try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;
         problems.iter().for_each(|problem| output.remark(problem));
     }
     output.flush()?;

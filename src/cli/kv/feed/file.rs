@@ -33,7 +33,9 @@ impl FeedFile {
             .create(true)
             .open(path)?;
         file.try_lock().map_err(|error| match error {
-            std::fs::TryLockError::WouldBlock => io::Error::other("another feed is writing to the file"),
+            std::fs::TryLockError::WouldBlock => {
+                io::Error::other("another feed is writing to the file")
+            }
             std::fs::TryLockError::Error(error) => error,
         })?;
         if let Some(folder) = path.canonicalize()?.parent() {

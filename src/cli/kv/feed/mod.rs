@@ -226,8 +226,9 @@ fn beginning(keys: &Keys, start: Option<Start>) -> Result<(WatchOptions, Revisio
                 prefix,
             } = cursor.keys;
             let prefix = prefix.escape_ascii();
-            let problem =
-                format!("the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})");
+            let problem = format!(
+                "the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})"
+            );
             Err(CliError::usage(problem, "use separate files for each feed"))
         }
     }

@@ -53,10 +53,7 @@ fn smallest(args: &SimulateArgs, plan: &Plan, problems: &[String], output: &Outp
     let budget = Budget { runs_max: RUNS_MAX };
     let play = |plan: &Plan| play(plan, deadline);
     let better = |plan: &Plan, runs: u64| {
-        bar.set_message(format!(
-            "shrinking: {} after {runs} runs",
-            size(plan)
-        ));
+        bar.set_message(format!("shrinking: {} after {runs} runs", size(plan)));
     };
     let shrunk = quorate_simulate::shrink(plan, problems, budget, play, better);
     bar.finish_and_clear();

@@ -128,7 +128,8 @@ pub(super) fn read_all(
             break;
         }
         let kept = Kept::decode(record::open_bytes(name.value(), stored.value())?);
-        indexes.push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "invalid index record"))?);
+        indexes
+            .push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "invalid index record"))?);
     }
     Ok(indexes.into())
 }

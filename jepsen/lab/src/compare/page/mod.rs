@@ -47,10 +47,7 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         } else {
             format!(" ({})", escaped(&store.name()))
         };
-        for (what, texts) in [
-            ("Broken", &store.breaches),
-            ("Inconclusive", &store.doubts),
-        ] {
+        for (what, texts) in [("Broken", &store.breaches), ("Inconclusive", &store.doubts)] {
             for text in texts {
                 // Writing to a string does not fail.
                 let _ = write!(
@@ -77,18 +74,10 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         "Availability by level and side",
         &grid::picture(&stores),
     );
-    page += &section(
-        "darkness",
-        "Downtime",
-        &downtime_chart::picture(&stores),
-    );
+    page += &section("darkness", "Downtime", &downtime_chart::picture(&stores));
     page += &section("lanes", "Timeline", &of_each(lanes::picture));
     page += &section("numbers", "Statistics", &of_each(numbers::tables));
-    page += &section(
-        "reading",
-        "Methodology",
-        &summary::measured(&stores),
-    );
+    page += &section("reading", "Methodology", &summary::measured(&stores));
     page + "</main></body></html>\n"
 }
 

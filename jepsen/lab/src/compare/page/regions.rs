@@ -55,11 +55,7 @@ pub(in crate::compare) fn html(figures: &ByRegion) -> String {
          <h1>Quorate in three regions <b class=\"badge {outcome}\">{outcome}</b></h1>\
          <p class=\"lead\">{}</p></header><main>{}{}</main></body></html>\n",
         escaped(&figures.summary()),
-        section(
-            "latency",
-            "Latency by level and region",
-            &picture(figures)
-        ),
+        section("latency", "Latency by level and region", &picture(figures)),
         section("numbers", "Statistics", &table),
     )
 }

@@ -95,9 +95,7 @@ fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String>
         parts.push(format!("unavailable: {}", list(&never)));
     }
     let parts = (!parts.is_empty()).then(|| parts.join("; "))?;
-    Some(format!(
-        "On the {name} side, {what} \u{2013} {parts}."
-    ))
+    Some(format!("On the {name} side, {what} \u{2013} {parts}."))
 }
 
 /// Describes a brief outage of an otherwise available level, if it had one.

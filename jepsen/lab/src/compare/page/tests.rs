@@ -220,6 +220,10 @@ fn results_are_read_as_they_were_written() {
     let text = comparison.to_json().to_string();
     assert_eq!(Comparison::parse(&text), Ok(comparison));
     let other = text.replace("\"format\":1", "\"format\":9");
-    assert!(Comparison::parse(&other).unwrap_err().contains("format version 9"));
+    assert!(
+        Comparison::parse(&other)
+            .unwrap_err()
+            .contains("format version 9")
+    );
     assert!(Comparison::parse("{").is_err());
 }
