@@ -423,12 +423,12 @@ impl Fault {
             side.map(|at| at + 1).collect::<Vec<_>>()
         };
         match self {
-            Fault::Isolate(node) => format!("node {} is cut off", name(node)),
-            Fault::Part(bits) => format!("nodes {:?} are cut off", names(bits)),
-            Fault::Mute(bits) => format!("nodes {:?} are not heard", names(bits)),
+            Fault::Isolate(node) => format!("node {} is isolated", name(node)),
+            Fault::Part(bits) => format!("nodes {:?} are partitioned from the rest", names(bits)),
+            Fault::Mute(bits) => format!("messages from nodes {:?} are dropped", names(bits)),
             Fault::Split(one, other) => {
                 format!(
-                    "nodes {} and {} do not hear each other",
+                    "nodes {} and {} are partitioned from each other",
                     name(one),
                     name(other)
                 )
@@ -437,14 +437,14 @@ impl Fault {
                 lost,
                 slow,
                 doubled,
-            } => format!("of 1000 messages {lost} are lost, {slow} late, {doubled} doubled"),
+            } => format!("per 1000 messages: {lost} lost, {slow} delayed, {doubled} duplicated"),
             Fault::Pause(node) => format!("node {} is paused", name(node)),
             Fault::Break(one, other) => {
-                format!("connections of node {} to {} break", name(one), name(other))
+                format!("connections from node {} to {} break", name(one), name(other))
             }
             Fault::Kill(node) => format!("node {} is killed", name(node)),
-            Fault::PowerCut(node) => format!("node {} loses its power", name(node)),
-            Fault::PowerCutAll => "all nodes lose their power".to_owned(),
+            Fault::PowerCut(node) => format!("node {} loses power", name(node)),
+            Fault::PowerCutAll => "all nodes lose power".to_owned(),
             Fault::PowerFails(node, after) => {
                 format!(
                     "node {}'s power fails after {after} more writes",
@@ -457,38 +457,38 @@ impl Fault {
                 format!("node {}'s syncs take {micros} us", name(node))
             }
             Fault::Clock(node, millis) => {
-                format!("node {}'s clock is wrong by {millis} ms", name(node))
+                format!("node {}'s clock is off by {millis} ms", name(node))
             }
-            Fault::Move { .. } => "a replica is to move".to_owned(),
-            Fault::SplitRange { .. } => "a range is to be cut in two".to_owned(),
-            Fault::MergeRange { .. } => "two ranges are to be one".to_owned(),
-            Fault::CutRegion(node) => format!("the region of node {} is cut off", name(node)),
+            Fault::Move { .. } => "replica move requested".to_owned(),
+            Fault::SplitRange { .. } => "range split requested".to_owned(),
+            Fault::MergeRange { .. } => "range merge requested".to_owned(),
+            Fault::CutRegion(node) => format!("the region of node {} is isolated", name(node)),
             Fault::Overtake(_) => {
                 let millis = world.plan.settings.clock_error_ms;
-                format!("a leader is cut off, and other clocks go ahead by {millis} ms")
+                format!("a leader is isolated, and other clocks advance by {millis} ms")
             }
             Fault::Join => "the last node joins".to_owned(),
-            Fault::Drain(node) => format!("node {} is drained for a while", name(node)),
-            Fault::HandOver(node) => format!("ranges are handed over to node {}", name(node)),
-            Fault::Late(late) => format!("of 1000 messages {late} come again much later"),
+            Fault::Drain(node) => format!("node {} is drained temporarily", name(node)),
+            Fault::HandOver(node) => format!("leadership is transferred to node {}", name(node)),
+            Fault::Late(late) => format!("{late} per 1000 messages are redelivered late"),
             Fault::SlowNode(node, micros) => {
-                format!("node {} takes up to {micros} us more for all", name(node))
+                format!("node {} is slowed by up to {micros} us", name(node))
             }
             Fault::CutSnapshot(chunks, cutting) => {
-                format!("the next snapshot is cut off after {chunks} chunks: {cutting:?}")
+                format!("the next snapshot is interrupted after {chunks} chunks: {cutting:?}")
             }
             Fault::Echo(node) => {
                 let node = name(node);
-                format!("node {node} is killed, and what it was first sent comes again")
+                format!("node {node} is killed, and its earliest messages are redelivered")
             }
             Fault::Jump(node, millis) => {
                 format!(
-                    "node {}'s clock jumps by {millis} ms, and stays",
+                    "node {}'s clock jumps by {millis} ms permanently",
                     name(node)
                 )
             }
             Fault::ReadFails(node, part) => {
-                format!("node {}'s {} is not to be read", name(node), part.folder())
+                format!("reads of node {}'s {} fail", name(node), part.folder())
             }
             Fault::FlipBits(node, part, bits) => {
                 let part = part.folder();
@@ -498,7 +498,7 @@ impl Fault {
                 )
             }
             Fault::Misdirect(node, writes, sectors) => format!(
-                "node {}'s engine writes {sectors} sectors too far, after {writes} writes, and its power fails",
+                "node {}'s engine misdirects a write by {sectors} sectors after {writes} writes, then loses power",
                 name(node)
             ),
         }

@@ -36,7 +36,7 @@ pub(crate) async fn await_whole(world: &Shared) {
         tokio::time::sleep(LOOK_PAUSE).await;
     }
     world.report_violation(format!(
-        "not within {WHOLE_MAX:?} after the heal: {problem}"
+        "not recovered {WHOLE_MAX:?} after healing: {problem}"
     ));
 }
 
@@ -75,7 +75,7 @@ async fn serves(world: &World, at: usize, work: Work, deadline: Instant) -> Resu
         tokio::time::sleep(LOOK_PAUSE).await;
     }
     let name = work.name();
-    Err(format!("node {} does not serve {name} again", at + 1))
+    Err(format!("node {} still does not serve {name}", at + 1))
 }
 
 impl World {
@@ -85,7 +85,7 @@ impl World {
         let damaged = self.is_damaged();
         for at in self.sound() {
             let process = self.process(at);
-            let process = process.ok_or_else(|| format!("node {} does not run", at + 1))?;
+            let process = process.ok_or_else(|| format!("node {} is not running", at + 1))?;
             let hints = process.eventual.hints().0;
             // Hints for a node that stays down are kept.
             if hints > 0 && !damaged {
@@ -94,7 +94,7 @@ impl World {
             let hinted = process.eventual.hinted();
             if let Some(other) = self.sound().find(|other| hinted.contains(&id_of(*other))) {
                 let (name, other) = (at + 1, other + 1);
-                return Err(format!("node {name} keeps hints for node {other}"));
+                return Err(format!("node {name} still has hints for node {other}"));
             }
         }
         for (range, primaries) in self.ranges() {
@@ -112,7 +112,7 @@ impl World {
         for at in primaries.iter().filter(|at| !self.is_condemned(**at)) {
             let name = at + 1;
             let process = self.process(*at);
-            let process = process.ok_or_else(|| format!("node {name} does not run"))?;
+            let process = process.ok_or_else(|| format!("node {name} is not running"))?;
             let group = process.raft.group(range);
             let has_log = group.is_some();
             if let Some(group) = group {
@@ -132,14 +132,14 @@ impl World {
             let hash = hash.ok_or_else(|| format!("node {name} has no hash tree yet"))?;
             if report.overlay_rows > 0 {
                 let rows = report.overlay_rows;
-                return Err(format!("node {name} has {rows} rows beside the log"));
+                return Err(format!("node {name} has {rows} overlay rows"));
             }
             planes.push(hash);
         }
         if let Some(name) = closed.filter(|_| !planes.is_empty()) {
             let range = range.0;
             return Err(format!(
-                "node {name} has not opened its part of range {range}"
+                "node {name} has not opened its replica of range {range}"
             ));
         }
         let range = range.0;
@@ -153,7 +153,7 @@ impl World {
                 .map(|(at, index, _)| format!("{index} at node {}", at + 1));
             let applied = applied.collect::<Vec<_>>().join(", ");
             return Err(format!(
-                "range {range}: committed states differ: applied are {applied}"
+                "range {range}: committed states differ: applied indexes are {applied}"
             ));
         }
         if planes.iter().all(|hash| *hash == planes[0]) {

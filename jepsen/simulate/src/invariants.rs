@@ -57,7 +57,7 @@ impl Inspector {
         match *self.states.entry((range, index)).or_insert(hash) {
             known if known == hash => Ok(()),
             _ => Err(format!(
-                "another state at entry {index} than was seen before"
+                "state at entry {index} differs from the one seen before"
             )),
         }
     }
@@ -69,7 +69,7 @@ impl Inspector {
         };
         match *self.leaders.entry((range, term)).or_insert(at) {
             known if known == at => Ok(()),
-            other => Err(format!("leads in term {term}, as node {} does", other + 1)),
+            other => Err(format!("term {term} has a second leader: node {}", other + 1)),
         }
     }
 
@@ -95,10 +95,10 @@ impl Inspector {
             *known_before = known_before.or(before);
             let (index, term) = (entry.index, entry.term);
             if *known != sum {
-                return Err(format!("entry {index} of term {term} says something else"));
+                return Err(format!("entry {index} of term {term} has another payload"));
             }
             if before.is_some() && *known_before != before {
-                return Err(format!("entry {index} of term {term} follows another one"));
+                return Err(format!("entry {index} of term {term} has a different predecessor"));
             }
             before = Some(entry.term);
         }

@@ -54,7 +54,7 @@ pub fn hear_panics() {
             // Ignore expected panics. openraft's core panics when its disk is gone, but its process is dead
             // by then. redb panics on a corrupt file, which the engine catches and reports.
             if !["openraft", "redb-"].iter().any(|of| place.contains(of)) {
-                PANICS.with_borrow_mut(|panics| panics.push(format!("a panic at {place}")));
+                PANICS.with_borrow_mut(|panics| panics.push(format!("panicked at {place}")));
                 print(info);
             }
         }));

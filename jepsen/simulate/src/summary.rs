@@ -486,7 +486,7 @@ impl<'a> Teller<'a> {
     fn forget_the_end(&mut self) {
         let ends = |told: &Told| {
             let words: Vec<&str> = told.text.split(' ').collect();
-            matches!(words[..], ["node", _, "ends"])
+            matches!(words[..], ["node", _, "stops"])
         };
         while self.told.last().is_some_and(ends) {
             self.told.pop();

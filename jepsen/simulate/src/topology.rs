@@ -53,7 +53,7 @@ impl World {
         };
         let v1::MoveRangeRequest { range, from, to } = request;
         self.trace
-            .line(|| format!("range {range} from node {from} to node {to}: {told}"));
+            .line(|| format!("move range {range} from node {from} to node {to}: {told}"));
     }
 
     /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `wanted`.
@@ -105,7 +105,7 @@ impl World {
         };
         let v1::MergeRangeRequest { keyspace, key } = request;
         self.trace
-            .line(|| format!("keyspace {keyspace} is to be one at {key:?}: {told}"));
+            .line(|| format!("merge keyspace {keyspace} at {key:?}: {told}"));
     }
 
     /// Starts splitting a range at one of the keys that clients use.
@@ -132,7 +132,7 @@ impl World {
             Err(refused) => refused.to_string(),
         };
         self.trace
-            .line(|| format!("keyspace {keyspace} at {key:?}: {told}"));
+            .line(|| format!("split keyspace {keyspace} at {key:?}: {told}"));
     }
 
     /// Starts draining a node, or cancels the drain.
@@ -160,7 +160,7 @@ impl World {
         };
         let catalog = process.raft.catalog();
         if let Some(range) = catalog.splitting().first() {
-            return Err(format!("range {range} is being split or joined"));
+            return Err(format!("range {range} is being split or merged"));
         }
         let ranges = self.ranges().into_iter().map(|(range, _)| range);
         for range in ranges.chain([RangeId::META]) {
@@ -170,7 +170,7 @@ impl World {
                 return Err(format!("range {range} is moving from node {from} to {to}"));
             }
             if let Some(node) = moves.leaving.first() {
-                return Err(format!("node {node} has not handed over range {range}"));
+                return Err(format!("node {node} has not handed off range {range}"));
             }
         }
         Ok(())

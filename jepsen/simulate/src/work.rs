@@ -276,7 +276,7 @@ impl Workers {
         for task in self.tasks.drain(..) {
             if let Err(error) = task.await {
                 self.world
-                    .report_violation(format!("a client ended: {error}"));
+                    .report_violation(format!("a client task failed: {error}"));
             }
         }
     }

@@ -283,7 +283,7 @@ impl World {
         let deadline = Instant::now() + within;
         while !so() {
             if Instant::now() >= deadline {
-                return Err(format!("not within {within:?}: {what}"));
+                return Err(format!("timed out after {within:?} waiting until {what}"));
             }
             tokio::time::sleep(LOOK_PAUSE).await;
         }
@@ -375,7 +375,7 @@ impl World {
     }
 
     fn end(&self, at: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
-        self.trace.line(|| format!("node {} ends", id_of(at)));
+        self.trace.line(|| format!("node {} stops", id_of(at)));
         self.network.crash(id_of(at));
         let mut member = self.members[at].lock();
         member.disk = what_is_left(&member.disk);
@@ -473,7 +473,7 @@ impl World {
             Err(problem) if member.condemned => {
                 let name = id_of(at);
                 self.trace
-                    .line(|| format!("node {name} refuses: {problem}"));
+                    .line(|| format!("node {name} refuses to start: {problem}"));
             }
             // Act as an operator who repairs the disk and restarts the server.
             Err(_) if member.disk.has_faults() => {
@@ -483,7 +483,7 @@ impl World {
             }
             Err(problem) => {
                 drop(member);
-                self.report_violation(format!("node {} does not start: {problem}", id_of(at)));
+                self.report_violation(format!("node {} failed to start: {problem}", id_of(at)));
             }
         }
     }
@@ -533,7 +533,7 @@ impl World {
 
     /// Heals the cluster: clears network, disk and clock faults, and restarts all nodes with intact disks.
     pub(crate) async fn make_whole(self: &Arc<Self>) {
-        self.trace.line(|| "all is made whole".to_owned());
+        self.trace.line(|| "all faults are healed".to_owned());
         self.healed.store(true, Ordering::Relaxed);
         self.cuts.lock().clear();
         self.network.heal();

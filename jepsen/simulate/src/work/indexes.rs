@@ -155,7 +155,7 @@ impl Asking<'_> {
             };
             let (missed, extra) = (lacking(&scanned, &indexed), lacking(&indexed, &scanned));
             self.world.report_violation(format!(
-                "{work}: at node {node} the index lacks {missed:?} and has {extra:?} too many"
+                "{work}: at node {node} the index lacks {missed:?} and has extra {extra:?}"
             ));
         }
         let mut terms = BTreeSet::new();
@@ -272,7 +272,7 @@ impl Client {
             });
             let found = asking.query(request).await;
             if found.is_some_and(|(rows, _)| rows.contains(&(name(key), dead))) {
-                let problem = format!("the index still lists the replaced value {dead}");
+                let problem = format!("the index returned {dead}, which was replaced");
                 self.world.report_violation(problem);
             }
         }
@@ -300,7 +300,7 @@ pub(super) async fn finish(world: &World, work: Work) {
         {
             if Instant::now() >= deadline {
                 let (name, node) = (work.name(), at + 1);
-                return world.report_violation(format!("{name}: node {node} answers no query"));
+                return world.report_violation(format!("{name}: node {node} served no query"));
             }
             tokio::time::sleep(LOOK_PAUSE).await;
         }

@@ -43,7 +43,7 @@ impl Client {
         let token = receipt.map_or(Bytes::new(), |receipt| receipt.session_token);
         if token.is_empty() {
             self.world
-                .report_violation("an answer without its token".to_owned());
+                .report_violation("response has no session token".to_owned());
         } else {
             self.token = token;
         }

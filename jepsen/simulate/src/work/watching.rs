@@ -200,7 +200,7 @@ impl Watcher {
         if !passing.contains(&status.code()) {
             let number = self.number;
             self.is_lost = true;
-            world.report_violation(format!("watcher {number} is refused: {status}"));
+            world.report_violation(format!("watcher {number} was rejected: {status}"));
         }
     }
 }
@@ -311,7 +311,7 @@ impl Watches {
                         number, complete, ..
                     } = watcher;
                     world.report_violation(format!(
-                        "watcher {number} stays at {complete}, not {goal}"
+                        "watcher {number} is stuck at {complete}, expected {goal}"
                     ));
                     break;
                 }

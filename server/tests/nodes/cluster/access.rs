@@ -1,4 +1,5 @@
-//! Rights of users with a little: what they see and change, and no way around by a wider call.
+//! Access control for users with limited permissions: what they can read and change, also through broader
+//! calls.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -22,21 +23,21 @@ use tonic::{Code, Request};
 
 use crate::cluster::world::{PATIENCE, World, eventually, get, strong};
 
-/// A cluster that checks rights, and tokens of users of it.
+/// A cluster with access control enabled, and tokens of its users.
 pub struct Guarded {
     pub world: World,
     pub grpc: SocketAddr,
     pub etcd: SocketAddr,
     pub http: SocketAddr,
-    /// May do everything.
+    /// Token with all permissions.
     pub root: String,
-    /// May do everything with keys `own/` of the keyspace `default`, and nothing else.
+    /// Token with all permissions on the prefix `own/` of the keyspace `default`, and no others.
     pub little: String,
-    /// May do everything in a keyspace that is not there.
+    /// Token with all permissions on a keyspace that does not exist.
     pub stranger: String,
 }
 
-/// Shows a token with a request.
+/// Attaches a bearer token to a request.
 pub fn bearer<T>(request: &mut Request<T>, token: &str) {
     let value = format!("Bearer {token}").parse().unwrap();
     request.metadata_mut().insert("authorization", value);
@@ -83,7 +84,7 @@ impl Guarded {
         };
         tokio::spawn(serve_etcd(gateway.clone(), options, etcd.0.into(), never()));
         tokio::spawn(serve_http(gateway.clone(), metrics, http.0.into(), never()));
-        eventually("all nodes know of users", || {
+        eventually("the cluster version supports users", || {
             world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION
         })
         .await;
@@ -141,7 +142,7 @@ impl Guarded {
         access.change_access(request).await.unwrap();
     }
 
-    /// Makes a user, and a token.
+    /// Creates a user and returns a token for it.
     pub async fn user(&self, name: &str, roles: &[&str]) -> String {
         let add = AddUser {
             name: name.to_owned(),
@@ -185,7 +186,7 @@ fn own_keys() -> RoleGrant {
     }
 }
 
-/// The audit log as a test reads it.
+/// An audit sink that collects the parsed lines.
 #[derive(Debug, Default)]
 struct Lines(Mutex<Vec<Value>>);
 
@@ -247,13 +248,13 @@ fn a_user_has_the_keys_of_the_grants_and_no_way_to_others() {
         a_lease_takes_no_keys_of_others(&guarded).await;
         keyspaces_of_others_are_not_told(&guarded).await;
         a_password_gives_a_session(&guarded).await;
-        // It takes the right away.
+        // This step revokes the permission.
         streams_end_with_their_right(&guarded).await;
         a_node_that_is_cut_off_judges_by_itself(&guarded).await;
     });
 }
 
-/// A token of another key: made by whoever may read that, for a scan that looks the same.
+/// A page token forged to point outside the scanned prefix returns no keys outside it.
 async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
     for key in ["own/1", "own/2", "a", "z"] {
         assert_eq!(guarded.put(&guarded.root, key, 0).await, Code::Ok);
@@ -285,7 +286,7 @@ async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
     }
 }
 
-/// Another key in a page token: it ends with that, and a checksum.
+/// Replaces the key in a page token. A token ends with the key and a checksum.
 fn forged(token: &[u8], key: &[u8]) -> Vec<u8> {
     let head_bytes = 10 + 8 + 8 + 2;
     let mut forged = [&token[..head_bytes], key].concat();
@@ -419,7 +420,7 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
         .show_access(by(&guarded.root, v1::ShowAccessRequest {}))
         .await;
     assert_eq!(shown.unwrap().into_inner().users.len(), 3);
-    eventually("its copy to be old", || {
+    eventually("the isolated node's catalog is stale", || {
         guarded.world.nodes[0].catalog_age() > Duration::from_secs(1)
     })
     .await;
@@ -427,7 +428,7 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
         .show_access(by(&session, v1::ShowAccessRequest {}))
         .await;
     assert!(shown.unwrap().into_inner().receipt.unwrap().catalog_age_ms >= 1000);
-    eventually("the majority's copy to be fresh", || {
+    eventually("the majority's catalog is fresh", || {
         guarded.world.nodes[1].catalog_age() < Duration::from_millis(500)
     })
     .await;

@@ -1,6 +1,5 @@
-//! Every call of every service and every page, taken from the descriptors, by nobody, by a user with
-//! too little, and by one with enough. Nothing here knows the table of rights: what is not listed below
-//! as open is expected to be refused.
+//! Calls every RPC in the descriptors and every HTTP path anonymously, as an unprivileged user and as root.
+//! The tests do not use the permission table: anything not listed below must be rejected.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,7 +25,7 @@ use tonic::{Code, Request, Status};
 
 use crate::cluster::access::{Guarded, bearer};
 
-/// Calls that nobody needs to be known for.
+/// RPCs that need no authentication.
 const OPEN: [&str; 5] = [
     "/etcdserverpb.Auth/Authenticate",
     "/grpc.health.v1.Health/Check",
@@ -34,7 +33,7 @@ const OPEN: [&str; 5] = [
     "/grpc.health.v1.Health/Watch",
     "/quorate.v1.Access/Login",
 ];
-/// Calls that every user may make: they tell of nodes, or of the user, or nothing of keys.
+/// RPCs open to every authenticated user: they describe nodes or the caller, and reveal no keys.
 const OF_ALL_USERS: [&str; 10] = [
     "/etcdserverpb.Auth/AuthStatus",
     "/etcdserverpb.Cluster/MemberList",
@@ -45,7 +44,7 @@ const OF_ALL_USERS: [&str; 10] = [
     "/quorate.v1.Admin/Advise",
     "/quorate.v1.Admin/Ring",
     "/quorate.v1.Admin/Status",
-    // The sample's handle is of no range.
+    // The handle in the sample request refers to no range.
     "/quorate.v1.Kv/Outcome",
 ];
 const PAGES_OPEN: [&str; 9] = [
@@ -59,7 +58,7 @@ const PAGES_OPEN: [&str; 9] = [
     "/readyz/serializable_read",
     "/readyz/linearizable_read",
 ];
-/// The console's files tell nothing. Of its data every user sees the part that the user may.
+/// The console's static files hold no data, and its data endpoints filter by the user's permissions.
 const PAGES_OF_ALL_USERS: [&str; 6] = [
     "/metrics",
     "/rules",
@@ -68,13 +67,13 @@ const PAGES_OF_ALL_USERS: [&str; 6] = [
     "/console/data/keyspaces",
     "/console/data/ranges",
 ];
-/// A call that has said nothing for so long was let in, and waits. Refusals do not wait.
+/// A call without a response after this time counts as allowed, because rejections are immediate.
 const WAIT: Duration = Duration::from_secs(2);
-/// What etcd says to a caller without identity, with a code that does not tell.
+/// etcd's error for an anonymous caller. Its status code does not indicate an authentication failure.
 const NOBODY: &str = "etcdserver: user name is empty";
 const DEPTH_MAX: usize = 4;
 
-/// What came of a call, as far as rights go.
+/// The access control outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Unknown,
@@ -140,7 +139,7 @@ fn every_page_is_held_to_its_rights() {
                 }
                 None if guarded.is_of_http_port(&path) => (guarded.http, None, path.clone()),
                 None => (guarded.etcd, None, path.clone()),
-                Some(None) => panic!("{path} stands for no call"),
+                Some(None) => panic!("{path} maps to no RPC"),
                 Some(Some(method)) => {
                     let body = serde_json::to_string(&sample(method.input(), 0)).unwrap();
                     (guarded.etcd, Some(body), path_of(&method))
@@ -169,7 +168,7 @@ fn every_page_is_held_to_its_rights() {
     });
 }
 
-/// Undoes the one call after which nobody would be refused.
+/// Re-enables access control after the RPC that disables it.
 async fn enable_again(guarded: &Guarded, path: &str) {
     if path.ends_with("/AuthDisable") {
         guarded.change(Change::Enable(true)).await;
@@ -185,7 +184,7 @@ fn expected(path: &str, open: &[&str], of_all: &[&str], otherwise: Verdict) -> V
     }
 }
 
-/// All calls of all services of both ports.
+/// All RPCs of all services on the gRPC and etcd ports.
 pub fn methods() -> Vec<MethodDescriptor> {
     let sets = [
         FILE_DESCRIPTOR_SET,
@@ -207,7 +206,7 @@ pub fn path_of(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
-/// A message that names a keyspace and keys, wherever it can.
+/// Builds a message with a keyspace and keys in every field that accepts them.
 fn sample(kind: MessageDescriptor, depth: usize) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     let mut chosen = BTreeSet::new();
@@ -231,9 +230,9 @@ fn value_of(field: &FieldDescriptor, depth: usize) -> Option<Value> {
         return None;
     }
     match (field.kind(), field.name()) {
-        // What is about one thing, and about no more than that.
+        // Leave tokens and range ends empty, so that the request targets a single key.
         (_, "page_token" | "session_token" | "context" | "range_end" | "positions") => None,
-        // An alarm that is made, not one that is looked for.
+        // Activate an alarm instead of listing alarms.
         (Kind::Enum(_), "action") => Some(Value::EnumNumber(1)),
         (Kind::Message(kind), _) if depth < DEPTH_MAX => {
             Some(Value::Message(sample(kind, depth + 1)))
@@ -249,7 +248,7 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
     let channel = Channel::from_shared(format!("http://{address}")).unwrap();
     let mut grpc = Grpc::new(channel.connect().await.unwrap());
     grpc.ready().await.unwrap();
-    // The stream of requests stays open: nobody ends by that.
+    // Keep the request stream open, so that its end does not end the call.
     let requests = futures::stream::iter([sample(method.input(), 0)]);
     let requests = if method.is_client_streaming() {
         requests.chain(futures::stream::pending()).boxed()
@@ -268,7 +267,7 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
     };
     match timeout(WAIT, answered).await {
         Err(_) | Ok(Ok(None)) => Verdict::LetIn,
-        // A login that was let in, and failed.
+        // The login RPC was allowed, but the credentials were wrong.
         Ok(Err(status)) if status.message().contains("invalid user name or password") => {
             Verdict::LetIn
         }
@@ -278,7 +277,7 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
     }
 }
 
-/// Streams of many requests answer each of them.
+/// The verdict inside a response: streaming RPCs report errors per request.
 fn within(answer: &DynamicMessage) -> Verdict {
     let text = format!("{answer:?}");
     if text.contains("UNAUTHENTICATED") {
@@ -303,7 +302,7 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
     );
     socket.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // A stream has no end.
+    // Streaming responses never end.
     let _ = timeout(WAIT, socket.read_to_end(&mut answer)).await;
     let answer = String::from_utf8_lossy(&answer);
     if answer.starts_with("HTTP/1.1 401") || answer.contains(NOBODY) {
@@ -315,7 +314,7 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
     }
 }
 
-/// Messages whose kind is known by a descriptor alone.
+/// A codec for messages whose type is known only by its descriptor.
 #[derive(Clone)]
 struct Dynamic(MessageDescriptor);
 

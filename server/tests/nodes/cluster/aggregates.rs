@@ -1,4 +1,4 @@
-//! Counts and sums that replicas make of their own keys.
+//! Aggregates that replicas compute over their own keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use quorate_types::query::Term;
 
 use crate::cluster::world::{World, hashed, in_world, level};
 
-/// By group: keys, and the sum, the least and the greatest of their numbers.
+/// Per group: key count, sum, minimum and maximum.
 type Totals = BTreeMap<String, [i128; 4]>;
 
 fn add(totals: &mut Totals, group: String, [keys, sum, min, max]: [i128; 4]) {
@@ -22,7 +22,7 @@ fn add(totals: &mut Totals, group: String, [keys, sum, min, max]: [i128; 4]) {
     ];
 }
 
-/// Also the receipts of its pages. `between` is called after each.
+/// Returns the totals and the receipts of all pages. Calls `between` between pages.
 async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Vec<v1::Receipt>) {
     let mut request = v1::AggregateRequest {
         keyspace: "meters".to_owned(),
@@ -36,7 +36,7 @@ async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Ve
     loop {
         let asked = world.ask(receipts.len() % 4, Request::Aggregate(request.clone()));
         let Response::Aggregate(page) = asked.await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         for mut group in page.groups {
             let name = term_from_wire(group.terms.pop()).unwrap().unwrap();
@@ -45,7 +45,7 @@ async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Ve
             assert_eq!(summary_from_wire(told.clone()).unwrap().count, group.keys);
             let [sum, min, max] = [told.sum, told.min, told.max].map(|term| {
                 let Ok(Some(Term::Integer(whole))) = term_from_wire(term) else {
-                    panic!("no whole number");
+                    panic!("not an integer");
                 };
                 whole
             });
@@ -63,7 +63,7 @@ async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Ve
 #[test]
 fn they_come_to_what_the_keys_do_and_followers_make_them_where_the_level_allows() {
     in_world(96, |world| async move {
-        // More ranges than work for one page.
+        // More ranges than one page covers.
         world.create("meters", hashed(12)).await;
         let mut expected = Totals::new();
         for number in 0..60_i128 {
@@ -84,7 +84,7 @@ fn they_come_to_what_the_keys_do_and_followers_make_them_where_the_level_allows(
             let is_by_followers = receipts.iter().all(|it| it.role() == v1::Role::Follower);
             assert!(at != "stale" || is_by_followers, "{receipts:?}");
         }
-        // What is written after the first page is not in the later ones.
+        // Writes after the first page do not appear in later pages.
         let writing = async || {
             for number in 0..24 {
                 let key = format!("m/n0/new{number}");

@@ -1,4 +1,4 @@
-//! Each version of a key knows who wrote it, whichever way the write took.
+//! Each version of a key records its author, on every write path.
 
 use quorate_proto::etcd::etcdserverpb as etcd;
 use quorate_proto::v1::change_access_request::Change;
@@ -36,7 +36,7 @@ async fn history(guarded: &Guarded, keyspace: &str, key: &str) -> Vec<String> {
 #[test]
 fn versions_name_their_authors_on_both_paths_and_over_ranges() {
     Guarded::run(76, async |guarded| {
-        // Ranges are led here and elsewhere, and some have no replica here.
+        // Ranges have local and remote leaders, and some have no local replica.
         guarded.world.create("spread", hashed(8)).await;
         let keys: Vec<String> = (0..8).map(|number| format!("k{number}")).collect();
         let (ann, cem) = (&guarded.root, &guarded.user("cem", &["root"]).await);
@@ -78,7 +78,7 @@ fn versions_name_their_authors_on_both_paths_and_over_ranges() {
                     ..Default::default()
                 };
                 kv.put(by(user, put)).await.unwrap();
-                // The log has the write before the next one comes.
+                // The fence commits this write before the next one starts.
                 let fence = Some(v1::Consistency {
                     fence: true,
                     ..Default::default()

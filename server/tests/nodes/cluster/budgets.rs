@@ -14,7 +14,7 @@ use crate::cluster::world::{World, in_world, level, strong};
 
 const KEYSPACE: &str = "large";
 const VALUE_BYTES: usize = 1_000_000;
-/// So many values fit one response.
+/// Number of values that fit in one response.
 const FITTING: usize = RESPONSE_MAX_BYTES / VALUE_BYTES;
 
 /// An ordered keyspace with large values at `a` and `z`.
@@ -29,7 +29,7 @@ async fn fill(world: &World, mode: &str) {
     }
 }
 
-/// So many gets of `a`, then of `z`.
+/// `of_a` gets of `a`, followed by `of_z` gets of `z`.
 fn gets(of_a: usize, of_z: usize) -> Vec<v1::Operation> {
     [vec![op_get("a"); of_a], vec![op_get("z"); of_z]].concat()
 }
@@ -111,7 +111,7 @@ fn a_transaction_across_ranges_has_one_budget() {
     in_world(303, |world| async move {
         fill(&world, "strong").await;
         split(&world, KEYSPACE, "m").await;
-        // The first range finds too much before the decision.
+        // The first range exceeds the budget before the commit decision.
         let early = Request::Txn(transaction(and_put(gets(100, 1), "early")));
         too_large(&world, 0, early, Effect::None).await;
         assert_eq!(written(&world).await, None);
@@ -139,7 +139,7 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
                 request_id: None,
             });
             let Response::Batch(batch) = world.ask(number % 4, batch).await.unwrap() else {
-                panic!("another response");
+                panic!("unexpected response");
             };
             let (gets, puts) = batch.results.split_at(100);
             assert_eq!(gets.iter().filter(|it| it.found).count(), FITTING, "{at}");
@@ -242,7 +242,7 @@ fn an_aggregate_of_large_terms_comes_in_small_pages() {
         loop {
             let asked = world.ask(0, Request::Aggregate(request.clone()));
             let Response::Aggregate(page) = asked.await.unwrap() else {
-                panic!("another response");
+                panic!("unexpected response");
             };
             assert!(prost::Message::encoded_len(&page) < 2 << 20);
             keys += page.groups.iter().map(|group| group.keys).sum::<u64>();

@@ -1,4 +1,4 @@
-//! Ranges that are asked much: cut where the load halves, or named with the key that they are busy with.
+//! Busy ranges: they split at the load midpoint, or report their hot key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::cluster::access::{Guarded, by};
 use crate::cluster::world::{PATIENCE, World, at_level, get, in_world, strong};
 
-/// A thousand reads a second: twice what has a range cut here.
+/// Gives 1000 reads per second, twice the split threshold of these tests.
 const PAUSE: Duration = Duration::from_millis(10);
 const READS_AT_ONCE: u64 = 10;
 
@@ -50,7 +50,7 @@ fn a_busy_range_is_cut_where_its_load_halves() {
         let until = Instant::now() + 3 * PATIENCE;
         let mut turn = 0;
         while ranges(&world, "spread").len() < 2 {
-            assert!(Instant::now() < until, "it stays whole");
+            assert!(Instant::now() < until, "the range did not split");
             for _ in 0..READS_AT_ONCE {
                 turn += 1;
                 read(&world, "spread", &format!("{:02}", turn * 37 % 100)).await;
@@ -97,11 +97,11 @@ fn a_range_that_is_busy_with_one_key_stays_whole_and_names_it() {
     });
 }
 
-/// Reads a key until `status` names it to somebody who may see everything.
+/// Reads a key until `status` reports it as hot to root.
 async fn heat(guarded: &Guarded, key: &str) {
     let until = Instant::now() + PATIENCE;
     while names(guarded, &guarded.root).await != [key] {
-        assert!(Instant::now() < until, "{key} is not called hot");
+        assert!(Instant::now() < until, "{key} is not reported as hot");
         for _ in 0..1_000 {
             read(&guarded.world, "default", key).await;
         }
@@ -109,7 +109,7 @@ async fn heat(guarded: &Guarded, key: &str) {
     }
 }
 
-/// The hot keys that `status` names to a user.
+/// The hot keys that `status` reports to a user.
 async fn names(guarded: &Guarded, user: &str) -> Vec<String> {
     let mut admin = AdminClient::new(guarded.channel().await);
     let status = admin.status(by(user, v1::StatusRequest::default())).await;
@@ -118,7 +118,7 @@ async fn names(guarded: &Guarded, user: &str) -> Vec<String> {
         .collect()
 }
 
-/// What `explain` says to a user of the key that the range is busy with.
+/// The hot key that `explain` reports to a user for the range of `key`.
 async fn beside(guarded: &Guarded, user: &str, key: &str) -> String {
     let request = v1::ExplainRequest {
         keyspace: "default".to_owned(),
@@ -178,7 +178,7 @@ fn large_or_busy_ranges_of_one_node_spread_and_stay() {
             }
             let until = Instant::now() + 20 * PATIENCE;
             while holders().len() < if by_load { 2 } else { 3 } {
-                assert!(Instant::now() < until, "they stay on {:?}", holders());
+                assert!(Instant::now() < until, "the ranges are still on {:?}", holders());
                 for key in keys.iter().cycle().take(if by_load { 1_000 } else { 0 }) {
                     read(&world, "one", key).await;
                 }

@@ -12,7 +12,7 @@ use crate::cluster::world::{
 };
 
 const DELAY: Duration = Duration::from_millis(1_800);
-/// The delay grows in so many steps, so that the node is never taken for unreachable.
+/// The delay grows in this many steps, so that the node is never considered unreachable.
 const RAMP_STEPS: u32 = 10;
 const STEP: Duration = Duration::from_millis(100);
 

@@ -1,4 +1,4 @@
-//! The console's data for a user with rights on a few keys: no more than the same user gets by gRPC.
+//! The console shows a user with limited permissions no more data than gRPC does.
 
 use quorate_client::{Client, ClientOptions};
 use quorate_cluster::environment::{Clock, SystemClock};
@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::cluster::access::Guarded;
 
-/// The status of a page, and what it says.
+/// Returns the HTTP status and the JSON body of a console endpoint.
 async fn ask(guarded: &Guarded, page: &str, token: &str) -> (u16, Value) {
     let mut socket = TcpStream::connect(guarded.http).await.unwrap();
     let verb = if page.starts_with("do/") {
@@ -62,12 +62,12 @@ fn a_user_sees_the_keys_of_the_grants_and_counts_of_no_others() {
 fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
     Guarded::run(77, async |mut guarded| {
         guarded.change(Change::Enable(false)).await;
-        // The client library names its writes by the real time.
+        // The client library puts the real time in its request IDs.
         let ahead = SystemClock.now().0 - guarded.world.clocks[0].now().0;
         for clock in &guarded.world.clocks {
             clock.set_offset(i64::try_from(ahead).unwrap());
         }
-        // Tokens from before have expired by now.
+        // The earlier tokens have now expired.
         guarded.root = guarded.user("ada", &["root"]).await;
         guarded.little = guarded.user("ben", &["own"]).await;
         guarded.change(Change::Enable(true)).await;

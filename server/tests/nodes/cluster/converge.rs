@@ -1,4 +1,4 @@
-//! Waiting until all primaries hold what a session or a context names.
+//! `AwaitConverged`: waiting until all primaries have the writes of a session or a context.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ fn it_ends_once_all_primaries_have_it_in_each_mode() {
                 .unwrap();
             assert_eq!(receipt.replicas.len(), 3, "{mode}: {receipt:?}");
             assert!(receipt.session_token.len() <= token.len());
-            // Now each replica has it, and the log has committed it.
+            // Every replica now has the write, and it is committed.
             for node in 0..4 {
                 let at = if mode == "eventual" {
                     "eventual:one"

@@ -1,5 +1,5 @@
-//! What is counted and estimated of mixed traffic: conflicts by keyspace, rungs of ladders, and how
-//! stale eventual reads may be.
+//! Metrics and estimates of mixed traffic: conflicts per keyspace, ladder rungs, and staleness of eventual
+//! reads.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_types::NodeId;
 
 use crate::cluster::world::{World, eventually, get, in_world, level, put};
 
-/// Writes after which holders know each other's latencies.
+/// Number of writes after which replicas have latency samples for each other.
 const PUTS: usize = 40;
 const APART: Duration = Duration::from_millis(5);
 
@@ -21,11 +21,11 @@ async fn put_at(
     at: &str,
 ) -> Result<Response, GatewayError> {
     let Request::Put(put) = put("default", key, value) else {
-        unreachable!("a put was made");
+        unreachable!("expected a put");
     };
     let request = Request::Put(v1::PutRequest {
         consistency: level(at),
-        // Nothing was seen.
+        // An empty context replaces nothing.
         context: Some(Bytes::new()),
         ..put
     });
@@ -44,7 +44,7 @@ async fn get_at(world: &World, node: usize, key: &str, at: &str) -> v1::GetRespo
 #[test]
 fn conflicts_and_rungs_are_counted() {
     let recorder = recorder().unwrap();
-    // Of this thread, in which all of the world runs.
+    // The recorder is thread-local; the whole cluster runs on this thread.
     let _counted_here = metrics::set_default_local_recorder(&recorder);
     let pages = recorder.handle();
     in_world(87, |world| async move {
@@ -54,7 +54,7 @@ fn conflicts_and_rungs_are_counted() {
             assert!(all.lines().any(|one| one == line), "{line} in {all}");
         };
         for value in ["one", "two"] {
-            // Each without having seen the other.
+            // The two writes are concurrent.
             put_at(&world, holder, ("k", value), "eventual:one")
                 .await
                 .unwrap();
@@ -81,28 +81,28 @@ fn receipts_of_eventual_reads_estimate_how_stale_they_may_be() {
         let here = holders[0];
         let first = get_at(&world, here, "k", "eventual:one").await;
         let estimate = |got: v1::GetResponse| got.receipt.unwrap().visible_after_us;
-        assert_eq!(estimate(first), None, "nothing is known yet");
+        assert_eq!(estimate(first), None, "no samples yet");
         let keys = (0..).map(|key: u32| format!("{key}"));
-        // Of others it is not the coordinator.
+        // The node coordinates only keys that it holds.
         let held = keys.filter(|key| world.holders("default", key).0.contains(&here));
         for key in held.take(PUTS) {
             let done = put_at(&world, here, (&key, "v"), "eventual:one").await;
             done.unwrap();
-            // Copies of puts that come together travel together, and are one measurement.
+            // Puts that arrive together are replicated in one batch and yield only one sample.
             tokio::time::sleep(APART).await;
         }
-        // What was made before is remembered for a second.
+        // The previous estimate is cached for a second.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let after = estimate(get_at(&world, here, "k", "eventual:one").await);
         assert!(after.is_some_and(|micros| micros < 1_000_000), "{after:?}");
 
         let away = NodeId(holders[1] as u64 + 1);
         world.isolate(holders[1]);
-        eventually("the silence is noticed", || {
+        eventually("the peer is marked unreachable", || {
             !world.nodes[here].peer_reachable(away)
         })
         .await;
         let cut = estimate(get_at(&world, here, "k", "eventual:one").await);
-        assert_eq!(cut, None, "it may be behind for as long as it is away");
+        assert_eq!(cut, None, "an unreachable replica's lag is unbounded");
     });
 }

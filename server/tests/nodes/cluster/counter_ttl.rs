@@ -124,7 +124,7 @@ fn a_counter_created_on_both_sides_of_a_partition_expires_as_a_whole() {
             sleep_until(began + TTL * 2).await;
             assert_sum(&world, levels, None).await;
 
-            // It is not only hidden.
+            // The data is removed, not only hidden.
             for node in world.holders(KEYSPACE, KEY).0 {
                 let catalog = world.nodes[node].catalog();
                 let (range, key) = catalog.keyspace(KEYSPACE).unwrap().route(KEY.as_bytes());

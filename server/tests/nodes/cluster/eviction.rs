@@ -1,4 +1,4 @@
-//! A cache that is kept within its size.
+//! Eviction keeps a cache keyspace within its size limit.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::cluster::world::{PATIENCE, World, at_level, hashed, in_world, level, put};
 
 const MAX_BYTES: u64 = 10_000;
-/// Of a key and its value.
+/// Size of one key plus its value.
 const ROW_BYTES: u64 = 100;
 
 async fn keys(world: &World) -> Vec<String> {
@@ -52,7 +52,7 @@ fn the_keys_that_were_written_longest_ago_go_also_when_a_node_is_away() {
 
         fill(&world, 0..100).await;
         assert_eq!(keys(&world).await.len() as u64, MAX_BYTES / ROW_BYTES);
-        // The first is written again, and so is among the youngest.
+        // The first key is rewritten, which makes it one of the newest.
         fill(&world, [0].into_iter().chain(100..150)).await;
         let left = keys(&world).await;
         assert!((90..=100).contains(&left.len()), "{left:?}");

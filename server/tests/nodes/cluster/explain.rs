@@ -1,5 +1,4 @@
-//! `explain` against the truth: while links are cut, what it says of each level is what then
-//! happens to a request.
+//! During partitions, what `explain` predicts for each level must match what happens to a request.
 
 use std::time::Duration;
 
@@ -9,12 +8,11 @@ use quorate_types::NodeId;
 
 use crate::cluster::world::{NODES, World, eventually, get, in_world, put};
 
-/// Of 100 trials, in so many what was said must be what happens.
+/// Minimum percentage of correct predictions.
 const RIGHT_MIN_PERCENT: usize = 99;
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// One request of each level that `explain` spoke of; how many there were, and those for which it
-/// was wrong.
+/// Sends one request per level that `explain` lists. Returns their count and the wrong predictions.
 pub async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<String>) {
     let request = v1::ExplainRequest {
         keyspace: "default".to_owned(),
@@ -51,9 +49,9 @@ pub async fn try_all(world: &World, node: usize, turn: usize) -> (usize, Vec<Str
     (count, wrong)
 }
 
-/// Until all that can be heard was heard, and all silence noticed, and ranges are led again.
+/// Waits until failure detectors match the link state and ranges have leaders again.
 async fn settle(world: &World, is_cut: impl Fn(usize, usize) -> bool) {
-    eventually("all is noticed", || {
+    eventually("reachability matches the link state", || {
         let all = 0..NODES as usize;
         let pairs = all
             .clone()
@@ -76,7 +74,7 @@ fn what_is_said_of_levels_is_what_happens() {
         let (mut trials, mut wrong) = (0, Vec::new());
         let nodes = NODES as usize;
         for turn in 0..2 * nodes {
-            // One alone, or two and two.
+            // Isolate one node, or split the cluster into two pairs.
             let side = |node: usize| {
                 if turn < nodes {
                     node == turn

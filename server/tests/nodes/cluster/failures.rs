@@ -1,4 +1,4 @@
-//! Leaders that vanish, majorities out of reach, a full edge, a node that stops.
+//! Leader loss, loss of quorum, gateway overload and node shutdown.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn writes_go_on_when_the_leader_is_cut_off() {
     });
 }
 
-/// A cut so short that nobody notices it.
+/// The partition is too short for the failure detector to notice.
 #[test]
 fn a_write_whose_answer_is_lost_is_sent_again_soon() {
     in_world(35, |world| async move {
@@ -55,7 +55,7 @@ fn a_write_whose_answer_is_lost_is_sent_again_soon() {
         let (answer, ()) = tokio::join!(world.put(through, "default", "k", "second"), heals);
         let took = began.elapsed();
         assert!(took < Duration::from_secs(3), "it took {took:?}");
-        assert!(answer.receipt.unwrap().replayed, "it was applied before");
+        assert!(answer.receipt.unwrap().replayed, "the first attempt was applied");
         assert!(answer.revision > first);
     });
 }
@@ -89,7 +89,7 @@ fn without_a_majority_writes_end_truthfully() {
             assert_eq!(value, "kept");
         }
         if let Some(handle) = handle {
-            // Once the range has spoken, that is what stays.
+            // Once the range has reported the outcome, the value no longer changes.
             let ask = || {
                 Request::Outcome(v1::OutcomeRequest {
                     handle: handle.clone(),
@@ -158,7 +158,7 @@ fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
         let error = loop {
             match asked().await {
                 Err(error) => break error,
-                Ok(_) => assert!(Instant::now() < deadline, "its clock was never noticed"),
+                Ok(_) => assert!(Instant::now() < deadline, "the clock offset was never detected"),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
@@ -166,12 +166,12 @@ fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
             (error.reason(), error.effect()),
             (Some(Reason::ClockOffset), Effect::None)
         );
-        // The others are as they were.
+        // The other nodes are unaffected.
         world.put(0, "default", "k", "x").await;
         world.clocks[2].set_offset(0);
         let deadline = Instant::now() + PATIENCE;
         while asked().await.is_err() {
-            assert!(Instant::now() < deadline, "it was never let in again");
+            assert!(Instant::now() < deadline, "the node never served again");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
@@ -198,7 +198,7 @@ fn a_node_that_stops_says_so_and_others_go_on() {
     });
 }
 
-/// Nobody has noticed the cut yet, so who was cut off is asked as often as the others.
+/// The partition is not yet detected, so the isolated replica is chosen as often as the others.
 #[test]
 fn an_eventual_read_waits_for_no_coordinator_that_was_cut_off_a_moment_ago() {
     in_world(97, |world| async move {

@@ -1,4 +1,4 @@
-//! Keys by an index: at each level, page by page, while it is built and while ranges change.
+//! Index queries: at each level, with paging, during the build, and across splits and merges.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +40,7 @@ async fn begin(world: &World, keyspace: &str, index: v1::Index) -> Result<(), Ga
     asked.await.map(drop)
 }
 
-/// Makes an index, and gives it once it is ready or has failed.
+/// Creates an index and returns it once it is ready or has failed.
 pub async fn build(world: &World, keyspace: &str, index: v1::Index) -> v1::Index {
     let (name, until) = (index.name.clone(), Instant::now() + PATIENCE);
     begin(world, keyspace, index).await.unwrap();
@@ -71,7 +71,7 @@ fn text(text: &str) -> Option<v1::Term> {
     Some(v1::Term { term })
 }
 
-/// The keys of one town; of all, if it is empty.
+/// A query for the keys of one town, or of all towns if `town` is empty.
 pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
     let span = v1::TermSpan {
         from: text(town),
@@ -103,7 +103,7 @@ fn rows(page: &v1::QueryResponse) -> Vec<(String, String)> {
     rows.map(|row| (text(&row.value), text(&row.key))).collect()
 }
 
-/// Values and keys of all pages, each asked of the next node.
+/// Values and keys of all pages, each fetched through a different node.
 pub async fn found(world: &World, mut request: v1::QueryRequest) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for number in 0..1000 {
@@ -114,10 +114,10 @@ pub async fn found(world: &World, mut request: v1::QueryRequest) -> Vec<(String,
         }
         request.page_token = answer.next_page_token;
     }
-    panic!("a query without end");
+    panic!("the query never ended");
 }
 
-/// What a query is to find, of values by their keys.
+/// The expected query result, given a model of values by key.
 fn expected(model: &BTreeMap<String, String>, town: &str) -> Vec<(String, String)> {
     let rows = model
         .iter()
@@ -229,7 +229,7 @@ fn all_pages_are_of_one_snapshot_whatever_is_written_split_and_merged_between_th
     });
 }
 
-/// Both sides of a cut write one key; later one write replaces both values.
+/// Both sides of a partition write one key; a later write replaces both values.
 fn siblings_come_and_go(mode: &str) {
     in_world(83, |world| async move {
         let options = v1::KeyspaceOptions {
@@ -270,7 +270,7 @@ fn siblings_come_and_go(mode: &str) {
             assert_eq!(towns("linearizable").await, ["left", "right"].map(in_town));
         }
 
-        // One replica still has the two, and their entries: it is outvoted.
+        // One replica still has both siblings and their index entries; the quorum overrides it.
         world.isolate(alone);
         put_at(other, "last", "eventual").await;
         world.network.heal();
@@ -327,7 +327,7 @@ fn what_is_wrong_with_an_index_or_a_query_is_said() {
         drop_index(&world, "people").await.unwrap();
         let refused = ask().await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
-        // Another index under the same name does not go on where that one was.
+        // A page token is invalid for a new index with the same name.
         assert_ne!(build(&world, "people", on("key")).await.id, id);
         let refused = page(&world, 0, next).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");

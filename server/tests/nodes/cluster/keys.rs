@@ -1,4 +1,4 @@
-//! Writes and reads of single keys, batches, transactions, names: through every node.
+//! Single-key reads and writes, batches, transactions and request IDs, through every node.
 
 use bytes::Bytes;
 use quorate_proto::v1::{
@@ -75,7 +75,7 @@ fn any_node_takes_any_request() {
             let receipt = written.receipt.unwrap();
             assert_eq!(receipt.revision, written.revision);
             assert_eq!(receipt.role, v1::Role::Leader as i32);
-            // A majority of three, by name.
+            // The receipt lists a majority of the three replicas.
             assert!(receipt.replicas.len() >= 2, "{receipt:?}");
             assert!(receipt.range > 1);
             for reader in everywhere() {
@@ -92,7 +92,7 @@ fn any_node_takes_any_request() {
             ..Default::default()
         };
         let Response::Delete(deleted) = world.ask(3, Request::Delete(delete)).await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         assert_eq!(deleted.deleted, 1);
         assert_eq!(world.value(0, "default", "k").await, None);
@@ -168,7 +168,7 @@ fn transactions_are_atomic_within_a_range_and_refused_over_several() {
         };
         for (node, compared, succeeded) in [(1, "9", false), (2, "1", true)] {
             let Response::Txn(done) = world.ask(node, txn(compared)).await.unwrap() else {
-                panic!("another answer");
+                panic!("unexpected response");
             };
             assert_eq!(done.succeeded, succeeded);
             let seen = done
@@ -202,7 +202,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let puts = keys.iter().map(|key| op_put(key, key)).collect();
         let Response::Batch(written) = world.ask(1, batch(puts)).await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         assert!(
             written
@@ -214,7 +214,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
             let mut gets: Vec<_> = keys.iter().map(|key| op_get(key)).collect();
             gets.push(op_get("nothing"));
             let Response::Batch(read) = world.ask(node, batch(gets)).await.unwrap() else {
-                panic!("another answer");
+                panic!("unexpected response");
             };
             for (key, result) in keys.iter().zip(&read.results) {
                 assert_eq!(result.entry.as_ref().unwrap().value, key.as_bytes());
@@ -229,7 +229,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
             op_get("b"),
         ];
         let Response::Batch(mixed) = world.ask(2, batch(mixed)).await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         let found: Vec<bool> = mixed.results.iter().map(|result| result.found).collect();
         assert_eq!(found, [true, false, false, false, true]);
@@ -253,11 +253,11 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
             Request::Put(v1::PutRequest { request_id, ..put })
         };
         let Response::Put(first) = world.ask(0, named(1, "first")).await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         world.put(1, "default", "k", "second").await;
         let Response::Put(again) = world.ask(2, named(1, "first")).await.unwrap() else {
-            panic!("another answer");
+            panic!("unexpected response");
         };
         assert!(again.receipt.as_ref().unwrap().replayed);
         assert_eq!(again.revision, first.revision);
@@ -280,7 +280,7 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
         assert_eq!(state_of(3, 1).await, (applied, first.revision));
         let not_applied = outcome_response::State::NotApplied;
         assert_eq!(state_of(1, 2).await.0, not_applied);
-        // The question closed the id: a copy that comes late does nothing.
+        // The outcome query closed the request ID, so a delayed duplicate has no effect.
         let late = world.ask(0, named(2, "late")).await.unwrap_err();
         assert_eq!(
             (late.reason(), late.effect()),

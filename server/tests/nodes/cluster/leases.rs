@@ -1,5 +1,5 @@
-//! Leases through every node: keys that go with them in their own range and in others, in time
-//! and not before, through changes of leaders and of clocks.
+//! Leases through every node: attached keys in any range expire on time and never early, despite leader
+//! changes and clock skew.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::cluster::world::{PATIENCE, World, hashed, in_world, put};
 
 /// An ordered keyspace of mode strong.
 const STRONG: &str = "strong";
-/// A dead lease's keys are gone within its time and this.
+/// Maximum time between a lease's expiry and the deletion of its keys.
 const GONE_WITHIN: Duration = Duration::from_secs(2);
 
-/// A cluster with keyspaces that have leases: of one range, and of eight.
+/// Runs a test on a cluster with two strong keyspaces, of one range and of eight.
 fn in_leased<Test>(seed: u64, test: impl FnOnce(World) -> Test)
 where
     Test: Future<Output = ()>,
@@ -97,16 +97,16 @@ async fn put_with(
     lease: u64,
 ) -> Result<(), GatewayError> {
     let Request::Put(request) = put(keyspace, key, "v") else {
-        panic!("no put");
+        panic!("expected a put");
     };
     let request = Request::Put(v1::PutRequest { lease, ..request });
     world.ask(node, request).await.map(drop)
 }
 
-/// Waits until a key is gone, and tells how long that took from a moment on.
+/// Waits until a key is deleted, and returns the time elapsed since `since`.
 async fn gone(world: &World, keyspace: &str, key: &str, since: Instant) -> Duration {
     while world.value(0, keyspace, key).await.is_some() {
-        assert!(since.elapsed() < PATIENCE, "`{key}` stays");
+        assert!(since.elapsed() < PATIENCE, "`{key}` was not deleted");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     since.elapsed()
@@ -125,7 +125,7 @@ fn keys_go_with_their_lease_in_time_and_not_before() {
                 .await
                 .unwrap();
         }
-        // A put without the lease takes the key out of it.
+        // A put without the lease detaches the key.
         world.put(3, STRONG, "k3", "free").await;
         let shown = show(&world, STRONG, granted.id).await.unwrap();
         assert_eq!(shown.keys, ["k0", "k1", "k2"]);
@@ -277,7 +277,7 @@ fn the_end_of_a_lease_reaches_keys_of_other_ranges() {
         assert!(shown.keys.is_sorted());
         revoke(&world, "wide", granted.id).await.unwrap();
         let since = Instant::now();
-        // A new lease of the same id is another one: its keys stay.
+        // A new lease with the same ID is a different lease: its keys are kept.
         grant(&world, "wide", granted.id, 60_000).await.unwrap();
         put_with(&world, 1, "wide", "k07", granted.id)
             .await
@@ -301,13 +301,13 @@ fn a_change_of_leaders_shortens_no_lease() {
         for _ in 0..4 {
             tokio::time::sleep(Duration::from_secs(2)).await;
             let leader = world.leader(STRONG, "k").await;
-            // Clocks of the wall say what they like.
+            // Wall clock offsets must not matter.
             for (at, clock) in world.clocks.iter().enumerate() {
                 clock.set_offset(if at % 2 == 0 { 200_000 } else { -200_000 });
             }
             world.isolate(leader);
             let other = (leader + 1) % 4;
-            // Answered by a new leader: the old one has no majority.
+            // A new leader serves this read: the old one has no majority.
             assert!(world.value(other, STRONG, "k").await.is_some());
             world.network.heal();
             if since.elapsed() >= TTL {
@@ -315,7 +315,8 @@ fn a_change_of_leaders_shortens_no_lease() {
             }
             assert!(world.value(other, STRONG, "k").await.is_some());
         }
-        // Each change adds what had passed since the last checkpoint, half of the time at first.
+        // Each leader change extends the lease by the time since the last checkpoint, initially half the
+        // TTL.
         let took = gone(&world, STRONG, "k", since).await;
         assert!(took >= TTL && took <= TTL * 4, "{took:?}");
     });

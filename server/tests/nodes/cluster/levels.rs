@@ -1,4 +1,4 @@
-//! Levels, sessions, ladders: what they promise, and what their receipts say.
+//! The guarantees and receipts of consistency levels, sessions and ladders.
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
@@ -40,7 +40,7 @@ fn receipts_name_level_node_and_bound() {
                 assert_eq!(receipt.level.unwrap().level, wire as i32);
                 assert!(holders.contains(&usize::try_from(receipt.node - 1).unwrap()));
                 if holders.contains(&node) {
-                    assert_eq!(receipt.node, node as u64 + 1, "a replica here serves it");
+                    assert_eq!(receipt.node, node as u64 + 1, "served by the local replica");
                 }
                 match wire {
                     v1::Level::Linearizable => {
@@ -73,7 +73,7 @@ fn a_session_reads_its_own_writes_anywhere() {
                 ..write
             });
             let Response::Put(written) = world.ask(0, write).await.unwrap() else {
-                panic!("another answer");
+                panic!("unexpected response");
             };
             token = written.receipt.unwrap().session_token;
             let node = usize::try_from(round % 4).unwrap();
@@ -124,7 +124,7 @@ fn what_a_mode_does_not_serve_is_refused() {
             Reason::LevelNotServed
         );
         assert_eq!(refused("eventual", "stale").await, Reason::LevelNotServed);
-        // Served, but not without a token.
+        // The level is supported, but requires a token.
         assert_eq!(refused("eventual", "session").await, Reason::FieldInvalid);
     });
 }
@@ -149,7 +149,7 @@ fn a_keyspace_without_a_log_serves_eventual_levels() {
     });
 }
 
-/// Writes did; reads named the rung alone.
+/// Regression: only write receipts gave the reasons; read receipts had just the rung.
 #[test]
 fn a_read_by_ladder_says_why_the_rungs_above_were_not_met() {
     in_world(25, |world| async move {
@@ -176,7 +176,7 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
         assert_eq!(rung_of(&world, 0, ladder).await, 0);
         let leader = world.leader("default", "k").await;
         world.isolate(leader);
-        // Cut off, it is soon neither confirmed nor fresh, and still has what it had.
+        // Once isolated, the node can serve neither linearizable nor bounded reads, but still has its data.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         let answer = world.get(leader, read(ladder)).await;
         assert_eq!(answer.entry.unwrap().value, "v");

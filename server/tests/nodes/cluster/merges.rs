@@ -1,4 +1,4 @@
-//! Two neighbouring ranges that are joined: what is known of them is known of their heir.
+//! Range merges: the merged range inherits the state of both parents.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cluster::transactions::must_be_noticed;
 use crate::cluster::watches::{begin, resume, watch};
 use crate::cluster::world::{PATIENCE, World, eventually, in_world, strong};
 
-/// Asks until the two ranges that meet at a key are one.
+/// Merges the two ranges that meet at a key, polling until it is done.
 pub async fn merge(world: &World, at: &str) -> u64 {
     let until = Instant::now() + PATIENCE;
     let request = v1::MergeRangeRequest {
@@ -56,7 +56,7 @@ fn known_after_a_merge(seed: u64) {
             world.ask(0, named(key, sequence)).await.unwrap();
         }
         lease_two_keys(&world).await;
-        // A client that knows a later place of the right range than of the left one.
+        // The client's position in the right range is ahead of its position in the left one.
         let request = watch(KEYSPACE, "");
         let mut watching = begin(&world, 1, request.clone()).await;
         let old = watching.positions.clone();
@@ -83,7 +83,7 @@ fn known_after_a_merge(seed: u64) {
     });
 }
 
-/// A replica that is away cannot come to the end of both: nothing is joined, and clients go on.
+/// An unreachable replica cannot reach the end of both logs, so the merge aborts and clients continue.
 #[test]
 fn a_merge_is_given_up_while_a_replica_is_away() {
     in_world(62, |world| async move {
@@ -107,7 +107,7 @@ fn a_merge_is_given_up_while_a_replica_is_away() {
             let over = catalog.splitting().is_empty();
             over && catalog.keyspace(KEYSPACE).unwrap().ranges.len() == 2
         };
-        eventually("the merge is given up", is_over).await;
+        eventually("the merge is aborted", is_over).await;
         for key in ["a", "z"] {
             world.put(ask, KEYSPACE, key, "on").await;
         }

@@ -1,5 +1,5 @@
-//! Ranges of `mixed` keyspaces that are joined. Each has named its writes by a count of its own: none may
-//! be taken for one of the other's.
+//! Range merges in `mixed` keyspaces. Each parent has its own dot counters, and a dot of one must never be
+//! mistaken for a dot of the other.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::cluster::splits::{KEYSPACE, ranges, settled, split};
 use crate::cluster::transactions::must_be_noticed;
 use crate::cluster::world::{PATIENCE, World, eventually, in_world};
 
-/// A keyspace that is cut at `m`. Returns the nodes that hold it, and the one that does not.
+/// Creates a keyspace split at `m`. Returns the nodes that hold it, and the one that does not.
 async fn two_ranges(world: &World) -> (Vec<usize>, usize) {
     world.create(KEYSPACE, mixed("siblings")).await;
     split(world, KEYSPACE, "m").await;
@@ -30,7 +30,7 @@ async fn write(world: &World, node: usize, key: &str) {
     put_here(world, node, (key, key), &Bytes::new()).await;
 }
 
-/// Waits until the log has what `write` has written.
+/// Waits until the writes made by `write` are committed.
 async fn absorbed(world: &World, node: usize, keys: &[&str]) {
     let until = Instant::now() + PATIENCE;
     for key in keys {
@@ -50,7 +50,7 @@ async fn begin_merge(world: &World, node: usize) {
     assert!(!begun.await.unwrap().done);
 }
 
-/// Of the first range, as a node knows it.
+/// The lineage of the first range in a node's catalog.
 fn lineage(world: &World, node: usize) -> Lineage {
     let catalog = world.nodes[node].catalog();
     catalog.keyspace(KEYSPACE).unwrap().ranges[0]
@@ -59,7 +59,7 @@ fn lineage(world: &World, node: usize) -> Lineage {
 }
 
 async fn old_names_are_noted(world: &World, node: usize) {
-    eventually("the old names are noted", || {
+    eventually("the old dots are recorded", || {
         let merge = lineage(world, node).merge;
         merge.is_some_and(|merge| !merge.old_names.is_empty())
     })
@@ -70,7 +70,7 @@ fn a_stand_in_is_away(seed: u64) {
     in_world(seed, |world| async move {
         let (holders, away) = two_ranges(&world).await;
         let ask = holders[0];
-        // Each is its first one in a range.
+        // Each write is the node's first in its range.
         world.isolate(away);
         write(&world, away, "a").await;
         world.network.heal();
@@ -82,7 +82,7 @@ fn a_stand_in_is_away(seed: u64) {
         eventually("the merge has ended", is_over).await;
         world.network.heal();
         absorbed(&world, ask, &["z"]).await;
-        assert_eq!(ranges(&world, ask).len(), 2, "it was aborted");
+        assert_eq!(ranges(&world, ask).len(), 2, "the merge was aborted");
         merge(&world, "m").await;
         absorbed(&world, ask, &["a", "z"]).await;
         settled(&world).await;
@@ -107,14 +107,15 @@ fn cut_off_at_the_end(seed: u64) {
         write(&world, away, "a").await;
         begin_merge(&world, leader).await;
         let is_named = || !lineage(&world, leader).heirs.is_empty();
-        eventually("the heir is named", is_named).await;
-        // Nobody asks for counts any more. The others get the first of two new names, and not the second.
+        eventually("the successor has an ID", is_named).await;
+        // Counters are no longer collected. The other nodes receive the first of two new dots, but not the
+        // second.
         write(&world, away, "b").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         world.isolate(away);
         write(&world, away, "z").await;
         let is_over = || world.nodes[leader].catalog().splitting().is_empty();
-        eventually("the two are one", is_over).await;
+        eventually("the ranges are merged", is_over).await;
         write(&world, stand_in, "y").await;
         world.network.heal();
         absorbed(&world, leader, &["a", "b", "y", "z"]).await;
@@ -140,13 +141,13 @@ fn hints_outlast_their_range(seed: u64) {
         let (holders, away) = two_ranges(&world).await;
         begin_merge(&world, holders[0]).await;
         let is_named = || !lineage(&world, away).heirs.is_empty();
-        eventually("the heir is named", is_named).await;
+        eventually("the successor has an ID", is_named).await;
         world.isolate(away);
         for key in ["a", "z"] {
             write(&world, away, key).await;
         }
         let is_over = || world.nodes[holders[0]].catalog().splitting().is_empty();
-        eventually("the two are one", is_over).await;
+        eventually("the ranges are merged", is_over).await;
         world.network.heal();
         absorbed(&world, holders[0], &["a", "z"]).await;
     });

@@ -1,5 +1,5 @@
-//! Ranges of `mixed` keyspaces that are cut in two: what waits beside their logs, and on nodes that
-//! are cut off, is known to the halves, once.
+//! Range splits in `mixed` keyspaces: writes in the overlay and on isolated nodes reach the successors
+//! exactly once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,7 +27,7 @@ pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
     }
 }
 
-/// A put at this node alone, and the session's token after it.
+/// Puts at `eventual:one` through a node, and returns the new session token.
 pub async fn put_here(
     world: &World,
     node: usize,
@@ -35,7 +35,7 @@ pub async fn put_here(
     token: &Bytes,
 ) -> Bytes {
     let Request::Put(put) = at_level(put(KEYSPACE, key, value), "eventual:one") else {
-        unreachable!("a put was made");
+        unreachable!("expected a put");
     };
     let consistency = put.consistency.map(|asked| v1::Consistency {
         session_token: token.clone(),
@@ -58,8 +58,8 @@ fn cut_off_during_a_split(seed: u64) {
         let holders = world.holders(KEYSPACE, "10").0;
         let away = holders.into_iter().find(|at| ![leader, 1].contains(at));
         let away = away.unwrap();
-        // It knows what it replaces.
-        eventually("all have applied it", || {
+        // The node must have the values that it will overwrite.
+        eventually("the follower has caught up", || {
             let applied = |at: usize| {
                 let catalog = world.nodes[at].catalog();
                 let range = catalog.keyspace(KEYSPACE).unwrap().ranges[0].id;
@@ -74,7 +74,7 @@ fn cut_off_during_a_split(seed: u64) {
             token = put_here(&world, away, (key, value), &token).await;
         }
         split(&world, KEYSPACE, "30").await;
-        // The halves take other writes meanwhile.
+        // Meanwhile the successors accept other writes.
         put_here(&world, leader, ("11", "other"), &Bytes::new()).await;
         world.network.heal();
         for key in ["10", "40", "41", "11"] {
@@ -176,7 +176,7 @@ fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
             loop {
                 let got = world.get(key.len(), get(KEYSPACE, &key)).await;
                 let Some(typed_value::Value::Counter(found)) = got.typed.unwrap().value else {
-                    panic!("a counter was made");
+                    panic!("expected a counter");
                 };
                 if found == sum {
                     break;

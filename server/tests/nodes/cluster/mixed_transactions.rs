@@ -1,5 +1,5 @@
-//! Transactions over several ranges of `mixed` keyspaces: what they write is known to the eventual
-//! stores beside the logs, and nothing that is written there is lost.
+//! Cross-range transactions in `mixed` keyspaces: their writes are visible in the eventual store, and no
+//! eventual write is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ fn of_session(at: &str, token: &Bytes) -> Option<v1::Consistency> {
     })
 }
 
-/// The values of a key once the log knows all that a session has seen; of none, what a majority does.
+/// The values of a key once the session's writes are committed. With an empty token, uses a fence instead.
 async fn values(world: &World, node: usize, key: &str, token: &Bytes) -> Vec<String> {
     let consistency = of_session("linearizable", token).map(|asked| v1::Consistency {
         fence: token.is_empty(),
@@ -49,15 +49,15 @@ async fn values(world: &World, node: usize, key: &str, token: &Bytes) -> Vec<Str
     texts.collect()
 }
 
-/// Each node has its own idea of the time, so that some logs are always ahead of the decisions.
+/// Skews the clocks, so that some logs are always ahead of the commit timestamps.
 fn set_clocks(world: &World) {
     for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
         clock.set_offset(offset);
     }
 }
 
-/// Puts without a context of the same keys go on beside transactions: they replace nothing, so each
-/// transaction's values stay until the next one.
+/// Eventual puts with an empty context run concurrently with transactions on the same keys. They replace
+/// nothing, so each transaction's values stay until the next transaction.
 fn both_stores_write(seed: u64) {
     in_world(seed, |world| async move {
         set_clocks(&world);
@@ -70,13 +70,13 @@ fn both_stores_write(seed: u64) {
                 while !over.load(Ordering::Relaxed) {
                     let key = KEYS[(count + node) % KEYS.len()];
                     let Request::Put(one) = put(KEYSPACE, key, "beside") else {
-                        unreachable!("a put was made");
+                        unreachable!("expected a put");
                     };
                     let one = Request::Put(v1::PutRequest {
                         context: Some(Bytes::new()),
                         ..one
                     });
-                    // Too many values may stand beside each other.
+                    // This may fail with too many siblings.
                     let _ = world.ask(node, at_level(one, "eventual:one")).await;
                     count += 1;
                     tokio::time::sleep(Duration::from_millis(15)).await;
@@ -135,14 +135,14 @@ fn a_session_replaces_what_its_transaction_has_written() {
                 let got = world.get(node, read).await;
                 assert_eq!(got.entry.unwrap().value, first, "{key} at node {node}");
                 let Request::Put(one) = put(KEYSPACE, key, &second) else {
-                    unreachable!("a put was made");
+                    unreachable!("expected a put");
                 };
                 let one = Request::Put(v1::PutRequest {
                     consistency: of_session("eventual:one", &token),
                     ..one
                 });
                 let Response::Put(done) = world.ask((node + 1) % 4, one).await.unwrap() else {
-                    panic!("another answer");
+                    panic!("unexpected response");
                 };
                 token = done.receipt.unwrap().session_token;
                 let found = values(&world, node, key, &token).await;

@@ -1,5 +1,5 @@
-//! Gateways of four nodes in one process, on real groups with simulated network and disks. Four
-//! nodes and three replicas: some ranges have no replica where they are asked for.
+//! Tests of four gateways in one process, with real Raft groups on a simulated network and disks. With four
+//! nodes and three replicas, some requests reach a node that has no replica of their range.
 
 mod access;
 mod access_calls;

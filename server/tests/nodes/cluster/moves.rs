@@ -1,4 +1,4 @@
-//! Replicas that move between nodes while clients write, nodes that are drained and taken out.
+//! Replica moves under write load, and draining and removing nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::world::{PATIENCE, World, at_level, get, in_world, level, put};
 
-/// Keys that are there before anything moves.
+/// Number of keys written before any move.
 const KEYS: usize = 40;
 
 fn holders(world: &World, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
@@ -20,7 +20,7 @@ fn holders(world: &World, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
     (range.id, range.replicas.clone(), free.unwrap())
 }
 
-/// Asks until a replica has moved.
+/// Moves a replica, polling until it is done.
 async fn move_replica(world: &World, range: RangeId, from: NodeId, to: NodeId) {
     let until = Instant::now() + PATIENCE;
     let request = v1::MoveRangeRequest {
@@ -85,7 +85,8 @@ fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str,
                 written
             }
         });
-        // Away from each of its nodes, and back: the last one leads by then, or does not.
+        // Move the replica off each of its nodes and back. The last one may or may not be the leader by
+        // then.
         let mut free = free;
         for from in held.iter().copied().chain([held[0]]) {
             let (_, now, _) = holders(&world, "moving");
@@ -159,7 +160,7 @@ fn a_node_is_drained_and_taken_out() {
         }
         assert_eq!(world.nodes[0].groups().len(), 0);
         check(&world, "many", "linearizable").await;
-        // Three nodes are left for three replicas: the next one stays.
+        // Only three nodes remain for three replicas, so no other can be drained.
         let next = v1::DrainNodeRequest {
             node: 2,
             cancel: false,

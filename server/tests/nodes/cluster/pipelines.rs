@@ -1,4 +1,4 @@
-//! Pipelines: out of order, bounded, and harmless when nobody reads them.
+//! Pipelines: responses are unordered, memory is bounded, and a client that never reads does no harm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ fn a_client_that_reads_nothing_is_not_read_either() {
         let mut answers = service.run_pipeline(requests);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert!(taken.load(Ordering::Relaxed) <= PIPELINE_IN_FLIGHT_MAX);
-        // What it could not hold it says: the rest of the answers are refusals of reads.
+        // Reads whose responses did not fit in memory are rejected as overloaded.
         let (mut values, mut refused) = (0, 0);
         for _ in 0..PIPELINE_IN_FLIGHT_MAX {
             match answers.next().await.unwrap().unwrap().response.unwrap() {
@@ -85,7 +85,7 @@ fn a_client_that_reads_nothing_is_not_read_either() {
             values > 100 && refused > 500,
             "{values} values, {refused} refusals"
         );
-        // Others are served all the while.
+        // Other clients are still served.
         drop(answers);
         assert!(world.value(0, "default", "k").await.is_some());
     });

@@ -1,5 +1,5 @@
-//! One key in both stores: ladders, fences, and what strong and eventual requests see of each
-//! other. By seed, and with exact times.
+//! One key in both stores: ladders, fences, and what strong and eventual requests see of each other. The
+//! tests are seeded and check exact timing.
 
 use std::time::Duration;
 
@@ -98,10 +98,10 @@ fn a_ladder_falls_to_the_eventual_plane_and_climbs_back() {
         const LADDER: &str = "linearizable@200 > eventual:one";
         let old = world.put(0, "default", "k", "old").await;
         let (holders, _) = world.holders("default", "k");
-        // A coordinator that knows no leader plans from what it sees.
+        // A coordinator that knows no leader decides from its local state.
         let range = world.nodes[0].catalog();
         let range = range.keyspace("default").unwrap().route(b"k").0.id;
-        eventually("all replicas follow", || {
+        eventually("all replicas have caught up", || {
             holders.iter().all(|node| {
                 let group = world.nodes[*node].group(range);
                 group.is_some_and(|group| group.applied_revision().0 >= old.revision)
@@ -113,7 +113,7 @@ fn a_ladder_falls_to_the_eventual_plane_and_climbs_back() {
         assert_eq!((receipt.rung, receipt.tentative), (0, false));
         assert!(receipt.revision > 0);
         assert_eq!(values(&world, 1, "k", "linearizable").await, ["first"]);
-        // One holder and nobody else on its side.
+        // Isolate one replica.
         let alone = holders[0];
         world.isolate(alone);
         let began = Instant::now();
@@ -124,10 +124,10 @@ fn a_ladder_falls_to_the_eventual_plane_and_climbs_back() {
         assert_eq!((receipt.rung, receipt.tentative), (1, true));
         assert_eq!(receipt.failed.len(), 1, "{receipt:?}");
         assert!(!second.dot.is_empty());
-        // What is known to be out of reach is not waited for.
+        // The ladder does not wait for a majority that is known to be unreachable.
         let node = NodeId(alone as u64 + 1);
         let others: Vec<NodeId> = (1..=NODES).map(NodeId).filter(|id| *id != node).collect();
-        eventually("silence is noticed", || {
+        eventually("the peers are marked unreachable", || {
             others
                 .iter()
                 .all(|other| !world.nodes[alone].peer_reachable(*other))
@@ -157,7 +157,7 @@ fn writes_on_both_sides_of_a_cut_stand_beside_each_other() {
         world.put(holders[1], "default", "k", "majority").await;
         world.network.heal();
         become_one(&world, holders[2], "k", &["majority", "minority"]).await;
-        // Whoever has seen both replaces both.
+        // A write whose context covers both siblings replaces both.
         let got = world.get(alone, get("default", "k")).await;
         let context = got.receipt.unwrap().context;
         let Request::Put(merge) = put("default", "k", "merged") else {

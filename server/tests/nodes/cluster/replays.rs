@@ -1,5 +1,4 @@
-//! A request whose answer was lost is sent again by its name: it is told what its first attempt
-//! found, not what is there by now.
+//! A retry with the same request ID returns the results of the first attempt, not the current values.
 
 use bytes::Bytes;
 use quorate_proto::v1::operation::{self, Operation as Of};
@@ -61,7 +60,7 @@ async fn batch(world: &World, request: &v1::BatchRequest) -> v1::BatchResponse {
     }
 }
 
-/// What each operation is told: whether it found anything, and which value.
+/// The result of each operation: whether it found the key, and the value.
 fn told(answer: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
     let results = answer.results.iter();
     let told = results.map(|one| (one.found, one.entry.clone().map(|entry| entry.value)));
@@ -128,7 +127,7 @@ fn where_no_history_is_kept_a_batch_that_is_sent_again_says_that_it_cannot_tell(
         batch(&world, &request).await;
         let mut sequence = 2;
         let again = loop {
-            // The floor follows the entries behind it.
+            // The history floor only advances with later entries.
             sequence += 1;
             let other = vec![put("c", "c")];
             batch(&world, &named(&world, sequence, "short", other)).await;

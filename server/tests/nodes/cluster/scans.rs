@@ -1,4 +1,4 @@
-//! Scans: pages, both directions, buckets, snapshots, history, deletions of a prefix.
+//! Scans: paging, both directions, hash partitions, snapshots, history and prefix deletes.
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
@@ -32,7 +32,7 @@ async fn all(world: &World, request: v1::ScanRequest) -> (Vec<v1::KeyValue>, usi
             return (entries, page + 1);
         }
         page_token = answer.next_page_token;
-        assert!(page < 1000, "a scan without end");
+        assert!(page < 1000, "the scan never ended");
     }
     unreachable!()
 }
@@ -144,7 +144,7 @@ fn all_pages_belong_to_one_snapshot() {
             }
             assert_eq!(keys(&rows), expected);
             assert!(rows.iter().all(|row| row.value.starts_with(b"value")));
-            // The same by its revision, later and elsewhere; and the present is another one.
+            // The snapshot can be read again by its revision, while a new scan sees the new data.
             let at_revision = first.at_revision;
             let again = v1::ScanRequest {
                 at_revision,
@@ -176,7 +176,7 @@ fn every_strong_level_scans_many_ranges() {
                     ..scan("spread", "k")
                 };
                 let page = world.scan(node, request).await.unwrap();
-                // Stale and bounded ones may miss the last moments, never the order.
+                // Stale and bounded scans may miss the latest writes, but keep the order.
                 let seen = keys(&page.entries);
                 assert!(expected.ends_with(&seen) || seen.iter().all(|key| expected.contains(key)));
                 if name == "linearizable" {
@@ -237,7 +237,7 @@ fn tokens_and_revisions_that_do_not_fit_are_refused_by_name() {
             Reason::FieldInvalid,
         )
         .await;
-        // More rows in the next page are as well; the snapshot stays.
+        // The limit may change between pages; the snapshot stays the same.
         let wider = v1::ScanRequest {
             page_token,
             limit: 100,
@@ -267,7 +267,7 @@ fn a_scan_of_an_idle_range_outlasts_the_next_write() {
         rest(10).await;
         let second = world.scan(2, paged.clone()).await.unwrap();
         assert_eq!(second.entries[0].value, "value 5");
-        // The history is no longer for that.
+        // The scan does not extend the history retention.
         rest(15).await;
         let error = world.scan(2, paged).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
@@ -352,7 +352,7 @@ fn history_tells_the_versions_of_a_key() {
             };
             let Response::History(told) = world.ask(node, Request::History(request)).await.unwrap()
             else {
-                panic!("another answer");
+                panic!("unexpected response");
             };
             let versions: Vec<_> = told
                 .entries
@@ -391,7 +391,7 @@ fn a_prefix_goes_in_steps() {
                 let Response::Delete(done) =
                     world.ask(step % 4, Request::Delete(request)).await.unwrap()
                 else {
-                    panic!("another answer");
+                    panic!("unexpected response");
                 };
                 deleted += done.deleted;
                 page_token = done.next_page_token;
@@ -405,7 +405,7 @@ fn a_prefix_goes_in_steps() {
     });
 }
 
-/// More keys than a table looks at for one page are not in the snapshot: it brings no row, and is not at its end.
+/// More keys than a table examines per page are outside the snapshot, so a page is empty but not the last.
 #[test]
 fn a_scan_goes_on_behind_thousands_of_keys_that_it_does_not_show() {
     in_world(98, |world| async move {

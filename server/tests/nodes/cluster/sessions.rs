@@ -1,5 +1,5 @@
-//! Session tokens over both stores, step by step: what a token asks of each level, what is said
-//! where it cannot be met, and which tokens are refused.
+//! Session tokens across both stores: what a token requires at each level, the errors when that cannot be
+//! met, and which tokens are rejected.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::Code;
 use crate::cluster::world::{World, get, in_world, level, put};
 
 const BEGIN: Bytes = Bytes::from_static(&[0]);
-/// Shorter than any cut here.
+/// A timeout shorter than any partition in these tests.
 const SHORT: Duration = Duration::from_millis(300);
 
 fn wished(text: &str, token: &Bytes) -> Option<v1::Consistency> {
@@ -48,7 +48,7 @@ async fn put_at(
     }
 }
 
-/// All values of an answer.
+/// The value and the siblings of a response.
 fn values(got: &v1::GetResponse) -> Vec<&[u8]> {
     let entries = got.entry.iter().chain(&got.siblings);
     entries.map(|entry| &entry.value[..]).collect()
@@ -108,7 +108,7 @@ fn what_cannot_be_met_is_an_error_that_says_what_is_missing_or_the_best_there_is
         world.put(0, "default", "k", "old").await;
         let (holders, _) = world.holders("default", "k");
         let alone = holders[0];
-        // From then on it is here.
+        // After this read, the replica has the value.
         world.value(holders[1], "default", "k").await;
         world.isolate(alone);
         let what = ("default", "k", "new");
@@ -133,13 +133,13 @@ fn what_cannot_be_met_is_an_error_that_says_what_is_missing_or_the_best_there_is
                 .ask_within(holders[1], Duration::from_secs(2), best)
                 .await;
             let Response::Get(best) = best.unwrap() else {
-                panic!("another answer")
+                panic!("unexpected response")
             };
             assert_eq!(values(&best), [b"old"], "{at}");
             let receipt = best.receipt.unwrap();
             assert!(!receipt.session_missing.is_empty(), "{at}: {receipt:?}");
         }
-        // What the session asks of later is no less for an answer that showed less.
+        // A best-available response does not weaken the session's later guarantees.
         world.network.heal();
         let got = world
             .get(holders[1], read("default", "k", "linearizable", &token))
@@ -199,7 +199,7 @@ fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
             ..v1::CompareAndSetRequest::default()
         });
         let Response::CompareAndSet(set) = world.ask(2, compare).await.unwrap() else {
-            panic!("another answer")
+            panic!("unexpected response")
         };
         assert!(set.succeeded, "{set:?}");
         let token = set.receipt.unwrap().session_token;
@@ -283,7 +283,7 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read_of_the_log() {
             ..v1::ScanRequest::default()
         };
         let page = world.scan(holders[1], page).await.unwrap();
-        // A page does not say which writes its values are: who lags cannot replace them.
+        // A scan page does not carry the dots of its values, so a lagging node cannot replace them.
         let Request::Put(blind) = put("default", "k", "blind") else {
             unreachable!()
         };

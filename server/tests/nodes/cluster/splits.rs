@@ -1,4 +1,4 @@
-//! Ranges that are cut in two, and joined again, while clients write, watch and read.
+//! Range splits and merges while clients write, watch and read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::cluster::world::{PATIENCE, World, eventually, get, in_world, put, str
 const LEASE: u64 = u64::from_be_bytes(*b"leaseabc");
 pub const KEYSPACE: &str = "splitting";
 
-/// Asks until a range has been cut.
+/// Splits a range at a key, polling until it is done.
 pub async fn split(world: &World, keyspace: &str, at: &str) -> Vec<u64> {
     let until = Instant::now() + PATIENCE;
     let request = v1::SplitRangeRequest {
@@ -49,7 +49,7 @@ fn over_oceans_a_split_holds_writes_up_for_a_few_round_trips() {
     in_world(3, async |world| {
         world.create(KEYSPACE, strong("ordered")).await;
         world.network.set_distance(ONE_WAY);
-        // Round trips are measured meanwhile.
+        // Let the nodes measure round-trip times.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let mut longest = Duration::ZERO;
         let writes = async {
@@ -76,9 +76,9 @@ pub fn ranges(world: &World, node: usize) -> Vec<RangeId> {
     ranges.iter().map(|range| range.id).collect()
 }
 
-/// Every node has the replicas that the catalog gives it, and no others.
+/// Waits until every node has exactly the replicas that the catalog assigns to it.
 pub async fn settled(world: &World) {
-    eventually("all replicas are those of the catalog", || {
+    eventually("the replicas match the catalog", || {
         let is_right = |(at, node): (usize, &quorate_raft::RaftNode)| {
             let catalog = node.catalog();
             let keyspace = catalog.keyspace(KEYSPACE).unwrap();
@@ -172,7 +172,7 @@ fn clients_notice_nothing_of_splits_and_merges() {
             let value = world.value(key % 4, KEYSPACE, &format!("{key:02}")).await;
             assert_eq!(value.as_deref(), Some("first"));
         }
-        // The watch has told each write once, and each key's in order.
+        // The watch delivered each write once, in order per key.
         let last = written
             .values()
             .map(|(_, revision)| *revision)
@@ -211,11 +211,11 @@ fn a_request_from_before_a_split_goes_on_in_the_heirs() {
         };
         let is_outside = |at: &usize| !holders.contains(&world.nodes[*at].node_id());
         let alone = (0..4).find(is_outside).unwrap();
-        assert_ne!(alone, 1, "`split` asks there");
+        assert_ne!(alone, 1, "`split` uses this node");
         world.isolate(alone);
         let heirs = split(&world, KEYSPACE, "15").await;
         assert_eq!(ranges(&world, alone).len(), 1);
-        // It learns of the split while its requests are on their way.
+        // The node learns of the split while its requests are in flight.
         let requests = [
             Request::Get(get(KEYSPACE, "10")),
             put(KEYSPACE, "20", "second"),
@@ -236,7 +236,7 @@ fn a_request_from_before_a_split_goes_on_in_the_heirs() {
     });
 }
 
-/// A put with a name of its client's.
+/// A put with a client-assigned request ID.
 pub fn named(key: &str, sequence: u64) -> Request {
     let Request::Put(request) = put(KEYSPACE, key, "once") else {
         unreachable!()
@@ -251,7 +251,7 @@ pub fn named(key: &str, sequence: u64) -> Request {
     })
 }
 
-/// What became of a named put is still known, also to who names a range that is no more.
+/// Checks that a put's outcome is still known, even through a handle for a range that no longer exists.
 pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeId) {
     match world.ask(2, named(key, sequence)).await.unwrap() {
         Response::Put(again) => assert!(again.receipt.unwrap().replayed, "{key}"),
@@ -271,7 +271,7 @@ pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeI
     }
 }
 
-/// The first and the last key are attached to one lease, which nobody keeps.
+/// Attaches the first and the last key to one lease, which is never renewed.
 pub async fn lease_two_keys(world: &World) {
     let grant = v1::LeaseGrantRequest {
         keyspace: KEYSPACE.to_owned(),
@@ -290,7 +290,7 @@ pub async fn lease_two_keys(world: &World) {
     }
 }
 
-/// Its keys go, wherever they are.
+/// Waits until the lease's keys are deleted in all ranges.
 pub async fn lease_ends(world: &World) {
     let until = Instant::now() + PATIENCE;
     for key in ["a", "z"] {
@@ -346,7 +346,7 @@ fn cut_at_the_same_time(seed: u64) {
             asked.await.unwrap();
         };
         tokio::join!(cut(2, "f"), cut(3, "t"));
-        eventually("both are cut", || ranges(&world, 0).len() == 4).await;
+        eventually("both ranges are split", || ranges(&world, 0).len() == 4).await;
         settled(&world).await;
     });
 }
@@ -361,7 +361,7 @@ fn known_after_a_split(seed: u64) {
     in_world(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let parent = ranges(&world, 0)[0];
-        // A write with a name, a lease with keys in both halves, and a place in a watch.
+        // A write with a request ID, a lease with keys in both halves, and a watch position.
         world.ask(0, named("x", 1)).await.unwrap();
         lease_two_keys(&world).await;
         let request = watch(KEYSPACE, "");
@@ -397,7 +397,7 @@ fn known_after_a_split(seed: u64) {
         let mut watching = crate::cluster::watches::resume(&world, 2, resumed).await;
         let told = watching.until(late.max(missed)).await;
         assert_eq!(told, ["y=replaced", "y=missed", "b=late"]);
-        // One that was sent to the parent may have been done by either heir.
+        // A request sent to the parent may have been applied by either successor.
         world.ask(0, named("x", 2)).await.unwrap();
         is_known(&world, ("x", 2), parent).await;
         lease_ends(&world).await;
@@ -436,7 +436,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
                 world.put(0, keyspace, &key, &value).await;
             }
         }
-        // 400 KB, by at most 64 KiB.
+        // 400 KB in ranges of at most 64 KiB.
         eventually("there are enough ranges", || ranges(&world, 0).len() >= 7).await;
         tokio::time::sleep(Duration::from_secs(30)).await;
         let count = ranges(&world, 0).len();
@@ -447,7 +447,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             let found = world.value(key % 4, KEYSPACE, &format!("{key:03}")).await;
             assert_eq!(found.as_ref(), Some(&value), "{key}");
         }
-        // Once most of it is gone, few ranges are enough.
+        // After most keys are deleted, the ranges merge.
         for key in (0..400).filter(|key| key % 100 > 0) {
             let delete = Request::Delete(v1::DeleteRequest {
                 keyspace: KEYSPACE.to_owned(),
@@ -461,7 +461,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             assert!(began.elapsed() < Duration::from_secs(1_800));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(began.elapsed() > Duration::from_secs(60), "they were calm");
+        assert!(began.elapsed() > Duration::from_secs(60), "merged too early");
         for key in [0, 100, 200, 300] {
             let found = world.value(0, KEYSPACE, &format!("{key:03}")).await;
             assert_eq!(found.as_ref(), Some(&value), "{key}");
@@ -469,7 +469,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
     });
 }
 
-/// A part of a batch is decided before its range ends, the others after: each is applied once.
+/// Part of a batch commits before its range ends, and the rest after. Each part is applied once.
 #[test]
 fn batches_go_through_splits_and_merges() {
     batches_go_through(55);
@@ -604,7 +604,7 @@ fn keys_that_stay_together_are_never_parted() {
         );
         merge(&world, "1/5").await;
         alter().await.unwrap();
-        // Each of the three is larger than a range is to be.
+        // Each of the three prefixes exceeds the maximum range size.
         for key in 0..300 {
             world
                 .put(
@@ -650,7 +650,7 @@ fn a_node_that_has_missed_a_split_does_not_take_up_a_watch_of_the_halves() {
         while watching.positions.len() < 3 {
             watching.step().await;
         }
-        // Of a client that has come through the split, and of one that began behind it.
+        // Positions of a client that watched through the split, and of one that started after it.
         for first in [parent, parent + 1] {
             let positions = watching.positions.range(first..);
             let request = v1::WatchRequest {

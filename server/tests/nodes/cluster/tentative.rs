@@ -1,5 +1,5 @@
-//! Watches that also tell of the eventual store: each write when it is visible at the node that
-//! serves, and what the log made of it, by name; of keyspaces without a log the first alone.
+//! Tentative watches report each eventual write when it becomes visible at the serving node, and again by
+//! its dot when it is committed. Keyspaces without a log report only the former.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ fn tentative(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
     }
 }
 
-/// Puts in the eventual store, and says under which name.
+/// Puts at `eventual:one` and returns the write's dot.
 async fn put_at(world: &World, node: usize, keyspace: &str, key: &str, value: &str) -> String {
     let Request::Put(request) = put(keyspace, key, value) else {
-        panic!("a put");
+        panic!("expected a put");
     };
     let request = Request::Put(v1::PutRequest {
         consistency: level("eventual:one"),
@@ -47,7 +47,7 @@ async fn delete_at(world: &World, node: usize, keyspace: &str, key: &'static str
 }
 
 impl Watching {
-    /// Reads on until a write is told of in a state. Returns what it came to, and the value.
+    /// Reads until a write is reported in `state`. Returns the event's kind and value.
     async fn until_told(&mut self, state: State, dot: &str) -> (Kind, String) {
         loop {
             let is_it = |event: &&v1::WatchEvent| {
@@ -71,7 +71,7 @@ impl Watching {
     }
 }
 
-/// What one side of a cut takes is told there at once, and committed once the cut is over.
+/// A write on an isolated node is reported there immediately, and as committed after the partition heals.
 #[test]
 fn a_write_is_told_when_it_is_visible_and_when_it_is_committed() {
     in_world(91, |world| async move {
@@ -95,7 +95,7 @@ fn a_write_is_told_when_it_is_visible_and_when_it_is_committed() {
         world.network.heal();
         let told = watching.until_told(State::Committed, &put).await;
         assert_eq!(told, (Kind::Put, "one".to_owned()));
-        // The log never showed it, and says so.
+        // These writes never became visible in the log, so they are reported as settled.
         while watching.settled.len() < 2 {
             watching.step().await;
         }
@@ -105,8 +105,7 @@ fn a_write_is_told_when_it_is_visible_and_when_it_is_committed() {
             (watching.of(State::Committed).len(), watching.skipped),
             (1, 0)
         );
-        // Whoever has not asked for it sees nothing of it, and one that goes on begins with what
-        // is committed.
+        // A plain watch sees no tentative events, and a resumed watch starts with committed ones.
         while plain.told.is_empty() {
             plain.step().await;
         }
@@ -121,8 +120,7 @@ fn a_write_is_told_when_it_is_visible_and_when_it_is_committed() {
     });
 }
 
-/// A reader that stands still loses tentative events, and is told how many; of the log's it has
-/// all.
+/// A stalled reader loses tentative events and learns how many, but receives all committed events.
 #[test]
 fn a_slow_reader_skips_tentative_events_alone() {
     in_world(92, |world| async move {
@@ -151,13 +149,12 @@ fn a_slow_reader_skips_tentative_events_alone() {
         assert_eq!(committed, dots);
         assert_eq!(watching.of(State::Committed).len(), PUTS);
         let told = watching.of(State::Tentative).len();
-        println!("{told} of {PUTS} told, {} skipped", watching.skipped);
+        println!("{told} of {PUTS} delivered, {} skipped", watching.skipped);
         assert!(told < PUTS && watching.skipped > 0);
     });
 }
 
-/// Without a log there is nothing but what becomes visible, at a node that holds the range or at
-/// one that asks another.
+/// Without a log there are only tentative events, both at a replica and at a node that forwards the watch.
 #[test]
 fn a_keyspace_without_a_log_tells_of_what_becomes_visible() {
     in_world(93, |world| async move {
@@ -167,7 +164,7 @@ fn a_keyspace_without_a_log_tells_of_what_becomes_visible() {
         };
         world.create("ev", options).await;
         let (holders, _) = world.holders("ev", "e/k");
-        assert!(holders.len() < world.nodes.len(), "one has to ask another");
+        assert!(holders.len() < world.nodes.len(), "one node must forward");
         let mut all = Vec::new();
         for node in 0..world.nodes.len() {
             all.push(begin(&world, node, tentative("ev", "e/")).await);

@@ -21,7 +21,7 @@ use crate::cluster::world::{PATIENCE, World, eventually, get, hashed, in_world, 
 const KEYSPACE: &str = "bank";
 const ACCOUNTS: usize = 12;
 const EACH: u64 = 100;
-/// What clients wait for while nodes are cut off: an answer that is lost does not come.
+/// Client timeout. Responses can be lost while nodes are isolated.
 const WITHIN: Duration = Duration::from_secs(2);
 
 fn account(number: usize) -> String {
@@ -42,7 +42,7 @@ pub async fn txn(world: &World, node: usize, request: v1::TxnRequest) -> v1::Txn
     }
 }
 
-/// Nothing is reserved and no decision is kept for others, once all is done.
+/// Waits until no range has locks or transaction records left.
 pub async fn settled(world: &World) {
     eventually("no transaction is left", || {
         let groups = world.nodes.iter().flat_map(|node| node.groups());
@@ -117,7 +117,7 @@ fn all_or_nothing(seed: u64) {
                 );
                 assert_eq!(done.results[2].entry.as_ref().unwrap().key, "c");
             }
-            // Whoever reads after the answer sees it, wherever it asks.
+            // A read after the response sees the writes, through any node.
             let expected = if node == 1 { "old" } else { "new" };
             for key in ["a", "c"] {
                 for at in 0..4 {
@@ -180,7 +180,7 @@ fn one_that_a_range_has_no_room_for_writes_nowhere() {
                 ..options
             };
             world.create(keyspace, options).await;
-            // Until each range has its share.
+            // Wait until each range has its share of the quota.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let keys = ["a", "b", "c", "d", "e"];
             let all = |value: &str, large: &str| v1::TxnRequest {
@@ -191,7 +191,7 @@ fn one_that_a_range_has_no_room_for_writes_nowhere() {
                 ..Default::default()
             };
             assert!(txn(&world, 0, all("x", "")).await.succeeded);
-            // In the range that decides, and in the others.
+            // Exceed the quota in the home range and in each of the others.
             for large in keys {
                 let refused = world.ask(0, Request::Txn(all("y", large))).await;
                 assert_eq!(refused.unwrap_err().reason(), Some(Reason::QuotaExceeded));
@@ -204,7 +204,7 @@ fn one_that_a_range_has_no_room_for_writes_nowhere() {
     });
 }
 
-/// An amount, and the money that it is; none: it cannot be read now.
+/// An account's balance as text and as a number, or `None` if it cannot be read now.
 async fn amount(world: &World, node: usize, key: &str) -> Option<(String, u64)> {
     let request = Request::Get(get(KEYSPACE, key));
     let Ok(Response::Get(got)) = world.ask_within(node, WITHIN, request).await else {
@@ -215,8 +215,8 @@ async fn amount(world: &World, node: usize, key: &str) -> Option<(String, u64)> 
     Some((value, money))
 }
 
-/// Moves money until told to end; the amounts that were there are compared. Returns how many transfers
-/// were done, and of how many it is not known.
+/// Makes transfers, conditional on the balances read, until stopped. Returns how many succeeded and how
+/// many have an unknown outcome.
 async fn transfer(world: Arc<World>, node: usize, over: Arc<AtomicBool>) -> (u64, u64) {
     let (mut done, mut unknown) = (0, 0);
     let mut turn = node;
@@ -265,7 +265,7 @@ async fn page_of(
     }
 }
 
-/// All the money in one snapshot.
+/// The total balance in one snapshot.
 async fn sum(world: &World, node: usize) -> Result<u64, GatewayError> {
     let scan = v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
@@ -289,7 +289,7 @@ async fn sum(world: &World, node: usize) -> Result<u64, GatewayError> {
     Ok(amounts.map(Result::unwrap).sum())
 }
 
-/// Transfers over all ranges while snapshots are read; `meanwhile` goes on beside them.
+/// Runs cross-range transfers, snapshot reads and `meanwhile` concurrently.
 fn money_stays<Meanwhile>(
     seed: u64,
     options: v1::KeyspaceOptions,
@@ -298,7 +298,7 @@ fn money_stays<Meanwhile>(
     Meanwhile: Future<Output = ()>,
 {
     in_world(seed, |world| async move {
-        // Each node has its own idea of the time.
+        // Skew the clocks.
         for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
             clock.set_offset(offset);
         }
@@ -340,7 +340,7 @@ fn money_stays<Meanwhile>(
         assert!(done > 50 && snapshots > 0, "{done} and {snapshots}");
         settled(&world).await;
         assert_eq!(sum(&world, 0).await.unwrap(), EACH * ACCOUNTS as u64);
-        // Each transfer is told whole: both of its events, of one revision, each once.
+        // The watch delivers both events of each transfer exactly once, with the same revision.
         let until = Instant::now() + PATIENCE;
         let last = v1::TxnRequest {
             keyspace: KEYSPACE.to_owned(),
@@ -367,7 +367,7 @@ fn money_stays<Meanwhile>(
             let entry = event.entry.unwrap();
             assert!(told.entry(entry.revision).or_default().insert(entry.key));
         }
-        // Others, over other ranges, may have the same revision.
+        // Transfers on other ranges may share a revision.
         assert!(told.values().all(|keys| keys.len() % 2 == 0));
     });
 }
@@ -407,7 +407,7 @@ fn a_gateway_that_is_cut_off_leaves_nothing_reserved() {
     cut_off_in_turn(76);
 }
 
-/// Runs seeds with a planted bug until one exposes it.
+/// Runs seeds with a planted bug until one detects it.
 pub fn must_be_noticed(bug: Bug, seeds: u64, play: impl Fn(u64)) {
     let shown = (0..seeds).find(|seed| {
         plant_in_thread(bug.into());
@@ -415,7 +415,7 @@ pub fn must_be_noticed(bug: Bug, seeds: u64, play: impl Fn(u64)) {
         plant_in_thread(Bugs::default());
         played.is_err()
     });
-    assert!(shown.is_some(), "not noticed within {seeds} seeds: {bug:?}");
+    assert!(shown.is_some(), "not detected in {seeds} seeds: {bug:?}");
     println!("seed {}", shown.unwrap_or_default());
 }
 

@@ -1,5 +1,5 @@
-//! A level is never changed silently: each operation at each level in each mode is served as
-//! asked, and its receipt says so, or it is refused by name, without an effect.
+//! A level is never changed silently. Each combination of operation, level and mode is either served as
+//! requested, as its receipt confirms, or rejected with a specific reason and no effect.
 
 use bytes::Bytes;
 use quorate_gateway::GatewayError;
@@ -28,7 +28,7 @@ const LEVELS: [&str; 11] = [
 ];
 const BEGIN: Bytes = Bytes::from_static(&[0]);
 
-/// What can be asked, and what it is in the table of levels.
+/// The request kinds under test. Each maps to an operation in the table of levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asked {
     Get,
@@ -79,7 +79,7 @@ impl Asked {
         }
     }
 
-    /// What this version refuses though the mode could serve it.
+    /// Whether this version does not implement the combination, although the mode allows it.
     fn is_absent(self, mode: Mode, level: &Level) -> bool {
         match self {
             Asked::History => mode == Mode::Eventual || level.is_eventual(),
@@ -221,7 +221,7 @@ fn receipt_of(response: Response) -> Option<v1::Receipt> {
     }
 }
 
-/// A level on the wire.
+/// Converts a level to its protobuf form.
 fn rung(level: &Level) -> v1::Rung {
     let mut rung = v1::Rung::default();
     let wire = match level {
@@ -258,7 +258,7 @@ fn rung(level: &Level) -> v1::Rung {
     rung
 }
 
-/// Whether it was refused before anything was done, for a reason that says what does not fit.
+/// Whether the request was rejected without effect, for a reason that identifies the problem.
 fn is_refused_by_name(error: &GatewayError) -> bool {
     let named = [
         Reason::LevelNotServed,
@@ -313,7 +313,7 @@ fn each_operation_at_each_level_in_each_mode_is_served_as_asked_or_refused_by_na
                             assert_eq!(told, Some(rung(&level)), "{what}");
                             served_as_asked += 1;
                         }
-                        // The condition was looked at, so the level was met.
+                        // The condition was evaluated, so the level was met.
                         Err(error) if error.reason() == Some(Reason::CompareFailed) => {
                             assert!(allowed, "{what}: {error}");
                             served_as_asked += 1;
@@ -327,7 +327,7 @@ fn each_operation_at_each_level_in_each_mode_is_served_as_asked_or_refused_by_na
                 }
             }
         }
-        println!("{served_as_asked} served as asked, {refused} refused by name");
+        println!("{served_as_asked} served as requested, {refused} rejected");
         assert!(served_as_asked > 100 && refused > 100);
     });
 }

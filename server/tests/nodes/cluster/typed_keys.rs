@@ -1,5 +1,5 @@
-//! Changes of counters, sets and maps that the log decides, beside others that it has not committed
-//! yet: what a strong read showed stays there.
+//! Strong updates of counters, sets and maps, concurrent with tentative ones: what a strong read has
+//! returned is never lost.
 
 use bytes::Bytes;
 use quorate_proto::v1::change::{Change as Of, Elements, Field, Fields};
@@ -35,7 +35,7 @@ async fn change(world: &World, node: usize, (keyspace, change): (&str, Of), at: 
     world.ask(node, request).await.unwrap();
 }
 
-/// What a linearizable read shows.
+/// The value that a linearizable read returns.
 async fn committed(world: &World, keyspace: &str) -> typed_value::Value {
     let got = world.get(0, get(keyspace, KEY)).await;
     got.typed.unwrap().value.unwrap()
@@ -65,11 +65,11 @@ fn an_increment_takes_no_acknowledged_sum_of_others_out_of_the_log() {
         let by = |amount| ("counter", Of::Increment(amount));
         change(&world, one, by(100), "linearizable").await;
         change(&world, other, by(10), "linearizable").await;
-        // Folds the hundred, and is not absorbed yet when the next one is committed.
+        // This subsumes the 100, and is not yet absorbed when the next update commits.
         change(&world, one, by(1_000), "eventual:one").await;
         change(&world, other, by(1), "linearizable").await;
         let typed_value::Value::Counter(sum) = committed(&world, "counter").await else {
-            panic!("a counter was made");
+            panic!("expected a counter");
         };
         assert!(sum >= 111, "{sum}: 111 were committed");
     });
@@ -82,11 +82,11 @@ fn an_add_takes_no_element_of_others_out_of_the_log() {
         let holders = world.holders("set", KEY).0;
         let (one, other) = (holders[0], holders[1]);
         change(&world, one, ("set", add("e")), "linearizable").await;
-        // Takes the place of the first one, and is not absorbed yet when the next one is committed.
+        // This replaces the first add, and is not yet absorbed when the next one commits.
         change(&world, one, ("set", add("e")), "eventual:one").await;
         change(&world, other, ("set", add("z")), "linearizable").await;
         let typed_value::Value::Set(set) = committed(&world, "set").await else {
-            panic!("a set was made");
+            panic!("expected a set");
         };
         assert_eq!(set.elements, ["e", "z"]);
     });
@@ -102,7 +102,7 @@ fn a_change_of_a_field_takes_no_other_field_out_of_the_log() {
         change(&world, one, ("map", set_field("e", "2")), "eventual:one").await;
         change(&world, other, ("map", set_field("z", "3")), "linearizable").await;
         let typed_value::Value::Map(map) = committed(&world, "map").await else {
-            panic!("a map was made");
+            panic!("expected a map");
         };
         let names: Vec<&Bytes> = map.fields.iter().map(|field| &field.name).collect();
         assert_eq!(names, ["e", "z"]);

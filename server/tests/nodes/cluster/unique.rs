@@ -1,4 +1,4 @@
-//! No two keys have the same term of a unique index, wherever they lie and whoever writes at once.
+//! No two keys share a term of a unique index, across ranges and with concurrent writers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,7 +37,7 @@ fn all_at_once(then: Vec<v1::Operation>) -> Request {
     })
 }
 
-/// Whether a write was done; else it is refused as a duplicate.
+/// Whether a write succeeded. If not, asserts that it was rejected as a duplicate.
 fn was_done<T>(answer: Result<T, GatewayError>) -> bool {
     let Err(refused) = answer else {
         return true;
@@ -48,7 +48,7 @@ fn was_done<T>(answer: Result<T, GatewayError>) -> bool {
     false
 }
 
-/// By a scan, which does not depend on the index.
+/// Checks with a scan, which does not depend on the index.
 async fn has_duplicates(world: &World) -> bool {
     let request = v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
@@ -100,7 +100,7 @@ fn a_term_is_free_again_once_its_key_has_let_it_go_and_two_keys_can_swap() {
     }
 }
 
-/// Eight writers want one town, by puts and by transactions, again and again.
+/// In each round, eight writers compete for one town with puts and transactions.
 async fn race(world: &World, rounds: usize) {
     for round in 0..rounds {
         let town = format!("t{round}");
@@ -163,7 +163,7 @@ fn an_index_over_duplicates_fails_names_them_and_refuses_nothing() {
     });
 }
 
-/// The duplicate comes at any moment of the building: it is refused, or the index fails.
+/// Whenever a duplicate is written during the build, either it is rejected or the index fails.
 #[test]
 fn an_index_does_not_become_ready_over_a_duplicate_that_came_while_it_was_built() {
     in_world(95, |world| async move {

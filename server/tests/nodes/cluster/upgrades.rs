@@ -1,4 +1,4 @@
-//! A cluster whose nodes have all got a newer program: what that brings is used when an operator says so.
+//! After all nodes run a newer binary, its features are enabled only when an operator finishes the upgrade.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use crate::cluster::world::{PATIENCE, World, eventually, in_world, strong};
 
 const KEYSPACE: &str = "orders";
-/// From before splits were known.
+/// A cluster version that does not support splits.
 const BEFORE: ClusterVersion = ClusterVersion(2);
-/// Far longer than a new cluster takes to rise by itself.
+/// Much longer than a new cluster takes to raise its version automatically.
 const A_WHILE: Duration = Duration::from_secs(30);
 
-/// Leaves the catalog as an older program had it.
+/// Rewrites the catalog as an older release would have left it.
 pub async fn make_old(world: &World, version: ClusterVersion) {
     let made = world.nodes[0].update_catalog(Instant::now() + PATIENCE, |base| {
         let mut next = advance(base);
@@ -41,16 +41,16 @@ async fn split(world: &World) -> Result<(), String> {
 fn what_a_new_program_brings_is_used_once_an_operator_says_so() {
     in_world(95, |world| async move {
         let version = || world.nodes[0].catalog().cluster_version();
-        eventually("a new cluster uses all", || version() == CLUSTER_VERSION).await;
+        eventually("the version is raised", || version() == CLUSTER_VERSION).await;
         world.create(KEYSPACE, strong("ordered")).await;
         make_old(&world, BEFORE).await;
         tokio::time::sleep(A_WHILE).await;
-        assert_eq!(version(), BEFORE, "each node can still go back");
+        assert_eq!(version(), BEFORE, "a downgrade is still possible");
         let refused = split(&world).await.unwrap_err();
         assert!(refused.contains("`quorate upgrade finish`"), "{refused}");
 
         world.isolate(3);
-        eventually("node 4 is missed", || {
+        eventually("node 4 is unreachable", || {
             !world.nodes[0].peer_reachable(quorate_types::NodeId(4))
         })
         .await;

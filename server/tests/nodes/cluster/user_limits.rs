@@ -1,5 +1,5 @@
-//! A user who is past a limit is refused on both ports, and nobody else is. Limits here are so low that no
-//! debt is paid off while a test runs.
+//! A user who exceeds a rate limit is rejected on both ports, and other users are not. The limits are so
+//! low that a user does not recover during a test.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Watches at gateways of four nodes: what is told, from where on, through whichever node, and what
-//! is refused.
+//! Watches through four gateways: events, start revisions, resuming at any node, and invalid requests.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +35,9 @@ pub struct Watching {
 
 pub async fn begin(world: &World, node: usize, request: v1::WatchRequest) -> Watching {
     let mut watching = resume(world, node, request).await;
-    // From here on what is put is told.
+    // After the first message, all later writes are delivered.
     watching.step().await;
-    assert!(watching.told.is_empty(), "first it says where it begins");
+    assert!(watching.told.is_empty(), "first message has events");
     watching
 }
 
@@ -58,7 +57,7 @@ pub async fn resume(world: &World, node: usize, request: v1::WatchRequest) -> Wa
 impl Watching {
     pub async fn step(&mut self) {
         let next = tokio::time::timeout(PATIENCE, self.messages.next()).await;
-        let message = next.expect("in time").expect("a message").unwrap();
+        let message = next.expect("timed out").expect("a message").unwrap();
         self.told.extend(message.events);
         self.settled.extend(message.settled);
         self.skipped += message.tentative_skipped;
@@ -68,18 +67,18 @@ impl Watching {
         self.complete = message.complete_revision;
     }
 
-    /// All that is told up to a revision.
+    /// Reads until `revision` is complete, and returns all events so far.
     pub async fn until(&mut self, revision: u64) -> Vec<String> {
         while self.complete < revision {
             self.step().await;
         }
         let mut told: Vec<_> = self.told.iter().collect();
-        // Of each range in order, and of the ranges in any.
+        // Events are ordered within a range, but not across ranges.
         told.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
         told.into_iter().map(name).collect()
     }
 
-    /// What one that goes on at another node shows.
+    /// The request that resumes this watch at another node.
     fn resumed(&self, request: &v1::WatchRequest) -> v1::WatchRequest {
         v1::WatchRequest {
             positions: self.positions.values().cloned().collect(),
@@ -92,7 +91,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-/// `key=value`, `-key`, with `<value` for what was there before.
+/// Formats an event as `key=value` or `-key`, followed by `<value` for the previous value.
 fn name(event: &v1::WatchEvent) -> String {
     let entry = event.entry.as_ref().unwrap();
     assert_eq!(event.state(), v1::watch_event::State::Committed);
@@ -122,7 +121,7 @@ async fn write_some(world: &World, keyspace: &str) -> (u64, u64) {
     world.put(2, keyspace, "k2", "b").await;
     world.put(3, keyspace, "k1", "c").await;
     delete(world, keyspace, "k1").await;
-    // Of what is not there: nothing happens.
+    // Deleting a missing key produces no event.
     delete(world, keyspace, "k1").await;
     let last = world.put(0, keyspace, "k1", "d").await.revision;
     (first, last)
@@ -146,7 +145,7 @@ fn all_is_told_at_every_node_as_it_comes_and_from_history() {
                 live.push(begin(&world, node, watch(keyspace, "k")).await);
             }
             let (first, last) = write_some(&world, keyspace).await;
-            // A range without the last write need not be as far: each must be at its own last.
+            // Ranges without the last write may be at a lower revision; each must reach its own last write.
             let fence = world.put(0, keyspace, "k9", "z").await.revision;
             for watching in &mut live {
                 let mut told = Vec::new();
@@ -253,7 +252,7 @@ fn keys_intervals_and_filters() {
     });
 }
 
-/// All writes of one entry have one revision; each key is told once, by what it has come to.
+/// All writes of one entry share a revision. Each key is reported once, with its final state.
 #[test]
 fn a_batch_tells_each_key_once() {
     in_world(74, |world| async move {
@@ -296,14 +295,14 @@ fn a_batch_tells_each_key_once() {
     });
 }
 
-/// One that does not read stands still, and the others do not notice.
+/// A watcher that does not read stalls without affecting the others.
 #[test]
 fn a_reader_that_stands_still_delays_nobody() {
     in_world(75, |world| async move {
         let mut slow = begin(&world, 1, watch("default", "s/")).await;
         let mut quick = begin(&world, 1, watch("default", "s/")).await;
         let mut last = 0;
-        // More than the window in memory holds.
+        // More than the in-memory event buffer holds.
         let value = "v".repeat(16 << 10);
         for number in 0..400 {
             let key = format!("s/{}", number % 3);
@@ -354,7 +353,7 @@ fn misuse_is_refused_by_name() {
             .0;
         let range_id = quorate_types::RangeId(range);
         let floors = || world.nodes.iter().filter_map(|node| node.group(range_id));
-        eventually("what is old is collected", || {
+        eventually("old versions are collected", || {
             floors().all(|group| group.table().floor() > 5)
         })
         .await;
@@ -431,7 +430,7 @@ fn misuse_is_refused_by_name() {
                     ..default()
                 },
                 Reason::FieldInvalid,
-                "100 to 600000",
+                "between 100 and 600000",
             ),
             (watch("none", ""), Reason::KeyspaceNotFound, "none"),
         ];
@@ -447,7 +446,7 @@ fn misuse_is_refused_by_name() {
         };
         let status = refused(&world, collected).await;
         let info = status.get_details_error_info().unwrap();
-        // What is named can be watched from.
+        // A watch can start at the revision in the error.
         let first = info.metadata["first_revision"].parse().unwrap();
         let from_first = v1::WatchRequest {
             from_revision: first,
@@ -482,7 +481,7 @@ fn too_many_watches_are_refused_and_ended_ones_make_room() {
     });
 }
 
-/// A keyspace that is dropped ends its watches; one of the same name is another one.
+/// Dropping a keyspace ends its watches; a new keyspace with the same name is a different one.
 #[test]
 fn a_dropped_keyspace_ends_its_watches() {
     in_world(78, |world| async move {
@@ -507,7 +506,7 @@ fn a_dropped_keyspace_ends_its_watches() {
     });
 }
 
-/// What a watch had seen before it was cut off is not told again, and nothing is left out.
+/// A watch that is interrupted by a partition neither repeats nor skips events.
 #[test]
 fn a_cut_off_gateway_goes_on_when_it_is_back() {
     in_world(79, |world| async move {
@@ -543,8 +542,8 @@ fn a_cut_off_gateway_goes_on_when_it_is_back() {
     });
 }
 
-/// A range that rests has old revisions alone. Its watches were refused as collected when they came
-/// back after a moment in which something was written.
+/// Regression: an idle range has only old revisions, so its watches failed as collected when they resumed
+/// after a brief disconnect during which a write happened.
 #[test]
 fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
     in_world(80, |world| async move {
@@ -568,10 +567,11 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
             let mut groups = world.nodes.iter().filter_map(|node| node.group(range));
             let before = groups.next().unwrap().applied().last_change.0;
             let written = world.put(0, "rests", "r/1", "now").await.revision;
-            // Until what is older than a minute is collected, as far as there was something.
+            // Wait until any versions older than a minute are collected.
             tokio::time::sleep(std::time::Duration::from_secs(20)).await;
             let floors = || world.nodes.iter().filter_map(|node| node.group(range));
-            // After a rest the floor stays at the last change before it, for a minute from this write.
+            // After an idle period, the floor stays at the last earlier change for a minute after this
+            // write.
             let has_risen = |floor| {
                 if rested {
                     floor == before
@@ -589,8 +589,8 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
     });
 }
 
-/// However much is written to other keys, a watch is told how far it has come: else its positions
-/// would grow old.
+/// A watch receives progress even while other keys are written constantly. Otherwise its positions would
+/// expire.
 #[test]
 fn a_range_that_is_busy_with_other_keys_says_how_far_it_is() {
     in_world(81, |world| async move {

@@ -1,5 +1,5 @@
-//! Over real sockets: statuses with their details, health, garbage, messages that are too large,
-//! the HTTP pages.
+//! Tests over real sockets: status details, health checks, garbage input, oversized messages and HTTP
+//! endpoints.
 
 use std::time::Duration;
 
@@ -95,7 +95,7 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
     assert_eq!(details.error_info().unwrap().metadata["effect"], "none");
 }
 
-/// Whatever is sent, the port stays open for others.
+/// Malformed input does not close the port for other clients.
 async fn garbage_does_no_harm(address: std::net::SocketAddr) {
     for garbage in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -195,7 +195,7 @@ async fn page(address: std::net::SocketAddr, path: &str) -> String {
 }
 
 async fn pages_are_served(world: &World) {
-    // Of this thread: other tests count on theirs.
+    // The recorder is thread-local, so other tests do not affect it.
     let recorder = recorder().unwrap();
     let pages = recorder.handle();
     let _counted_here = metrics::set_default_local_recorder(&recorder);

@@ -1,4 +1,4 @@
-//! The cluster that the tests ask, and short ways to ask it.
+//! The simulated test cluster, and request helpers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// The nodes that hold a key's range, and its leader; as places in `nodes`.
+    /// The replicas and the leader of a key's range, as indexes into `nodes`.
     pub fn holders(&self, keyspace: &str, key: &str) -> (Vec<usize>, Option<usize>) {
         let place = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
         let catalog = self.nodes[0].catalog();
@@ -200,11 +200,11 @@ impl World {
     }
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !so() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -226,7 +226,7 @@ pub fn get(keyspace: &str, key: &str) -> v1::GetRequest {
     }
 }
 
-/// The same request at a level.
+/// Sets the consistency level of a put or a get.
 pub fn at_level(request: Request, text: &str) -> Request {
     let consistency = level(text);
     match request {
@@ -236,7 +236,7 @@ pub fn at_level(request: Request, text: &str) -> Request {
     }
 }
 
-/// One level, or a ladder with `@MILLISECONDS` behind its rungs.
+/// Parses one level, or a ladder with `@MILLISECONDS` after its rungs.
 pub fn level(text: &str) -> Option<v1::Consistency> {
     let rung = |text: &str| {
         let (name, budget) = text.trim().split_once('@').unwrap_or((text.trim(), "0"));

@@ -1,5 +1,4 @@
-//! Short ways to ask a gateway, and what its answers show. A process that ends takes its requests
-//! with it.
+//! Request helpers and their result types. Requests in flight fail when their node's process stops.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,11 +10,11 @@ use quorate_types::{Effect, Revision};
 
 use crate::mixed::world::World;
 
-/// A level, as far as these tests use them.
+/// The consistency levels that these tests use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     Linearizable,
-    /// Linearizable, once the log has taken in what a majority of primaries holds.
+    /// Linearizable, after the log has absorbed the writes that a majority of primaries holds.
     Fenced,
     Stale,
     Eventual {
@@ -61,17 +60,17 @@ impl Level {
     }
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug)]
 pub enum Asked<T> {
     Done(T),
-    /// Without effect.
+    /// Rejected without effect.
     Refused(String),
     Unknown(String),
 }
 
 impl<T> Asked<T> {
-    /// What was answered, where nothing else may be.
+    /// Returns the response, and panics on any other outcome.
     pub fn unwrap(self) -> T {
         match self {
             Asked::Done(done) => done,
@@ -96,15 +95,15 @@ impl<T> Asked<T> {
     }
 }
 
-/// What a read has shown.
+/// The result of a read.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Shown {
     pub values: BTreeMap<Dot, Bytes>,
-    /// Of the version, at levels that the log decides; 0: there is none.
+    /// The version's revision, at levels served from the log. 0 if there is none.
     pub revision: u64,
     pub context: Bytes,
     pub typed: Option<v1::typed_value::Value>,
-    /// Who served.
+    /// Index of the node that served the read.
     pub node: usize,
 }
 
@@ -131,7 +130,7 @@ impl Shown {
         }
     }
 
-    /// The values alone.
+    /// The values as sorted strings.
     pub fn texts(&self) -> Vec<String> {
         let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
         let mut texts: Vec<String> = self.values.values().map(text).collect();
@@ -144,7 +143,7 @@ fn dot_of(entry: &v1::KeyValue) -> Dot {
     dot_named(&entry.dot, entry.revision)
 }
 
-/// Reads `log:COUNT` and `NODE.START:COUNT`.
+/// Parses `log:COUNT` and `NODE.INCARNATION:COUNT`.
 pub fn parse_dot(text: &str) -> Dot {
     let (actor, counter) = text.rsplit_once(':').unwrap();
     let actor = match actor.split_once('.') {
@@ -157,7 +156,7 @@ pub fn parse_dot(text: &str) -> Dot {
     Dot::new(actor, counter.parse().unwrap())
 }
 
-/// The name of a write, as its answer tells it.
+/// The dot of a write, from the fields of its response.
 pub fn dot_named(dot: &str, revision: u64) -> Dot {
     if dot.is_empty() {
         log_dot(Revision(revision))
@@ -166,10 +165,10 @@ pub fn dot_named(dot: &str, revision: u64) -> Dot {
     }
 }
 
-/// What a write replaces: what a read saw, or nothing at all.
+/// The causal context and request ID to send with a write.
 #[derive(Clone, Debug, Default)]
 pub struct Saw {
-    /// As the read's receipt had it; empty: an explicit empty context.
+    /// The context from a read's receipt. Empty bytes are an explicit empty context.
     pub context: Option<Bytes>,
     pub id: Option<v1::RequestId>,
 }
@@ -190,12 +189,12 @@ impl Saw {
     }
 }
 
-/// What a write was answered.
+/// The result of a successful write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Its name.
+    /// The write's unique ID.
     pub dot: Dot,
-    /// Of a strong write.
+    /// Set only for a strong write.
     pub revision: u64,
 }
 
@@ -206,11 +205,11 @@ impl Stored {
     }
 }
 
-/// Asking through a node's gateway.
+/// Requests through a node's gateway.
 impl World {
     pub async fn ask(&self, at: usize, within: Duration, request: Request) -> Asked<Response> {
         let Some(mut process) = self.process(at) else {
-            return Asked::Refused("the node does not run".to_owned());
+            return Asked::Refused("the node is not running".to_owned());
         };
         match process.serve(request, within).await {
             Some(Ok(response)) => {
@@ -219,7 +218,7 @@ impl World {
             }
             Some(Err(error)) if error.effect() == Effect::None => Asked::Refused(error.to_string()),
             Some(Err(error)) => Asked::Unknown(error.to_string()),
-            None => Asked::Unknown("the process has ended".to_owned()),
+            None => Asked::Unknown("the process has stopped".to_owned()),
         }
     }
 
@@ -228,7 +227,7 @@ impl World {
             .await
     }
 
-    /// `revision`: as of which, 0: the newest.
+    /// Reads at `revision`, or the latest version if it is 0.
     pub async fn read_within(
         &self,
         at: usize,
@@ -287,7 +286,7 @@ impl World {
         })
     }
 
-    /// `if_revision`: 0 for any.
+    /// Deletes a key. An `if_revision` of 0 makes it unconditional.
     pub async fn delete(
         &self,
         at: usize,
@@ -312,7 +311,7 @@ impl World {
         })
     }
 
-    /// `None`: something else was there. `revision`: which must be there, 0: none.
+    /// Returns `None` if the comparison failed. A `revision` of 0 expects the key to be absent.
     pub async fn compare_and_set(
         &self,
         at: usize,
@@ -383,7 +382,7 @@ impl World {
         })
     }
 
-    /// The dots that a context says to have seen.
+    /// Decodes a context into its dots.
     pub fn opened(&self, key: &str, context: &Bytes) -> Dots {
         if context.is_empty() {
             return Dots::new();
@@ -397,7 +396,7 @@ impl World {
         Sealed(context.clone()).open(&binding).unwrap()
     }
 
-    /// Learns what contexts are bound to; some node runs.
+    /// Records the cluster and keyspace that contexts are bound to. At least one node must be running.
     pub fn learn_binding(&self) {
         self.binding.get_or_init(|| {
             let process = self.all().find_map(|at| self.process(at)).unwrap();

@@ -1,5 +1,5 @@
-//! What clients do: reads, puts, deletes and compare-and-sets of a few keys in both stores,
-//! through any node. Each knows what it was shown, and writes with that.
+//! The client workload: reads, puts, deletes and compare-and-sets of a few keys in both stores, through any
+//! node. Each client writes with the context of its last read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use tokio::time::Instant;
 use crate::mixed::asking::{Asked, Level, Saw, Shown, Stored};
 use crate::mixed::world::{Shared, World};
 
-/// Attempts of one write.
+/// Maximum attempts per write.
 const ATTEMPTS_MAX: usize = 3;
 
 pub fn key(number: u64) -> String {
     format!("key-{number}")
 }
 
-/// Names a write, for retries.
+/// A request ID, so that the write can be retried.
 pub fn request_id(world: &World, client: u64, sequence: u64) -> v1::RequestId {
     v1::RequestId {
         client,
@@ -67,7 +67,7 @@ impl Clients {
     }
 }
 
-/// What a client was shown of a key.
+/// A client's last read of a key.
 #[derive(Clone, Debug, Default)]
 struct Seen {
     context: Bytes,
@@ -87,12 +87,12 @@ struct Client {
     committed: BTreeMap<String, Seen>,
 }
 
-/// A write with what its client knows.
+/// A planned write, with what its client has read.
 struct Intent {
     key: String,
     value: Option<String>,
     level: Level,
-    /// What must be there.
+    /// The expected revision, for a conditional write.
     expected: Option<u64>,
     seen: Seen,
     saw: Saw,
@@ -177,7 +177,7 @@ impl Client {
         self.seen.insert(key.to_owned(), seen);
     }
 
-    /// Where reads show one of several live values, the rest is known by the context alone.
+    /// If reads return only one of several live values, the others are known only from the context.
     fn seen_of(&self, ledger: &crate::mixed::ledger::Ledger, key: &str, shown: &Shown) -> Seen {
         let mut dots: BTreeSet<Dot> = shown.values.keys().copied().collect();
         if self.world.settings.conflict.is_some() {
@@ -208,7 +208,7 @@ impl Client {
     async fn write_eventually(&mut self, key: String, is_put: bool) {
         let mut seen = self.seen.get(&key).cloned().unwrap_or_default();
         if is_put && self.world.percent(25) || seen.context.is_empty() {
-            // An explicit empty context, which adds a sibling; of a delete: nothing.
+            // With an explicit empty context, a put adds a sibling and a delete removes nothing.
             seen = Seen::default();
         }
         let level = self.eventual_level();

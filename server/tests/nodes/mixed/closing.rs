@@ -1,5 +1,5 @@
-//! Starts that are over are closed by an entry of the log: clocks of both stores stay small however
-//! often nodes start, and nothing that was acknowledged goes with the gaps.
+//! Finished incarnations are retired by a log entry. The clocks of both stores stay small however often
+//! nodes restart, and no acknowledged write is lost when gaps are dropped.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::mixed::world::{NODES, PATIENCE, Settings, Shared};
 
 /// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 40;
-/// Number of writes made on isolated nodes.
+/// Number of writes on isolated nodes.
 const ROUNDS: u64 = 8;
-/// Maximum size of an encoded clock, regardless of the number of incarnations.
+/// Maximum encoded size of a clock, regardless of the number of restarts.
 const CLOCK_MAX_BYTES: usize = 4 << 10;
 const WITHIN: Duration = Duration::from_millis(200);
 
-/// Settings that close incarnations as early as possible.
+/// Settings that retire incarnations as soon as possible.
 fn closing(planted: Bugs) -> Settings {
     let mut settings = Settings::default();
     settings.eventual.close_interval = Duration::ZERO;
@@ -36,7 +36,7 @@ async fn start_often(world: Shared) {
         let key = format!("key-{}", world.roll(4));
         let saw = Saw::default();
         let value = format!("value {number}");
-        // A failed write also leaves a gap.
+        // Even a failed write leaves a gap.
         let put = world.put_within(at, &key, &value, (ONE, WITHIN), &saw);
         put.await.done();
         world.cut_power(at);
@@ -56,7 +56,7 @@ async fn start_often(world: Shared) {
     world.await_empty(EMPTY_WITHIN).await;
 }
 
-/// Which primary's clock still names starts that are over: beside the log, or the log's.
+/// Reports a primary whose eventual or log clock still lists finished incarnations.
 fn large_clock(world: &Shared) -> Option<String> {
     world.primaries().into_iter().find_map(|at| {
         let beside = world.process(at)?.eventual.clock(world.range().0).ok()?;
@@ -66,7 +66,7 @@ fn large_clock(world: &Shared) -> Option<String> {
             let starts = starts.filter(|(actor, _)| *actor != Actor::LOG).count();
             let bytes = clock.encode().len();
             (starts > NODES || bytes > CLOCK_MAX_BYTES)
-                .then(|| format!("a clock of node {at} names {starts} starts, in {bytes} bytes"))
+                .then(|| format!("a clock of node {at} has {starts} actors in {bytes} bytes"))
         })
     })
 }
@@ -74,7 +74,7 @@ fn large_clock(world: &Shared) -> Option<String> {
 #[test]
 fn clocks_stay_small_however_often_nodes_start() {
     run_all(
-        "clocks_stay_small_however_often_nodes_start",
+        "clocks_stay_small_across_restarts",
         3,
         &closing(Bugs::default()),
         start_often,
@@ -84,15 +84,15 @@ fn clocks_stay_small_however_often_nodes_start() {
 #[test]
 fn nothing_is_lost_while_starts_are_closed() {
     run_all(
-        "nothing_is_lost_while_starts_are_closed",
+        "retiring_incarnations_loses_nothing",
         20,
         &closing(Bugs::default()),
         |world| storm(world, Storm::ALL),
     );
 }
 
-/// Nodes write while isolated, crash before replicating, and restart. Each round leaves an
-/// incarnation to close, with a write that only one node has.
+/// Isolated nodes write, crash before replicating, and restart. Each round leaves an incarnation to retire,
+/// with a write that only one node has.
 async fn write_alone(world: Shared) {
     let mut kept = Vec::new();
     for number in 0..ROUNDS {
@@ -129,7 +129,7 @@ async fn write_alone(world: Shared) {
 #[test]
 fn what_one_node_alone_has_survives_the_closing_of_its_start() {
     run_all(
-        "what_one_node_alone_has_survives_the_closing_of_its_start",
+        "an_unreplicated_write_survives_retirement",
         20,
         &closing(Bugs::default()),
         write_alone,

@@ -1,6 +1,5 @@
-//! Fences under faults: what a majority of primaries had acknowledged before a fenced read began is
-//! shown by it, whoever reads and whatever fails. By seed; `QUORATE_TRIALS` says how many trials
-//! each of them makes.
+//! Fences under faults: a fenced read at any node returns every write that a majority of primaries had
+//! acknowledged before it began. `QUORATE_TRIALS` sets the number of trials per seed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -18,7 +17,7 @@ use crate::mixed::world::{Settings, Shared, World};
 const TRIALS: u64 = 150;
 const CLIENTS: u64 = 6;
 const WITHIN: Duration = Duration::from_secs(5);
-/// After a request that was refused.
+/// Pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
 const ACKNOWLEDGED: Level = Level::Eventual {
     copies: v1::Copies::Quorum,
@@ -30,7 +29,7 @@ struct Counts {
     fenced: Cell<u64>,
     plain: Cell<u64>,
     plain_missed: Cell<u64>,
-    /// What was acknowledged.
+    /// The acknowledged writes.
     kept: RefCell<Vec<(String, Dot)>>,
 }
 
@@ -106,5 +105,5 @@ fn a_fence_misses_nothing_that_a_majority_acknowledged() {
     let (fenced, plain) = (counts.fenced.get(), counts.plain.get());
     let missed = counts.plain_missed.get();
     println!("{fenced} fenced reads missed nothing; {missed} of {plain} without a fence did");
-    assert!(missed > 0, "a fence is not needed here: nothing is shown");
+    assert!(missed > 0, "control failed: no unfenced read missed a write");
 }

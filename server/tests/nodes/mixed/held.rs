@@ -1,5 +1,5 @@
-//! Writers who are faster than a node's disk: the eventual store holds them back, and refuses them
-//! before its memory is full, as the log does.
+//! Backpressure: like the log, the eventual store delays writers that outpace the disk, and rejects them
+//! before memory is full.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::mixed::asking::{Asked, ONE};
 use crate::mixed::run::must_be_right;
 use crate::mixed::world::{Settings, World};
 
-/// Together they take far more than the memory that these nodes have.
+/// Together the writers send far more than these nodes' memory limit.
 const WRITERS: usize = 64;
 const VALUE_BYTES: usize = 4 << 10;
 const WITHIN: Duration = Duration::from_secs(5);

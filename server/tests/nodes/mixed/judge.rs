@@ -1,5 +1,5 @@
-//! The judgement at the end, when all is whole: overlays empty, replicas are equal, both stores
-//! show the same, and the log's history is one in which every change has its cause.
+//! Final checks after all faults are healed: overlays drain, replicas are equal, both stores agree, and
+//! every change in the committed history has a cause.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use crate::mixed::asking::{Level, ONE};
 use crate::mixed::ledger::{Fate, Ledger, Write};
 use crate::mixed::world::{Shared, World};
 
-/// Simulated time within which overlays are empty.
+/// Simulated time within which overlays must drain.
 pub const EMPTY_WITHIN: Duration = Duration::from_secs(10);
-/// And within which all is equal.
+/// Simulated time within which replicas must converge.
 pub const EQUAL_WITHIN: Duration = Duration::from_secs(30);
 
 /// A version of a key: its revision, and the live values.
 type Version = (u64, BTreeSet<Dot>);
 
 impl World {
-    /// The rows beside the log of all primaries that run; `None`: one does not answer yet.
+    /// The overlay row count of each running primary, or `None` if one cannot report it yet.
     pub fn overlay_rows(&self) -> Option<Vec<(usize, u64)>> {
         let (range, primaries) = self.range();
         let running = primaries
@@ -46,8 +46,8 @@ impl World {
         running.map(|process| process.eventual.hints().0).sum()
     }
 
-    /// Waits until all primaries have applied what one of them has now. A snapshot whose chunk was
-    /// lost in a cut is sent again ten seconds later: that is no matter of overlays.
+    /// Waits until all primaries have applied the highest index that any has applied now. A snapshot that
+    /// lost a chunk in a partition is resent after ten seconds, which must not count as overlay delay.
     pub async fn await_logs(&self, within: Duration) {
         let applied = |at: usize| self.group(at).map_or(0, |group| group.applied().index);
         let deadline = Instant::now() + within;
@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// Waits until all hints are home, and then until no row is left beside the log.
+    /// Waits until all hints are delivered and all overlays are empty.
     pub async fn await_empty(&self, within: Duration) {
         let began = Instant::now();
         let mut before = (0, None);
@@ -74,18 +74,18 @@ impl World {
             if began.elapsed() > EQUAL_WITHIN {
                 let (hints, rows) = (self.hints(), self.overlay_rows());
                 return self.report_violation(format!(
-                    "{hints} hints and rows {rows:?} are left for good"
+                    "{hints} hints and rows {rows:?} never drained"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let took = began.elapsed();
         if took > within {
-            self.report_violation(format!("rows were left for {took:?}"));
+            self.report_violation(format!("draining the overlays took {took:?}"));
         }
     }
 
-    /// What is not equal on the primaries.
+    /// Describes how the primaries differ, if they do.
     fn difference(&self) -> Option<String> {
         let mut states = Vec::new();
         for at in self.primaries() {
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// What a key shows in both stores, everywhere the same.
+    /// The live dots of a key. Checks that both stores of all nodes agree on them.
     async fn agreed(&self, key: &str) -> Option<BTreeSet<Dot>> {
         let mut agreed: Option<BTreeSet<Dot>> = None;
         let primaries = self.primaries();
@@ -173,7 +173,7 @@ pub async fn await_whole(world: &Shared) {
     world.await_equal(EQUAL_WITHIN).await;
 }
 
-/// Waits for wholeness, and judges all keys.
+/// Waits for convergence, then checks all keys.
 pub async fn judge(world: &Shared, keys: &[String]) {
     await_whole(world).await;
     for key in keys {
@@ -202,15 +202,15 @@ pub async fn judge(world: &Shared, keys: &[String]) {
     }
 }
 
-/// One key before the judge.
+/// The checker for one key.
 struct Trial<'a> {
     ledger: &'a Ledger,
     key: &'a str,
     history: &'a [Version],
     live: &'a BTreeSet<Dot>,
-    /// Whether reads show all live values.
+    /// Whether reads return all live values.
     all_values: bool,
-    /// What strong writes replaced because it was committed.
+    /// Committed values that strong writes replaced.
     swept: BTreeSet<Dot>,
     problems: Vec<String>,
 }
@@ -243,8 +243,8 @@ impl Trial<'_> {
                 .any(|write| write.fate != Fate::Nothing && write.replaces.contains(&dot))
     }
 
-    /// Whether a strong write may have replaced it unseen, where history shows one of several
-    /// values alone.
+    /// Whether a strong write may have replaced it without seeing it, when history shows only one of
+    /// several values.
     fn may_be_swept(&self, dot: Dot) -> bool {
         let began = self.ledger.write_of(dot).map(|write| write.began);
         let sweeps = |write: &Write| {
@@ -254,14 +254,14 @@ impl Trial<'_> {
         !self.all_values && self.writes().any(sweeps)
     }
 
-    /// Whether a write that took effect for certain had seen this one.
+    /// A write that definitely took effect and had seen this one.
     fn is_replaced(&self, dot: Dot) -> Option<&Write> {
         self.writes().find(|write| {
             (write.fate == Fate::Acknowledged || write.committed) && write.replaces.contains(&dot)
         })
     }
 
-    /// One step of the log's history: what is gone has a cause, what is new is new.
+    /// Checks one step of the history: every removal has a cause, and no added value is an old one.
     fn judge_change(&mut self, before: &Version, after: &Version, ever: &BTreeSet<Dot>) {
         let revision = after.0;
         let own = log_dot(Revision(revision));
@@ -302,14 +302,14 @@ impl Trial<'_> {
         self.history.iter().position(|(at, _)| *at == revision)
     }
 
-    /// Strong writes are where they say, on what they had to be.
+    /// Checks that strong writes are at their reported revisions and that their conditions held.
     fn judge_strong(&mut self) {
         let mut problems = Vec::new();
         let acknowledged = |write: &&Write| write.strong && write.fate == Fate::Acknowledged;
         for write in self.writes().filter(acknowledged) {
             let revision = write.revision;
             let Some(place) = self.version(revision) else {
-                // A delete of what is not there changes nothing.
+                // Deleting a missing key creates no version.
                 if write.value.is_some() || write.expected.is_some() {
                     problems.push(format!("{write:?} is not in the log"));
                 }
@@ -330,13 +330,13 @@ impl Trial<'_> {
                 (Some(_), None) => false,
             };
             if !held {
-                problems.push(format!("{write:?} was on {before:?}"));
+                problems.push(format!("{write:?} was applied on top of {before:?}"));
             }
         }
         self.problems.append(&mut problems);
     }
 
-    /// What reads showed of versions is what history says.
+    /// Checks the versions that reads returned against the history.
     fn judge_versions(&mut self) {
         for ((key, revision), dots) in &self.ledger.versions {
             if key != self.key {
@@ -344,7 +344,7 @@ impl Trial<'_> {
             }
             let place = self.version(*revision);
             if place.is_none_or(|place| self.history[place].1 != *dots) {
-                let problem = format!("a read showed {dots:?} at {revision}, which never was");
+                let problem = format!("a read showed {dots:?} at {revision}, not in the history");
                 self.problems.push(problem);
             }
         }
@@ -371,7 +371,7 @@ impl Trial<'_> {
         }
     }
 
-    /// Whether there was no such key at some time after that revision.
+    /// Whether the key was absent at some point after revision `floor`.
     fn was_absent_after(&self, floor: u64) -> bool {
         let next = |place: usize| self.history.get(place).map_or(u64::MAX, |(at, _)| *at);
         let absent = |place: usize| self.history[place].1.is_empty() && next(place + 1) > floor;
@@ -389,18 +389,18 @@ impl Trial<'_> {
         }
         let lost: Vec<_> = match self.all_values {
             true => kept.difference(self.live).collect(),
-            // One value is shown of all that are live.
+            // Reads return only one of the live values.
             false if self.live.is_empty() => kept.iter().collect(),
             false => Vec::new(),
         };
         for dot in lost {
             let write = self.ledger.write_of(*dot);
-            problems.push(format!("{dot} is lost, which nobody replaced: {write:?}"));
+            problems.push(format!("{dot} was lost without being replaced: {write:?}"));
         }
         for dot in self.live {
             if let Some(by) = self.is_replaced(*dot) {
                 problems.push(format!(
-                    "{dot} is there again, which was replaced by {by:?}"
+                    "{dot} reappeared after being replaced by {by:?}"
                 ));
             }
         }

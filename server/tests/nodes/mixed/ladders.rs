@@ -1,6 +1,6 @@
-//! Ladders of writes across cuts, with exact times: clients on the side of a minority put in time
-//! whatever the log can do, are told truthfully how, and each value is there once afterwards.
-//! `QUORATE_PUTS` says how many puts are made while the cuts last.
+//! Write ladders during partitions, with exact timing: puts on the minority side succeed in time, receipts
+//! are accurate, and each value exists exactly once afterwards. `QUORATE_PUTS` sets the number of puts
+//! during partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use crate::mixed::world::{NODES, Settings, Shared, World};
 const PUTS: u64 = 360;
 const CLIENTS: u64 = 8;
 const CUTS: u64 = 3;
-/// Each put is answered within this, the sum of the budgets and half as much again.
+/// Maximum latency of a put: 1.5 times the sum of the rung timeouts.
 const WITHIN: Duration = Duration::from_millis(450);
-/// After a heal, from when on the log decides again.
+/// Maximum time after a heal until writes are linearizable again.
 const CLIMB_WITHIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX_MILLISECONDS: u64 = 20;
 
@@ -43,7 +43,7 @@ fn ladder() -> v1::Consistency {
     }
 }
 
-/// What is wrong with what a receipt says of itself.
+/// Describes an inconsistency within a receipt, if any.
 fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'static str> {
     let copies = receipt.replicas.len() + receipt.stand_ins.len();
     let level = receipt.level.unwrap_or_default();
@@ -58,7 +58,7 @@ fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'stati
     (!right || !is_named).then_some("the receipt contradicts itself")
 }
 
-/// One put, judged; the rung that was met.
+/// Makes and checks one put, and returns the rung that served it.
 async fn put(world: &World, at: usize, key: &str, far: usize) -> Option<u32> {
     let request = Request::Put(v1::PutRequest {
         keyspace: world.keyspace().to_owned(),
@@ -84,16 +84,16 @@ async fn put(world: &World, at: usize, key: &str, far: usize) -> Option<u32> {
     if receipt.rung == 0 {
         let read = world.read(far, key, Level::Linearizable).await;
         if read.done().is_some_and(|shown| shown.texts() != [key]) {
-            world.report_violation(format!("{key} is said to be committed, and is not"));
+            world.report_violation(format!("{key} is reported as committed, but is not"));
         }
     }
     Some(receipt.rung)
 }
 
-/// How often each rung was met while a cut lasted.
+/// Number of puts that each rung served during partitions.
 type Rungs = BTreeMap<u32, u64>;
 
-/// A cut, puts on the smaller side, the heal, and puts until well after it.
+/// Partitions the cluster, writes on the minority side, heals, and keeps writing until well afterwards.
 async fn one_cut(world: &Shared, number: u64, rungs: &mut Rungs, keys: &mut Vec<String>) {
     let first = world.roll(NODES as u64) as usize;
     let few = [first, (first + 1) % NODES];
@@ -130,13 +130,13 @@ async fn one_cut(world: &Shared, number: u64, rungs: &mut Rungs, keys: &mut Vec<
             keys.push(key);
         }
     }
-    assert!(healed.elapsed() > CLIMB_WITHIN, "puts did not go on");
+    assert!(healed.elapsed() > CLIMB_WITHIN, "puts ended too early");
 }
 
 #[test]
 fn ladders_hold_through_cuts_and_climb_back() {
     let settings = Settings {
-        // Writers are not to be held back: the times are judged.
+        // Avoid backpressure, because latencies are checked.
         memory_bytes: 4 << 20,
         ..Settings::default()
     };
@@ -145,7 +145,7 @@ fn ladders_hold_through_cuts_and_climb_back() {
         for number in 0..CUTS {
             one_cut(&world, number, &mut rungs, &mut keys).await;
         }
-        println!("puts during cuts, by rung: {rungs:?}");
+        println!("puts during partitions, by rung: {rungs:?}");
         for at in world.all() {
             let raft = world.process(at).map(|process| process.raft);
             let failed = raft.and_then(|raft| raft.log().failed());

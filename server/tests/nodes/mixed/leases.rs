@@ -1,5 +1,5 @@
-//! Leases of keys that both stores write: what the lease holds goes, in both stores and in time, and
-//! what was written beside it at an eventual level stays, whatever fails. By seed.
+//! Leases on keys that both stores write: leased values are deleted from both stores on time, and
+//! concurrent eventual writes survive, under any faults. The tests are seeded.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use crate::mixed::world::{Settings, Shared, World};
 
 const CLIENTS: u64 = 3;
 const TTL: Duration = Duration::from_secs(3);
-/// A dead lease's keys are gone within its time and this, where nothing fails.
+/// Maximum time between a lease's expiry and the deletion of its keys, without faults.
 const GONE_WITHIN: Duration = Duration::from_secs(2);
 const WITHIN: Duration = Duration::from_secs(2);
-/// Between two keys of a client.
+/// A client's pause between keys.
 const PAUSE: Duration = Duration::from_millis(50);
 
 async fn grant(world: &World, at: usize) -> Asked<u64> {
@@ -50,12 +50,12 @@ fn put_of(world: &World, key: &str, lease: u64, level: Level) -> v1::PutRequest 
     }
 }
 
-/// What a lease holds.
+/// The value written with a lease.
 fn held(key: &str) -> String {
     format!("held {key}")
 }
 
-/// What is written beside it, or over it.
+/// The value written without a lease, as a sibling or a replacement.
 fn free(key: &str) -> String {
     format!("free {key}")
 }
@@ -75,7 +75,7 @@ async fn shown(world: &World, at: usize, key: &str, level: Level) -> Option<Vec<
     Some(read.texts())
 }
 
-/// Waits until a key shows this and nothing else, in both stores and at every primary.
+/// Waits until a key has exactly these values, in both stores and at every primary.
 async fn await_shown(world: &World, key: &str, texts: &[String], within: Duration) {
     let deadline = Instant::now() + within;
     for at in world.primaries() {
@@ -110,7 +110,7 @@ fn a_lease_takes_along_what_it_holds_and_nothing_beside_it() {
         for key in keys {
             hold(&world, world.any(), key, lease).await.unwrap();
         }
-        // An eventual write of who has not seen it, of who has, and a strong one.
+        // An eventual write that has not seen the leased value, one that has, and a strong write.
         let nothing = Saw::nothing();
         write_free(&world, leader, "beside", ONE, &nothing).await;
         let read = world.read(leader, "over", ONE).await.unwrap();
@@ -120,11 +120,11 @@ fn a_lease_takes_along_what_it_holds_and_nothing_beside_it() {
         let both = [free("beside"), held("beside")];
         await_shown(&world, "beside", &both, GONE_WITHIN).await;
         await_shown(&world, "over", &[free("over")], GONE_WITHIN).await;
-        // One that the log hears of when the lease is over.
+        // A write that reaches the log only after the lease has expired.
         world.isolate(alone);
         write_free(&world, alone, "late", ONE, &nothing).await;
         while shown(&world, leader, "alone", strong).await != Some(Vec::new()) {
-            assert!(since.elapsed() < TTL + GONE_WITHIN, "it stays");
+            assert!(since.elapsed() < TTL + GONE_WITHIN, "never expired");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert!(since.elapsed() >= TTL, "gone after {:?}", since.elapsed());
@@ -170,7 +170,7 @@ fn an_eventual_write_goes_with_no_lease() {
     });
 }
 
-/// Keys that a lease held, and whether something else was written that must stay.
+/// Leased keys, and whether each has an unleased write that must survive.
 type Keys = Rc<RefCell<Vec<(String, bool)>>>;
 
 async fn one_key(world: &World, key: String, keys: &Keys) {
@@ -194,7 +194,7 @@ async fn one_key(world: &World, key: String, keys: &Keys) {
     match world.put(world.any(), &key, &free(&key), ONE, &saw).await {
         Asked::Done(_) => keys.borrow_mut().push((key, true)),
         Asked::Refused(_) => keys.borrow_mut().push((key, false)),
-        // It may be there, or not.
+        // The write may or may not have been applied.
         Asked::Unknown(_) => {}
     }
 }
@@ -213,7 +213,7 @@ async fn leases_in_a_storm(world: Shared) {
     }
     world.make_whole().await;
     world.leader().await;
-    // A new leader gives each lease its whole time again.
+    // A new leader restarts each lease's TTL.
     tokio::time::sleep(TTL + GONE_WITHIN).await;
     world.await_empty(EMPTY_WITHIN).await;
     for (key, stays) in keys.take() {
@@ -224,7 +224,7 @@ async fn leases_in_a_storm(world: Shared) {
 
 #[test]
 fn leases_end_and_what_is_beside_stays_through_faults() {
-    let name = "leases_end_and_what_is_beside_stays_through_faults";
+    let name = "leases_expire_and_siblings_survive_under_faults";
     run_all(name, 8, &Settings::default(), leases_in_a_storm);
 }
 

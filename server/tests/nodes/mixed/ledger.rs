@@ -1,7 +1,7 @@
-//! What is known of all writes: what each client had seen when it wrote, what it was promised, and
-//! where in real time the log's operations lie. Reads are judged as they come.
+//! A record of all writes: what each client had seen, what was acknowledged, and the real-time intervals of
+//! strong operations. Reads are checked as they complete.
 //!
-//! Not here: the judgement at the end (`judge`).
+//! The final checks are in `judge`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::mixed::asking::Shown;
 
-/// What a client knows of its write.
+/// The outcome of a write, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It may have taken effect, and may still.
@@ -21,61 +21,61 @@ pub enum Fate {
     Nothing,
 }
 
-/// One write, whatever names it was given.
+/// One logical write. Retries may give it several dots.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub key: String,
     /// Unique; none for a delete.
     pub value: Option<Bytes>,
-    /// What its client had been shown: it replaces that in every store.
+    /// The dots that its client had read, which it replaces in both stores.
     pub replaces: BTreeSet<Dot>,
-    /// That, and what those replace.
+    /// The transitive closure of `replaces`.
     past: BTreeSet<Dot>,
     /// A strong put or delete replaces all that is committed as well.
     pub strong: bool,
     pub fate: Fate,
     pub began: Instant,
-    /// When its client was told what became of it.
+    /// When its client received the acknowledgement.
     pub ended: Option<Instant>,
-    /// A read of the log has shown it. What eventual reads alone showed may be lost with the
-    /// memory of its coordinator.
+    /// Whether a read from the log has returned it. A write seen only by eventual reads may be lost with
+    /// its coordinator's memory.
     pub committed: bool,
-    /// Of a strong write that was acknowledged.
+    /// Set for an acknowledged strong write.
     pub revision: u64,
-    /// Of a compare-and-set: what had to be there; 0: nothing.
+    /// The revision that a compare-and-set expects; 0 expects no key.
     pub expected: Option<u64>,
 }
 
-/// An operation of the log with its place in real time.
+/// A strong operation and its real-time interval.
 #[derive(Clone, Debug)]
 pub struct Point {
     pub key: String,
     pub began: Instant,
     pub ended: Instant,
-    /// What it showed or made; `None`: that there is no such key.
+    /// The revision read or written; `None` if the key was absent.
     pub revision: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// What happened, where `QUORATE_TRACE` asks for it.
+    /// The event trace, if `QUORATE_TRACE` is set.
     pub trace: Vec<String>,
     pub writes: Vec<Write>,
     by_value: BTreeMap<Bytes, usize>,
     by_dot: BTreeMap<Dot, usize>,
-    /// Names of values that clients were told to be stored.
+    /// The dots of acknowledged puts.
     pub promised: BTreeMap<Dot, usize>,
     pub points: Vec<Point>,
-    /// What reads of the log showed of each version.
+    /// The dots that reads from the log returned for each version.
     pub versions: BTreeMap<(String, u64), BTreeSet<Dot>>,
 }
 
-/// Whether what happens is to be noted.
+/// Whether tracing is enabled.
 fn is_traced() -> bool {
     crate::mixed::run::number_from("QUORATE_TRACE").is_some()
 }
 
-/// Dots on one line.
+/// Formats dots on one line.
 pub fn brief(dots: &Dots) -> String {
     let part = |(actor, counters): (Actor, &Intervals)| {
         let ranges: Vec<String> = counters.ranges().map(|(a, b)| format!("{a}-{b}")).collect();
@@ -85,20 +85,20 @@ pub fn brief(dots: &Dots) -> String {
 }
 
 impl Ledger {
-    /// Notes what happened, for those who look for a cause.
+    /// Adds a line to the trace, for debugging.
     pub fn note(&mut self, what: impl FnOnce() -> String) {
         if is_traced() {
             self.trace.push(what());
         }
     }
 
-    /// Records a write to which a coordinator has assigned dots.
+    /// Records the dots that a coordinator has assigned.
     pub fn named(&mut self, deltas: &[Bytes]) {
         for delta in deltas {
             let delta = Delta::decode(delta).unwrap();
             self.note(|| {
                 format!(
-                    "{} is named, {:?}, past {}",
+                    "{} assigned to {:?}, context {}",
                     delta.dot,
                     delta.value,
                     brief(&delta.context)
@@ -147,7 +147,7 @@ impl Ledger {
         number
     }
 
-    /// A client was told that its write is stored, under this name.
+    /// Records that a write was acknowledged with this dot.
     pub fn acknowledged(&mut self, number: usize, dot: Dot, revision: u64) {
         let write = &mut self.writes[number];
         write.fate = Fate::Acknowledged;
@@ -159,7 +159,7 @@ impl Ledger {
         }
     }
 
-    /// A client was told that its write has no effect.
+    /// Records that a write had no effect.
     pub fn undone(&mut self, number: usize) {
         self.writes[number].fate = Fate::Nothing;
     }
@@ -173,19 +173,19 @@ impl Ledger {
         });
     }
 
-    /// Names of a key's writes that are known by now.
+    /// The known dots of a key's writes.
     pub fn names_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = Dot> + 'a {
         let ours = move |(_, number): &(&Dot, &usize)| self.writes[**number].key == key;
         self.by_dot.iter().filter(ours).map(|(dot, _)| *dot)
     }
 
-    /// The write of a name.
+    /// The write that has this dot.
     pub fn write_of(&self, dot: Dot) -> Option<&Write> {
         self.by_dot.get(&dot).map(|number| &self.writes[*number])
     }
 
-    /// What a read claims to have seen and does not show, though nobody can have replaced it: the
-    /// next write with that context would kill it.
+    /// Reports a value that a read's context covers but the read omits, although no write can have replaced
+    /// it. The next write with that context would erase it.
     pub fn judge_context(&self, key: &str, shown: &Shown, context: &Dots) -> Option<String> {
         let hidden = |dot: &Dot| context.contains(*dot) && !shown.values.contains_key(dot);
         let hidden = self.promised.iter().find(|(dot, number)| {
@@ -198,17 +198,17 @@ impl Ledger {
             ours && !self.writes.iter().any(|w| w.key == key && may_replace(w))
         });
         let (dot, _) = hidden?;
-        Some(format!("{key}: {dot} is said to be seen, and is not shown"))
+        Some(format!("{key}: {dot} is in the context but not returned"))
     }
 
-    /// What is wrong with what a read showed, if anything.
+    /// Describes what is wrong with a read's result, if anything.
     pub fn judge_read(&mut self, key: &str, shown: &Shown, committed: bool) -> Option<String> {
         for (dot, value) in &shown.values {
             let Some(number) = self.by_value.get(value).copied() else {
-                return Some(format!("{key} shows {value:?}, which nobody wrote"));
+                return Some(format!("{key} shows {value:?}, which was never written"));
             };
             if *self.by_dot.entry(*dot).or_insert(number) != number {
-                return Some(format!("{key} shows {value:?} under the name of another"));
+                return Some(format!("{key} shows {value:?} with another write's dot"));
             }
             let write = &mut self.writes[number];
             write.committed |= committed;
@@ -224,7 +224,7 @@ impl Ledger {
             let past = &self.write_of(*dot)?.past;
             if let Some(replaced) = dots.iter().find(|other| past.contains(other)) {
                 return Some(format!(
-                    "{key} shows {replaced} beside {dot}, which had replaced it"
+                    "{key} shows {replaced} together with {dot}, which had replaced it"
                 ));
             }
         }

@@ -1,5 +1,4 @@
-//! The mistakes that are known for keys in two stores, planted one by one: the storms must notice
-//! each of them.
+//! Plants known bugs of mixed keyspaces one at a time. The randomized fault tests must detect each.
 
 use quorate_types::planted::{Bug, Bugs};
 

@@ -1,9 +1,9 @@
-//! Keys that are written in both stores, on whole gateways in one process, by seed: eventual and
-//! strong writes of the same keys through cuts, kills and lost power. What the log committed is one
-//! history; nothing acknowledged is lost, nothing replaced comes back, and no overlay is left.
+//! Seeded in-process tests of eventual and strong writes to the same keys, under partitions, kills and
+//! power loss. The log commits a single history, no acknowledged write is lost, no replaced value
+//! reappears, and all overlays drain.
 //!
-//! `QUORATE_SEEDS` sets how many seeds each test runs, and `QUORATE_SEED` the first one. The
-//! negative controls plant a bug, and fail if no seed detects it.
+//! `QUORATE_SEEDS` sets the number of seeds per test, and `QUORATE_SEED` the first one. The negative
+//! controls plant a bug, and fail if no seed detects it.
 //!
 //! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio
 //! wakes the tasks that wait for one value in random order.

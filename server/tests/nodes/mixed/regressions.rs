@@ -1,4 +1,4 @@
-//! Mistakes that the storms have found, each made small.
+//! Minimal reproductions of bugs that the randomized fault tests found.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use crate::mixed::world::{Settings, Shared, id_of};
 const KEY: &str = "key-0";
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// A step that began a new row with what the log has committed, and left it as it was, wrote the row
-/// and told neither tree nor overlay of it: nobody absorbed it, and when it went, the tree's
-/// count fell below zero, which ended the node's work in the background.
+/// A step that seeded a new row from committed state and left it unchanged wrote the row without updating
+/// the hash tree or the overlay. The row was never absorbed, and its removal made the tree's count
+/// underflow, which stopped the node's background work.
 #[test]
 fn a_new_row_that_its_step_leaves_alone_is_counted() {
     must_be_right(1, Settings::default(), |world: Shared| async move {
@@ -35,7 +35,7 @@ fn a_new_row_that_its_step_leaves_alone_is_counted() {
         world
             .eventually("trees are built", || world.overlay_rows().is_some())
             .await;
-        // It has seen nothing, and so deletes nothing.
+        // The delete has an empty context, so it removes nothing.
         let saw = Saw::nothing();
         let delete = world.delete(at, KEY, (ONE, WITHIN), 0, &saw);
         delete.await.unwrap();
@@ -48,9 +48,9 @@ fn a_new_row_that_its_step_leaves_alone_is_counted() {
     });
 }
 
-/// A gateway whose connection to a put's coordinator broke asked the next one, or coordinated itself;
-/// and when that one found too few primaries, its word was passed on: the put, which stood on all
-/// primaries by then, was said to have had no effect.
+/// When its connection to a put's coordinator broke, a gateway tried the next one, or coordinated itself.
+/// If that attempt reached too few primaries, its error was returned: the put was reported as having no
+/// effect, although all primaries had it.
 #[test]
 fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
     must_be_right(3, Settings::default(), |world| async move {
@@ -63,7 +63,7 @@ fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
             copies: v1::Copies::All,
             strict: true,
         };
-        // Not named: else the gateway does not try again.
+        // No request ID: with one, the gateway would not retry.
         let saw = Saw::nothing();
         let put = world.put_within(
             outside,
@@ -80,7 +80,7 @@ fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
             world.kill(primaries[1]);
             world.network.heal();
             tokio::time::sleep(Duration::from_secs(3)).await;
-            // What is sent to those that are gone is lost as well.
+            // Requests sent to the killed nodes are lost too.
             for _ in 0..primaries.len() {
                 for primary in &primaries {
                     let (of, to) = (id_of(outside), id_of(*primary));
@@ -91,15 +91,14 @@ fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
         };
         let (put, ()) = tokio::join!(put, breaking);
         if let Asked::Refused(why) = put {
-            world.report_violation(format!("it stands, and is said to have failed: {why}"));
+            world.report_violation(format!("applied, but reported as failed: {why}"));
         }
     });
 }
 
-/// A gateway whose connection to a put's coordinator broke gave the put to the next one, which named
-/// it anew. The first dot had been seen and replaced, or not; the second nobody had seen, and it
-/// came back beside whatever stood there, as if it had been resurrected. A put that its client has
-/// named is made once, or its client hears that nobody knows.
+/// When its connection to a put's coordinator broke, a gateway sent the put to the next one, which assigned
+/// a new dot. No client had seen that dot, so the value reappeared as a sibling even if the first dot had
+/// been replaced. A put with a request ID must be applied once or report an unknown outcome.
 #[test]
 fn a_named_put_whose_coordinator_is_lost_has_one_dot() {
     for delay in 0..12 {
@@ -139,22 +138,22 @@ const KEYS: u64 = 50;
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 fn settings_of_waits() -> Settings {
-    // No snapshot, which would take longer than the clock waits.
+    // Avoid snapshots, which would take longer than the clock merge waits.
     let mut settings = Settings {
         purge_entries: 100_000,
         ..Settings::default()
     };
-    // What hints bring in time hides the mistake.
+    // Timely hinted handoff would hide the bug.
     settings.eventual.hand_over = false;
     settings
 }
 
-/// A primary that only one other still reached compared with that one, and waited for the log
-/// before it took over the other's clock. A row that began meanwhile had the old state of the log
-/// for its seed: with the clock it killed what the log had absorbed since, in all stores.
+/// A primary that could reach only one other primary ran repair with it, and waited for the log before
+/// merging its clock. A row created meanwhile was seeded from the old committed state. Combined with the
+/// merged clock, it erased newly absorbed values in all stores.
 #[test]
 fn a_row_that_began_while_a_clock_waited_kills_nothing() {
-    // Comparisons wait for two seconds of every few: one of these heals meets such a wait.
+    // Repair waits for two seconds out of every few, so one of these heals falls within a wait.
     for heal in (10..KEYS).step_by(4) {
         must_be_right(heal, settings_of_waits(), |world| {
             a_clock_waits(world, heal)
@@ -162,7 +161,7 @@ fn a_row_that_began_while_a_clock_waited_kills_nothing() {
     }
 }
 
-/// The mistake, planted again: the course above meets it.
+/// Negative control: the scenario above detects the bug when it is planted again.
 #[test]
 fn a_clock_beside_rows_that_lack_what_the_log_has_is_noticed() {
     let found = (10..KEYS).step_by(4).any(|heal| {
@@ -171,10 +170,10 @@ fn a_clock_beside_rows_that_lack_what_the_log_has_is_noticed() {
         let shown = run(heal, settings, |world| a_clock_waits(world, heal));
         !shown.violations.is_empty()
     });
-    assert!(found, "no course notices it");
+    assert!(found, "no run detected the bug");
 }
 
-/// `heal`: after how many writes.
+/// Heals the partition after `heal` writes.
 async fn a_clock_waits(world: Shared, heal: u64) {
     let leader = world.leader().await;
     let mut primaries = world.primaries();
@@ -201,7 +200,7 @@ async fn a_clock_waits(world: Shared, heal: u64) {
         rows.into_iter().any(|(node, rows)| node == at && rows > 0)
     };
     world
-        .eventually("rows of those who hear the log are gone", || {
+        .eventually("the connected nodes' overlays are empty", || {
             world.overlay_rows().is_some() && !has_rows(leader) && !has_rows(link)
         })
         .await;
@@ -223,8 +222,8 @@ async fn a_clock_waits(world: Shared, heal: u64) {
     }
 }
 
-/// A follower's rows wait until the log knows its clock, which the leader takes over at the end of a
-/// comparison in which none of its own rows went. Beside steady writes a long one never ended so.
+/// A follower's rows remain until the log has its clock. The leader merges that clock after a repair during
+/// which none of its own rows were removed. Under steady writes, a long repair never ended that way.
 #[test]
 fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
     const ROWS: u64 = 200;
@@ -249,7 +248,7 @@ fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
             .unwrap();
         let (saw, value) = (Saw::default(), "v".repeat(2_000));
         world.isolate(follower);
-        // Of these two nothing is left but in the clock.
+        // This put and delete leave a trace only in the clock.
         world.put(follower, "gone", "v", ONE, &saw).await.unwrap();
         world
             .delete(follower, "gone", (ONE, WITHIN), 0, &saw)
@@ -275,7 +274,7 @@ fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
         let is_few = |rows: Vec<(usize, u64)>| rows.iter().all(|(_, rows)| *rows < ROWS / 2);
         tokio::select! {
             () = writes => {}
-            () = world.eventually("the rows go", || world.overlay_rows().is_some_and(is_few)) => {}
+            () = world.eventually("rows drain", || world.overlay_rows().is_some_and(is_few)) => {}
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Runs tests by seed. The seed determines the whole run.
+//! Seeded test runners. The seed determines the whole run.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ pub fn number_from(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// What one seed showed.
+/// The result of one seed.
 pub struct Shown {
     pub answered: u64,
     pub violations: Vec<String>,
@@ -71,16 +71,16 @@ pub fn run_all<Test>(
         }
         answered += shown.answered;
     }
-    println!("{seeds} seeds, {answered} operations");
+    println!("{seeds} seeds, {answered} responses");
     assert!(failed.is_empty(), "{name} fails with seeds {failed:?}");
     assert!(
         answered >= seeds * 10,
-        "too few operations for {name} to be meaningful: {answered}"
+        "too few responses for {name} to be meaningful: {answered}"
     );
 }
 
-/// Runs seeds with something broken on purpose, until one shows a violation. With
-/// `QUORATE_SHARE` set it plays so many seeds to their ends, and says how many show it.
+/// Runs seeds with a planted bug until one reports a violation. If `QUORATE_SHARE` is set, runs that many
+/// seeds to completion and prints how many detect the bug.
 pub fn must_be_found<Test>(seeds: u64, settings: &Settings, test: impl Fn(Shared) -> Test)
 where
     Test: Future<Output = ()>,
@@ -93,10 +93,10 @@ where
     };
     if let Some(share_of) = number_from("QUORATE_SHARE") {
         let found = (0..share_of).filter_map(&show).count();
-        return println!("{found} of {share_of} seeds show it; {seeds} are tried");
+        return println!("{found} of {share_of} seeds detect it; {seeds} are tried");
     }
     let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds);
     let first = number_from("QUORATE_SEED").unwrap_or(0);
     let is_noticed = (first..first + seeds).any(|seed| show(seed).is_some());
-    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
+    assert!(is_noticed, "not detected in {seeds} seeds: {settings:?}");
 }

@@ -1,5 +1,4 @@
-//! Scans of the view: no key is missed at the border of a page, whatever is absorbed, trimmed or
-//! deleted beside it.
+//! Eventual scans miss no key at a page boundary, despite concurrent absorption, trimming and deletes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +11,7 @@ use crate::mixed::asking::{ALL, Asked, Level, ONE, QUORUM, Saw};
 use crate::mixed::run::{must_be_right, run_all};
 use crate::mixed::world::{PATIENCE, Settings, Shared, World};
 
-/// Keys that nobody changes.
+/// Number of keys that never change.
 const KEPT: u64 = 24;
 const SCANS: u64 = 40;
 const PAGE_ROWS: u32 = 3;
@@ -23,7 +22,7 @@ fn kept(number: u64) -> String {
 }
 
 impl World {
-    /// All rows, page by page, each asked of some node; `None`: not all pages came.
+    /// All rows, with each page fetched through a random node. `None` if a page failed.
     async fn scan(&self, level: Level, reverse: bool) -> Option<Vec<v1::KeyValue>> {
         let mut rows = Vec::new();
         let mut page_token = Bytes::new();
@@ -49,7 +48,7 @@ impl World {
     }
 }
 
-/// Keys between the kept ones come and go in both stores.
+/// Writes and deletes keys between the unchanged ones, in both stores.
 async fn churn(world: Shared, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         let key = format!("{}-more", kept(world.roll(KEPT)));
@@ -96,12 +95,12 @@ async fn scan_beside_churn(world: Shared) {
             rows.reverse();
         }
         if !rows.is_sorted_by(|one, next| one.key < next.key) {
-            world.report_violation(format!("{level:?}: rows are out of order, or twice"));
+            world.report_violation(format!("{level:?}: rows are out of order, or duplicated"));
         }
         for number in 0..KEPT {
             if !rows.iter().any(|row| row.key == kept(number)) {
                 world.report_violation(format!(
-                    "{level:?}, reverse: {reverse}: {} is missed",
+                    "{level:?}, reverse: {reverse}: {} is missing",
                     kept(number)
                 ));
             }
@@ -116,15 +115,15 @@ async fn scan_beside_churn(world: Shared) {
 #[test]
 fn no_key_is_missed_at_the_border_of_a_page() {
     run_all(
-        "no_key_is_missed_at_the_border_of_a_page",
+        "no_key_is_missed_at_a_page_boundary",
         5,
         &Settings::default(),
         scan_beside_churn,
     );
 }
 
-/// What one side of a cut took is shown there, tentative, beside what the log has; concurrent
-/// values are counted.
+/// A scan on an isolated node returns its tentative writes together with committed data, and counts
+/// siblings.
 #[test]
 fn a_scan_shows_the_view_and_says_what_is_tentative() {
     must_be_right(1, Settings::default(), |world: Shared| async move {
@@ -154,7 +153,7 @@ fn a_scan_shows_the_view_and_says_what_is_tentative() {
         };
         let asked = world.ask(at, WITHIN, Request::Scan(request)).await;
         let Response::Scan(page) = asked.unwrap() else {
-            panic!("it is no scan")
+            panic!("unexpected response")
         };
         let rows: Vec<_> = page
             .entries

@@ -1,4 +1,4 @@
-//! Both stores step by step: what one key shows after writes on each, without chance.
+//! Scripted scenarios: the values of one key after writes to each store.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 const LINEARIZABLE: Level = Level::Linearizable;
 
 impl World {
-    /// Puts, through a node that must take it.
+    /// A put that must succeed.
     async fn must_put(&self, at: usize, value: &str, level: Level, saw: &Saw) {
         self.put(at, KEY, value, level, saw).await.unwrap();
     }
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Two primaries that do not lead.
+    /// The leader, and the two other primaries.
     async fn followers(&self) -> (usize, [usize; 2]) {
         let leader = self.leader().await;
         let mut others = self.primaries();
@@ -137,7 +137,7 @@ fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
         let shown = world.must_read(one, ONE).await;
         assert_eq!(shown.texts(), ["seen"]);
         world.network.heal();
-        // Only what the log has not committed yet tells contexts from what a put sweeps.
+        // Only uncommitted values distinguish what the context replaces from what any strong put replaces.
         let saw = Saw::of(&shown);
         let leveled = (LINEARIZABLE, PATIENCE);
         let put = world.put_within(leader, KEY, "strong", leveled, &saw);
@@ -151,8 +151,8 @@ fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
     });
 }
 
-/// A strong put replaces all that is committed, and says how much of it its client had not seen;
-/// a retry says the same. Who does not say what was seen is told nothing.
+/// A strong put replaces all committed values and reports how many its client had not seen. A retry reports
+/// the same number, and a put without a context reports 0.
 #[test]
 fn a_strong_put_counts_what_its_client_had_not_seen() {
     scenario(|world| async move {
@@ -181,10 +181,10 @@ fn a_strong_put_counts_what_its_client_had_not_seen() {
             }),
             ..Saw::of(&shown)
         };
-        assert_eq!(put(&retried).await, 1, "the one before was not");
-        assert_eq!(put(&retried).await, 1, "a retry is told the same");
+        assert_eq!(put(&retried).await, 1, "previous put not seen");
+        assert_eq!(put(&retried).await, 1, "same count on retry");
         assert_eq!(put(&Saw::nothing()).await, 1, "nothing was seen");
-        assert_eq!(put(&Saw::default()).await, 0, "it does not say");
+        assert_eq!(put(&Saw::default()).await, 0, "no context");
     });
 }
 
@@ -317,7 +317,7 @@ fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
         world.ends_with(&["kept"]).await;
         let kept = world.must_read(away, ONE).await;
         world.isolate(away);
-        // What is cut off is written there as well.
+        // The isolated node accepts a write too.
         world
             .must_put(away, "tentative", ONE, &Saw::of(&kept))
             .await;
@@ -337,14 +337,14 @@ fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
             });
             firsts.all(|first| first.is_some_and(|first| first > last + 1))
         };
-        world.eventually("logs have forgotten", has_forgotten).await;
+        world.eventually("logs are purged", has_forgotten).await;
         world.network.heal();
         world.ends_with(&["tentative"]).await;
     });
 }
 
-/// A keyspace whose catalog was not yet copied to the disk when the power went: the node opens
-/// what it holds of it before it knows where it lives.
+/// Power fails before the catalog with the keyspace is saved to disk, so the node opens its replica before
+/// it knows the range's placement.
 #[test]
 fn a_range_that_is_unknown_at_a_start_is_absorbed_all_the_same() {
     let settings = Settings {

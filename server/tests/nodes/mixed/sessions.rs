@@ -1,9 +1,8 @@
-//! Sessions that hop over gateways, levels and stores while nodes are killed and cut off: each
-//! reads its own writes, never goes back in what it was shown, and writes over what it saw. The
-//! same course without tokens breaks that, or the storm shows nothing.
+//! Sessions that switch gateways, levels and stores while nodes are killed and partitioned. Each must read
+//! its own writes, read monotonically, and overwrite what it has seen. As a control, the same run without
+//! tokens must violate this.
 //!
-//! `QUORATE_OPERATIONS` says how many answers a run is to gather; `cargo test --release` makes it
-//! through a million.
+//! `QUORATE_OPERATIONS` sets the minimum number of responses; `cargo test --release` can handle a million.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,16 +23,16 @@ const CLIENTS: u64 = 8;
 const KEYS_SHARED: u64 = 4;
 const KEYS_OWN: u64 = 2;
 const BEGIN: &[u8] = &[0];
-/// Steps that lead to a violation, as it is told.
+/// Number of preceding steps printed with a violation.
 const COURSE_SHOWN: usize = 12;
 const SEEDS: u64 = 6;
-/// Of a course without tokens: seeds within which a violation must show.
+/// Number of seeds within which a run without tokens must show a violation.
 const CONTROL_SEEDS: u64 = 30;
 
-/// What all sessions of a run know of each other.
+/// State shared by all sessions of a run.
 #[derive(Default)]
 struct Common {
-    /// Of an answered write: the writes of its key that its session had seen.
+    /// For each acknowledged write, the writes to its key that its session had seen.
     replaces: BTreeMap<Dot, BTreeSet<Dot>>,
     token_bytes: Vec<usize>,
     operations: u64,
@@ -43,11 +42,11 @@ struct Common {
 /// What a session knows of a key.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// Writes that it was shown, or has made itself.
+    /// Writes that the session has read or made.
     seen: BTreeSet<Dot>,
-    /// Those of them that it saw replaced, or has replaced.
+    /// Those writes that it replaced or saw replaced.
     gone: BTreeSet<Dot>,
-    /// What happened to it, for whoever looks into a violation.
+    /// The operations on the key, for debugging a violation.
     course: Vec<String>,
 }
 
@@ -55,10 +54,10 @@ struct Session {
     world: Shared,
     common: Arc<Mutex<Common>>,
     number: u64,
-    /// Empty: a course without tokens.
+    /// Empty in a run without tokens.
     token: Bytes,
     keys: BTreeMap<String, Known>,
-    /// A write whose outcome is unknown may yet do anything: its key is not asked again.
+    /// Incremented after a write with an unknown outcome, which may still apply, so its key is not reused.
     generation: u64,
     sequence: u64,
 }
@@ -74,7 +73,7 @@ fn rungs(levels: &[(v1::Level, v1::Copies, u32)]) -> Vec<v1::Rung> {
         level: *level as i32,
         copies: *copies as i32,
         budget_ms: *budget_ms,
-        // What a bounded read may be old.
+        // Maximum staleness of a bounded read.
         staleness_max_ms: 3_000 * u32::from(*level == v1::Level::Bounded),
         ..v1::Rung::default()
     };
@@ -120,7 +119,7 @@ impl Session {
             return format!("shared-{}", self.world.roll(KEYS_SHARED));
         }
         let (slot, generation) = (self.world.roll(KEYS_OWN), self.generation);
-        // Others' keys as well, as far as they are asked now.
+        // Also use other sessions' keys, of their first generation.
         let other = 1 + self.world.roll(CLIENTS);
         if other == self.number || self.world.percent(70) {
             format!("own-{}-{slot}-{generation}", self.number)
@@ -155,7 +154,7 @@ impl Session {
             return;
         }
         let token = &receipt.unwrap().session_token;
-        assert!(!token.is_empty(), "an answer without its token");
+        assert!(!token.is_empty(), "response has no session token");
         common.token_bytes.push(token.len());
         self.token = token.clone();
     }
@@ -208,7 +207,7 @@ impl Session {
         known.gone.extend(replaced.iter().copied());
         known.seen.insert(dot);
         if write == Write::Delete {
-            // It shows by what is gone.
+            // A delete is visible only through the values that it removed.
             known.seen.clear();
         }
         self.common.lock().replaces.insert(dot, replaced);
@@ -237,7 +236,7 @@ impl Session {
             .as_ref()
             .is_some_and(|of| !of.context.is_empty());
         let shown = Shown::of(got, Level::Linearizable);
-        // Of a prefix of the log: what it has replaced it does not show.
+        // The context covers a prefix of the log, including replaced values that the read omits.
         let told = has_context.then(|| self.world.opened(key, &shown.context));
         let what = format!("session {} at {at}, level {level}, {key}", self.number);
         self.judge(key, &shown, told.as_ref(), &what);
@@ -254,14 +253,14 @@ impl Session {
         let known = self.keys.entry(key.to_owned()).or_default();
         let mut wrong = Vec::new();
         for dot in live.intersection(&known.gone) {
-            wrong.push(format!("{what}: {dot} is back"));
+            wrong.push(format!("{what}: {dot} reappeared"));
         }
         for dot in known.seen.difference(&live) {
-            // Replaced by somebody: then its reader has seen it all the same.
+            // If another write replaced the value, the read's context must still cover it.
             if told.is_some_and(|told| !told.contains(*dot)) {
                 wrong.push(format!("{what}: {dot} is not known any more"));
             }
-            // An own key has one writer, and this read is between two of its writes.
+            // A session's own key has one writer, and this read is between two of its writes.
             if key.starts_with(&format!("own-{}-", self.number)) && live.is_empty() {
                 wrong.push(format!("{what}: own write {dot} is not there"));
             }
@@ -323,7 +322,7 @@ const STORM: Storm = Storm {
 
 #[test]
 fn sessions_hop_over_gateways_levels_and_planes() {
-    let name = "sessions_hop_over_gateways_levels_and_planes";
+    let name = "sessions_hold_across_gateways_levels_and_stores";
     let first = number_from("QUORATE_SEED").unwrap_or(0);
     let seeds = number_from("QUORATE_SEEDS").unwrap_or(SEEDS);
     let wanted = number_from("QUORATE_OPERATIONS").unwrap_or(0);
@@ -356,9 +355,9 @@ fn sessions_hop_over_gateways_levels_and_planes() {
         token_bytes[token_bytes.len() - 1]
     );
     assert!(failed.is_empty(), "{name} fails with seeds {failed:?}");
-    assert!(operations >= (seed - first) * 100, "too little was done");
-    // Nodes that do not run refuse as well.
-    assert!(refused < operations * 2, "too much was refused");
+    assert!(operations >= (seed - first) * 100, "too few operations");
+    // Stopped nodes count as rejections too.
+    assert!(refused < operations * 2, "too many rejections");
     assert!(at(990) <= 512, "tokens are too long: {}", at(990));
 }
 
@@ -377,5 +376,5 @@ fn the_same_course_without_tokens_goes_back() {
             return;
         }
     }
-    panic!("{CONTROL_SEEDS} seeds without tokens do not go back");
+    panic!("no violation in {CONTROL_SEEDS} seeds without tokens");
 }

@@ -1,5 +1,5 @@
-//! Everything at once: cuts, kills, lost power, a bad network, wrong clocks, a node that is away,
-//! while clients read and write in both stores.
+//! Randomized fault tests ("storms"): partitions, kills, power loss, a lossy network, clock skew and a
+//! stopped node, while clients read and write in both stores.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::mixed::judge::judge;
 use crate::mixed::run::run_all;
 use crate::mixed::world::{BAD, NODES, Settings, Shared};
 
-/// What happens in a storm.
+/// The workload and fault parameters of a storm.
 #[derive(Clone, Copy, Debug)]
 pub struct Storm {
     pub keys: u64,
@@ -18,7 +18,7 @@ pub struct Storm {
     pub pause_max_millis: u64,
     /// Longest time between two faults.
     pub calm_max_millis: u64,
-    /// Nothing but cuts that leave a primary a link to one other.
+    /// Inject only partitions that leave a primary connected to a single other primary.
     pub apart: bool,
 }
 
@@ -31,14 +31,14 @@ impl Storm {
         calm_max_millis: 900,
         apart: false,
     };
-    /// Cuts that last until repair looks for what the log does not bring.
+    /// Partitions long enough for repair to fetch what the log does not deliver.
     pub const LONG: Storm = Storm {
         faults: 3,
         pause_max_millis: 400,
         calm_max_millis: 7_000,
         ..Storm::ALL
     };
-    /// Repair between primaries one of whom does not hear the leader of the log.
+    /// Repair between primaries, one of which cannot reach the Raft leader.
     pub const APART: Storm = Storm {
         keys: 12,
         clients: 5,
@@ -57,9 +57,9 @@ impl Storm {
     };
 }
 
-/// A scheduled power cut happens within this many mutating disk operations.
+/// A scheduled power failure happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
-/// Furthest that a clock goes wrong.
+/// Maximum clock offset.
 const OFFSET_MAX_MILLIS: u64 = 400;
 
 fn partition(world: &Shared) {
@@ -79,7 +79,7 @@ fn partition(world: &Shared) {
     }
 }
 
-/// Two primaries that do not hear each other, while others hear both.
+/// Disconnects two primaries from each other. Other nodes still reach both.
 fn part_primaries(world: &Shared) {
     let mut primaries = world.primaries();
     let one = primaries.remove(world.roll(3) as usize);
@@ -87,7 +87,7 @@ fn part_primaries(world: &Shared) {
     world.part(&[one], &[other]);
 }
 
-/// A primary that hears nobody but another primary: no hint reaches it, and perhaps no log.
+/// Leaves a primary connected only to one other primary: it gets no hints, and possibly no log entries.
 fn leave_one_link(world: &Shared) {
     let mut primaries = world.primaries();
     let one = primaries.remove(world.roll(3) as usize);
@@ -170,13 +170,13 @@ fn must_hold(name: &str, seeds: u64, settings: &Settings, what: Storm) {
 
 #[test]
 fn both_planes_keep_what_they_promise() {
-    let name = "both_planes_keep_what_they_promise";
+    let name = "both_stores_keep_their_guarantees";
     must_hold(name, 25, &Settings::default(), Storm::ALL);
 }
 
 #[test]
 fn both_planes_agree_after_long_cuts() {
-    let name = "both_planes_agree_after_long_cuts";
+    let name = "both_stores_agree_after_long_partitions";
     must_hold(name, 6, &Settings::default(), Storm::LONG);
 }
 
@@ -188,7 +188,7 @@ fn repair_does_not_run_ahead_of_the_log() {
 
 #[test]
 fn absorption_meets_many_writes() {
-    let name = "absorption_meets_many_writes";
+    let name = "absorption_is_correct_under_heavy_writes";
     must_hold(name, 6, &Settings::default(), Storm::BUSY);
 }
 
@@ -198,6 +198,6 @@ fn the_last_write_wins_on_both_planes() {
         conflict: Some("last_write_wins"),
         ..Settings::default()
     };
-    let name = "the_last_write_wins_on_both_planes";
+    let name = "the_last_write_wins_in_both_stores";
     must_hold(name, 6, &settings, Storm::ALL);
 }

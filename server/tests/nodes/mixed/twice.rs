@@ -1,6 +1,5 @@
-//! What a watch that also tells of the eventual store owes: each write once as tentative in a
-//! stream and never behind what the log made of it, each that the log shows named by one committed
-//! event, and none left without a word.
+//! Checks tentative watches. Each write is reported as tentative at most once per stream, and never after
+//! its commit. Each write visible in the log appears in one committed event, and none stays unresolved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,25 +8,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_proto::v1;
 use quorate_proto::v1::watch_event::State;
 
-/// How many of what were told.
+/// Event counts across all watchers.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
     pub tentative: Arc<AtomicU64>,
-    /// Named by the committed events of somebody who was told of them before.
+    /// Dots in committed events that the watcher had already received as tentative.
     pub committed: Arc<AtomicU64>,
-    /// Said to be committed by themselves.
+    /// Dots reported as settled, without a committed event.
     pub settled: Arc<AtomicU64>,
 }
 
-/// What one watcher was told by name.
+/// The dots that one watcher has received.
 #[derive(Debug, Default)]
 pub struct Twice {
-    /// In the stream that is under way: told, and committed.
+    /// Dots received as tentative, and as committed, in the current stream.
     told: BTreeSet<String>,
     committed: BTreeSet<String>,
-    /// By committed events, over all streams.
+    /// Dots in committed events, across all streams.
     pub named: BTreeSet<String>,
-    /// Told in this stream and not committed.
+    /// Number of dots that are tentative and not yet committed in this stream.
     pub open: Arc<AtomicU64>,
     counts: Counts,
 }
@@ -44,13 +43,13 @@ impl Twice {
         }
     }
 
-    /// Another stream begins.
+    /// Resets the state for a new stream.
     pub fn begin(&mut self) {
         (self.told, self.committed) = Default::default();
         self.open.store(0, Ordering::Relaxed);
     }
 
-    /// Takes a message, leaves its committed events in it, and says what is wrong.
+    /// Checks a message, removes its tentative events, and returns the violations.
     pub fn take(&mut self, message: &mut v1::WatchResponse) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut committed = Vec::new();
@@ -65,14 +64,14 @@ impl Twice {
                 }
                 add(&self.counts.committed, usize::from(self.told.contains(dot)));
                 if !self.committed.insert(dot.clone()) {
-                    wrong.push(format!("{dot} is committed once it was settled"));
+                    wrong.push(format!("{dot} is committed after it was settled"));
                 }
             }
             committed.push(event);
         }
         for dot in &message.settled {
             if !self.told.contains(dot) {
-                wrong.push(format!("{dot} is settled, and was not told"));
+                wrong.push(format!("{dot} is settled but was never tentative"));
             }
             if !self.committed.insert(dot.clone()) {
                 wrong.push(format!("{dot} is settled twice"));
@@ -95,7 +94,7 @@ impl Twice {
                 wrong.push(format!("{dot} is tentative twice"));
             }
             if self.committed.contains(dot) {
-                wrong.push(format!("{dot} is tentative once it was committed"));
+                wrong.push(format!("{dot} is tentative after it was committed"));
             }
         }
         add(&self.counts.tentative, event.dots.len());

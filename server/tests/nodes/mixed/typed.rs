@@ -1,6 +1,5 @@
-//! Counters and sets in both stores: changed at all levels through the same storms, absorbed by the
-//! log, and in the end the same in both stores and exact. What the log has committed is in every
-//! linearizable read from then on.
+//! Counters and sets, updated at all levels under random faults. In the end both stores must hold the same
+//! exact value, and every linearizable read must include all earlier committed updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,19 +20,19 @@ const KEY: &str = "key-0";
 const CLIENTS: u64 = 4;
 const PAUSE_MAX_MILLISECONDS: u64 = 60;
 
-/// What is known of changes: certain ones, and those that may have taken effect.
+/// The model: acknowledged updates, and those that may have taken effect.
 #[derive(Debug, Default)]
 struct Known {
     sum: i64,
     perhaps: i64,
-    /// Of the sum, what the log has committed.
+    /// The part of `sum` that is known to be committed.
     committed: i64,
-    /// All that was begun.
+    /// The sum of all attempted increments.
     begun: i64,
     added: BTreeSet<Bytes>,
     perhaps_added: BTreeSet<Bytes>,
     committed_added: BTreeSet<Bytes>,
-    /// Perhaps removed: a coordinator removes what it has of an element, and that may be nothing.
+    /// Possibly removed: a coordinator removes only the adds that it has, which may be none.
     removed: BTreeSet<Bytes>,
 }
 
@@ -106,7 +105,7 @@ async fn add(world: &Shared, known: &SharedKnown, client: u64, sequence: u64) {
     };
 }
 
-/// Removes an element that a read has shown, with what that read saw.
+/// Removes an element that a read returned, with that read's context.
 async fn remove(world: &Shared, known: &SharedKnown, client: u64, sequence: u64) {
     let shown = world.read(world.any(), KEY, ONE).await.done();
     let Some(shown) = shown else { return };
@@ -134,7 +133,7 @@ async fn look(world: &Shared, known: &SharedKnown) {
     if !is_right {
         let begun = known.begun;
         world.report_violation(format!(
-            "a strong read shows {sum}, of {committed} to {begun}"
+            "a strong read shows {sum}, expected {committed} to {begun}"
         ));
     }
     let mut kept = committed_added
@@ -171,7 +170,7 @@ fn judge(known: &Known, shown: &Shown, is_counter: bool) -> Option<String> {
     let lost = kept.find(|one| !set.contains(*one));
     let strange = |one: &&Bytes| !known.added.contains(*one) && !known.perhaps_added.contains(*one);
     let strange = set.iter().find(strange);
-    (lost.is_some() || strange.is_some()).then(|| format!("lost {lost:?}, strange {strange:?}"))
+    (lost.is_some() || strange.is_some()).then(|| format!("lost {lost:?}, unexpected {strange:?}"))
 }
 
 async fn storm(world: Shared, is_counter: bool) {
@@ -229,10 +228,10 @@ fn must_be_exact(name: &str, conflict: &'static str) {
 
 #[test]
 fn counters_are_exact_on_both_planes() {
-    must_be_exact("counters_are_exact_on_both_planes", "counter");
+    must_be_exact("counters_are_exact_in_both_stores", "counter");
 }
 
 #[test]
 fn sets_are_exact_on_both_planes() {
-    must_be_exact("sets_are_exact_on_both_planes", "set");
+    must_be_exact("sets_are_exact_in_both_stores", "set");
 }

@@ -1,5 +1,5 @@
-//! Watches through storms: through any node, over killed gateways, cuts, lost leaders and installed
-//! snapshots each sees every committed version of its keys, once and in order, and nothing else.
+//! Watches under random faults. Through any node, and across kills, partitions, leader changes and snapshot
+//! installs, a watch sees exactly the committed versions of its keys, once and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::mixed::twice::{Counts, Twice};
 use crate::mixed::world::{EPOCH, PATIENCE, Settings, Shared, World};
 
 const WATCHERS: u64 = 5;
-/// A stream that says nothing for so long is left for another node's.
+/// A watcher switches to another node if its stream is silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Revision, key, and whether it was deleted.
@@ -37,11 +37,11 @@ struct Watcher {
     number: u64,
     request: v1::WatchRequest,
     positions: BTreeMap<u64, v1::WatchPosition>,
-    /// Nothing up to it is told of.
+    /// The watch delivers only events after this revision.
     begun: Option<u64>,
     told: Vec<Told>,
     complete: Arc<AtomicU64>,
-    /// Of a watch that also tells of the eventual store.
+    /// Set for a tentative watch.
     twice: Option<Twice>,
 }
 
@@ -53,7 +53,7 @@ impl Watcher {
             request: v1::WatchRequest {
                 keyspace: world.keyspace().to_owned(),
                 prefix: Bytes::from_static(b"key-"),
-                // Some from the beginning, some from when they come.
+                // Half of the watchers start at the beginning, the others at the current revision.
                 from_revision: if number.is_multiple_of(2) { EPOCH.0 } else { 0 },
                 progress_interval_ms: 200,
                 tentative: counts.is_some(),
@@ -76,7 +76,7 @@ impl Watcher {
         self
     }
 
-    /// Watches at some node until that ends, or for some time.
+    /// Watches at a random node until the stream ends, or for a random number of messages.
     async fn follow_one(&mut self, stop: &AtomicBool) {
         let Some(mut process) = self.world.process(self.world.any()) else {
             return;
@@ -91,7 +91,7 @@ impl Watcher {
         if let Some(twice) = &mut self.twice {
             twice.begin();
         }
-        // How many messages it takes before it loses its gateway.
+        // Number of messages to read before disconnecting.
         let mut left = if self.world.percent(30) {
             self.world.roll(20)
         } else {
@@ -109,7 +109,7 @@ impl Watcher {
                 Ok(Some(Err(status))) => return self.refused(&status),
                 Ok(None) | Err(_) => return,
             }
-            // A slow reader falls behind what is in memory.
+            // A slow reader falls behind the in-memory event buffer.
             if self.world.percent(10) {
                 let pause = self.world.roll(400);
                 tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -133,7 +133,7 @@ impl Watcher {
         self.world.count_answer();
         let twice = self.twice.as_mut();
         for wrong in twice.map_or(Vec::new(), |twice| twice.take(&mut message)) {
-            self.report_violation(&format!("is told that {wrong}"));
+            self.report_violation(&format!("found that {wrong}"));
         }
         for event in message.events {
             let is_delete = event.kind() == Kind::Delete;
@@ -142,7 +142,7 @@ impl Watcher {
             if let Some(last) = self.told.last()
                 && (last.0, &last.1) >= (told.0, &told.1)
             {
-                self.report_violation(&format!("is told of {told:?} after {last:?}"));
+                self.report_violation(&format!("received {told:?} after {last:?}"));
             }
             self.told.push(told);
         }
@@ -157,23 +157,23 @@ impl Watcher {
             .store(message.complete_revision, Ordering::Relaxed);
     }
 
-    /// Compares with all that the log has committed up to a revision.
+    /// Compares the received events with the committed history up to a revision.
     fn judge(&self, committed: &BTreeSet<Told>, until: u64) {
         let begun = self.begun.unwrap_or(0);
         let within = |told: &&Told| told.0 > begun && told.0 <= until;
         let told: BTreeSet<&Told> = self.told.iter().filter(within).collect();
         let wanted: BTreeSet<&Told> = committed.iter().filter(within).collect();
         for lost in wanted.difference(&told) {
-            self.report_violation(&format!("was not told of {lost:?}, begun at {begun}"));
+            self.report_violation(&format!("missed {lost:?}, started at {begun}"));
         }
         for other in told.difference(&wanted) {
-            self.report_violation(&format!("was told of {other:?}, which was not committed"));
+            self.report_violation(&format!("received {other:?}, which was not committed"));
         }
     }
 }
 
 impl Watcher {
-    /// Each write of the eventual store that the log has shown is named.
+    /// Checks that each eventual write that was visible in the log appeared in a committed event.
     fn judge_names(&self, shown: &BTreeSet<String>) {
         let Some(twice) = self
             .twice
@@ -183,7 +183,7 @@ impl Watcher {
             return;
         };
         for lost in shown.difference(&twice.named) {
-            self.report_violation(&format!("was not told that {lost} is committed"));
+            self.report_violation(&format!("missed the commit of {lost}"));
         }
     }
 }
@@ -200,7 +200,7 @@ impl World {
             };
             let asked = self.ask(self.any(), SILENCE_MAX, Request::History(request));
             let Asked::Done(Response::History(history)) = asked.await else {
-                panic!("seed {}: no history when all is whole", self.seed);
+                panic!("seed {}: no history after healing", self.seed);
             };
             assert!(history.floor < EPOCH.0, "history is longer than a storm");
             committed.extend(history.entries.into_iter().filter_map(|entry| {
@@ -213,7 +213,7 @@ impl World {
 }
 
 impl World {
-    /// The names of all writes of the eventual store that the log has shown.
+    /// The dots of all eventual writes that were visible in the log.
     async fn shown(&self, keys: &[String]) -> BTreeSet<String> {
         let mut shown = BTreeSet::new();
         for key in keys {
@@ -229,7 +229,7 @@ impl World {
     }
 }
 
-/// `counts`: of watches that also tell of the eventual store.
+/// With `counts`, the watches are tentative.
 async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
     let stop = Arc::new(AtomicBool::new(false));
     let watchers = (0..WATCHERS).map(|at| Watcher::new(&world, at, counts.as_ref()));
@@ -246,7 +246,7 @@ async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
     clients.stop().await;
     world.make_whole().await;
     await_whole(&world).await;
-    // The last that is committed, so that all before it is known to have come.
+    // A final write: once a watcher reaches it, it must have all earlier ones.
     let (leader, saw) = (world.leader().await, Saw::default());
     let last = world.put(leader, "last", "", Level::Linearizable, &saw);
     let until = last.await.unwrap().revision;
@@ -256,7 +256,7 @@ async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
             if Instant::now() > deadline {
                 let complete = complete.load(Ordering::Relaxed);
                 world
-                    .report_violation(format!("watcher {number} stays at {complete}, not {until}"));
+                    .report_violation(format!("watcher {number} stuck at {complete}, not {until}"));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -304,7 +304,7 @@ fn each_version_comes_once_while_many_are_written() {
 /// A write of the eventual store is told once as tentative and once as committed.
 #[test]
 fn each_tentative_write_comes_once_and_then_what_the_log_made_of_it() {
-    let name = "each_tentative_write_comes_once_and_then_what_the_log_made_of_it";
+    let name = "each_write_is_reported_once_as_tentative_and_then_resolved";
     let counts = Counts::default();
     for (seeds, storm) in [(8, Storm::ALL), (3, Storm::BUSY)] {
         run_all(name, seeds, &Settings::default(), |world| {
@@ -315,7 +315,7 @@ fn each_tentative_write_comes_once_and_then_what_the_log_made_of_it() {
     let [tentative, committed, settled] = all.map(|count| count.load(Ordering::Relaxed));
     println!("{tentative} tentative, of which {committed} are shown and {settled} settled besides");
     let is_enough = tentative > 100 && committed > 50 && settled > 5;
-    assert!(is_enough, "too little to mean anything");
+    assert!(is_enough, "too few events to be meaningful");
 }
 
 fn must_notice(settings: &Settings) {

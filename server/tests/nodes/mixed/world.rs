@@ -1,8 +1,8 @@
-//! The simulated cluster: five whole nodes with gateways on simulated disks and a bad network,
-//! which can be cut off, killed, lose their power, and come back.
+//! The simulated cluster: five full nodes with gateways, on simulated disks and an unreliable network.
+//! Nodes can be partitioned, killed, powered off and restarted.
 //!
-//! Not here: how clients ask (`asking`), what they ask (`clients`), and what is right (`ledger`,
-//! `judge`).
+//! Request helpers are in `asking`, the workload is in `clients`, and the checks are in `ledger` and
+//! `judge`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,9 +29,9 @@ use crate::mixed::ledger::Ledger;
 pub use quorate_simulate::{EPOCH, id_of};
 
 pub const NODES: usize = 5;
-/// Simulated time that anything may take to work at all.
+/// Default timeout, in simulated time.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// Links of a storm.
+/// Link quality during a storm.
 pub const BAD: Quality = Quality {
     lost_per_mille: 10,
     slow_per_mille: 20,
@@ -41,12 +41,12 @@ pub const BAD: Quality = Quality {
     late_max: Duration::ZERO,
 };
 
-/// What kind of cluster.
+/// The cluster's configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub eventual: EventualOptions,
     pub planted: Bugs,
-    /// Of the keyspace that is asked; `None`: the default one, of siblings.
+    /// Conflict policy of the test keyspace. `None` uses the default keyspace, which keeps siblings.
     pub conflict: Option<&'static str>,
     pub memory_bytes: usize,
     pub segment_bytes: u64,
@@ -82,17 +82,17 @@ struct Member {
     starts: u64,
 }
 
-/// A cluster, and what is known against it. Nodes are counted from 0.
+/// A cluster and the violations found in it. Nodes are indexed from 0.
 pub struct World {
     pub seed: u64,
     pub network: SimulatedNetwork,
     pub ledger: Arc<Mutex<Ledger>>,
-    /// Requests that were answered.
+    /// Number of successful requests.
     pub answered: AtomicU64,
     pub settings: Settings,
     members: Vec<Mutex<Member>>,
     dice: Mutex<Dice>,
-    /// Of the range that is asked, as it was last known.
+    /// The last known ID and replicas of the test range.
     place: Mutex<Option<(RangeId, Vec<NodeId>)>>,
     /// The cluster's name and the keyspace's identity, once known: all nodes may be down when a
     /// context is opened.
@@ -103,7 +103,7 @@ pub struct World {
 pub type Shared = Arc<World>;
 
 impl World {
-    /// Starts all nodes, and waits until the keyspace is known and led.
+    /// Starts all nodes, and waits until all know the keyspace and it has a leader.
     pub async fn start(seed: u64, settings: Settings) -> Shared {
         seed_thread(Some(seed));
         plant_in_thread(settings.planted);
@@ -201,7 +201,7 @@ impl World {
         self.members[at].lock().process.clone()
     }
 
-    /// The range of all keys that are asked, and its primaries.
+    /// The range that holds all test keys, and its primaries.
     pub fn range(&self) -> (RangeId, Vec<usize>) {
         let mut running = self.all().filter_map(|at| self.process(at));
         let known = running.find_map(|process| {
@@ -209,7 +209,7 @@ impl World {
             let (range, _) = catalog.keyspace(self.keyspace())?.route(b"");
             Some((range.id, range.replicas.clone()))
         });
-        // While no node runs that knows the catalog, it is where it was: nothing moves it.
+        // If no running node has the catalog, use the last known placement: the range never moves.
         let mut place = self.place.lock();
         *place = known.or(place.take());
         let (range, replicas) = place.clone().unwrap();
@@ -227,7 +227,7 @@ impl World {
         self.process(at)?.raft.group(range)
     }
 
-    /// The node that leads the range, once a majority believes so.
+    /// The range's leader, once a majority agrees on it.
     pub async fn leader(&self) -> usize {
         let believed = || {
             let primaries = self.primaries();
@@ -244,13 +244,13 @@ impl World {
         believed().unwrap()
     }
 
-    /// Waits until something is so; accuses the cluster if it does not come to be.
+    /// Waits until a condition holds, and panics on timeout.
     pub async fn eventually(&self, what: &str, mut so: impl FnMut() -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !so() {
             assert!(
                 Instant::now() < deadline,
-                "seed {}: not in time: {what}",
+                "seed {}: timed out waiting for: {what}",
                 self.seed
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -261,7 +261,7 @@ impl World {
         self.violations.lock().push(what);
     }
 
-    /// Notes what happened, with the time.
+    /// Adds a timestamped line to the trace.
     pub fn note(&self, what: impl FnOnce() -> String) {
         let at = self.clock(0).now().0.saturating_sub(EPOCH.0);
         self.ledger.lock().note(|| format!("-- {at} {}", what()));
@@ -281,7 +281,7 @@ impl World {
         self.part(&[at], &others);
     }
 
-    /// Cuts both ways between two groups.
+    /// Partitions two groups of nodes in both directions.
     pub fn part(&self, left: &[usize], right: &[usize]) {
         self.note(|| format!("cut {left:?} | {right:?}"));
         self.network.partition(&ids_of(left), &ids_of(right));
@@ -299,7 +299,7 @@ impl World {
     }
 
     fn end(&self, at: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
-        self.note(|| format!("node {at} ends"));
+        self.note(|| format!("node {at} stops"));
         self.network.crash(id_of(at));
         let mut member = self.members[at].lock();
         member.disk = what_is_left(&member.disk);
@@ -377,7 +377,7 @@ impl World {
         }
     }
 
-    /// Everything runs, reaches everything, and has the right time again.
+    /// Heals the network, restarts stopped nodes and resets the clocks.
     pub async fn make_whole(&self) {
         self.network.heal();
         self.network.set_quality(Quality::default());

@@ -1,5 +1,5 @@
-//! Messages of any kind by their descriptors: mostly sensible, so that they come far, with numbers at their
-//! bounds, and with tokens that a node gave out, changed behind their checksums.
+//! Random protobuf messages built from descriptors. They are mostly valid, to get past validation, and
+//! contain boundary numbers and mutated server tokens with recomputed checksums.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,14 @@ const NUMBERS: [u64; 10] = [
     u64::MAX,
 ];
 const KEYS: [&str; 4] = ["own/", "own/a", "own/b", "own/c"];
-/// Fields whose bytes come from a node.
+/// Fields that hold opaque tokens issued by a node.
 const OPAQUE: [&str; 3] = ["session_token", "page_token", "context"];
 
-/// Makes messages.
+/// A generator of random messages.
 pub struct Maker {
     pub dice: Dice,
     keyspaces: &'static [&'static str],
-    /// The last of each kind that a node gave out.
+    /// The latest token of each kind that a node issued.
     tokens: BTreeMap<&'static str, Bytes>,
 }
 
@@ -43,7 +43,7 @@ impl Maker {
         }
     }
 
-    /// Keeps the tokens of an answer.
+    /// Records the tokens in a response.
     pub fn learn(&mut self, answer: &DynamicMessage) {
         for (field, value) in answer.fields() {
             let kind = OPAQUE.into_iter().find(|kind| field.name().ends_with(kind));
@@ -55,7 +55,7 @@ impl Maker {
         }
     }
 
-    /// The kinds of token that no answer has had.
+    /// The token kinds that no response has contained.
     pub fn missing_tokens(&self) -> Vec<&'static str> {
         let is_missing = |kind: &&str| !self.tokens.contains_key(kind);
         OPAQUE.into_iter().filter(is_missing).collect()
@@ -123,14 +123,14 @@ impl Maker {
             None if dice.percent(90) => key.into(),
             None => mutated(dice, key).into(),
             Some(token) if dice.percent(30) => token.clone(),
-            // Version, length and checksum; then what binds it to its key, and the dots.
+            // Layout: version, length, checksum, key binding, dots.
             Some(token) if field == "context" => {
                 let body = mutated(dice, &token[6..]);
                 [&[token[0], (body.len() + 4) as u8][..], &sum(&body), &body]
                     .concat()
                     .into()
             }
-            // Version, kind and cluster; the body; the checksum.
+            // Layout: version, kind, cluster, body, checksum.
             Some(token) => {
                 let content = [&token[..10], &mutated(dice, &token[10..token.len() - 4])].concat();
                 [&content[..], &sum(&content)].concat().into()

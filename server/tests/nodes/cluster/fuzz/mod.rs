@@ -1,8 +1,8 @@
-//! Input from outside, made by chance from good samples: nothing panics, nothing takes long, and the node
-//! serves afterwards. `QUORATE_FUZZ=1000` plays so many seeds instead of one, from `QUORATE_SEED` on.
+//! Fuzzing with mutations of valid inputs: nothing may panic or hang, and the node must still serve
+//! afterwards. `QUORATE_FUZZ=1000` runs that many seeds instead of one, starting at `QUORATE_SEED`.
 //!
-//! `parsers` calls our own parsers, `requests` a gateway, `ports` goes over sockets; `messages` makes
-//! protobufs of any kind. `amplifiers` builds inputs that multiply work; `capped` limits a test's memory.
+//! `parsers` fuzzes our parsers, `requests` a gateway, and `ports` the sockets. `messages` generates
+//! protobufs, `amplifiers` builds inputs that multiply work, and `capped` limits a test's memory.
 
 mod amplifiers;
 mod capped;
@@ -17,11 +17,11 @@ use std::sync::Once;
 use quorate_types::dice::Dice;
 
 thread_local! {
-    /// Those of tasks too, which a runtime swallows: all of a test's run on its thread.
+    /// Includes task panics, which the runtime swallows. All tasks of a test run on its thread.
     static PANICS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Plays each seed, and fails where anything has panicked in it.
+/// Runs each seed, with a panic hook that counts panics.
 fn each_seed(play: impl Fn(u64)) {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -39,12 +39,12 @@ fn each_seed(play: impl Fn(u64)) {
     }
 }
 
-/// Fails if a task has panicked, and names the input.
+/// Fails if a task has panicked, and prints the input.
 fn assert_no_panic(input: &impl std::fmt::Debug) {
     assert_eq!(
         PANICS.get(),
         0,
-        "a task has panicked, by or before {input:?}"
+        "a task has panicked at or before input {input:?}"
     );
 }
 
@@ -52,7 +52,7 @@ fn pick<'a, T>(dice: &mut Dice, among: &'a [T]) -> &'a T {
     &among[dice.below(among.len() as u64) as usize]
 }
 
-/// What parsers trip over.
+/// Byte sequences that often break parsers.
 const SPLINTERS: [&[u8]; 20] = [
     b"\0",
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
@@ -76,7 +76,7 @@ const SPLINTERS: [&[u8]; 20] = [
     b"*a",
 ];
 
-/// A sample with up to four changes.
+/// Applies up to four random mutations to a sample.
 fn mutated(dice: &mut Dice, sample: &[u8]) -> Vec<u8> {
     let mut bytes = sample.to_vec();
     for _ in 0..=dice.below(4) {

@@ -1,4 +1,4 @@
-//! Our own parsers of texts, documents and encodings, each with samples that it takes.
+//! Fuzzes our parsers of text, documents and encodings, starting from valid samples.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::str::FromStr;
@@ -20,7 +20,7 @@ use super::{each_seed, mutated};
 const ROUNDS: usize = 2000;
 const TAKES_MAX: Duration = Duration::from_secs(10);
 
-/// Feeds a parser, which says whether it takes an input. What it takes may be changed further.
+/// Fuzzes a parser; `takes` returns whether it accepts an input. Accepted inputs are mutated further.
 fn check(seed: u64, sample: impl AsRef<[u8]>, takes: impl Fn(&Bytes) -> bool) {
     let (mut dice, sample) = (Dice::new(seed), Bytes::copy_from_slice(sample.as_ref()));
     assert!(takes(&sample), "{sample:?}");
@@ -92,7 +92,7 @@ fn documents() {
         for (form, sample) in samples {
             check(seed, sample, |input| {
                 let document = text_of(input).ok().and_then(|text| parse(&text, form).ok());
-                // Not all that one form can say, another can.
+                // Conversion may fail: the formats differ in what they can express.
                 document
                     .map(|document| samples.map(|(form, _)| write(&document, form)))
                     .is_some()

@@ -1,5 +1,5 @@
-//! Every call and every page of a node's three ports, before and after a log-in: odd messages, broken
-//! protobufs, JSON, tokens and frames.
+//! Fuzzes every RPC and HTTP path on a node's three ports, with and without authentication: unusual
+//! messages and malformed protobufs, JSON, tokens and frames.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use super::{assert_no_panic, each_seed, mutated, pick};
 use crate::cluster::access::Guarded;
 use crate::cluster::access_calls::{methods, path_of};
 
-/// For each call and each page.
+/// Requests per RPC and per HTTP path.
 const ROUNDS: usize = 8;
-/// Whoever has no answer by then hangs up.
+/// The client disconnects if it has no response within this time.
 const WAIT: Duration = Duration::from_millis(40);
 
-/// A call of gRPC as HTTP/2 has it, from the first byte of its connection.
+/// Encodes a gRPC call as raw HTTP/2, including the connection preface.
 fn grpc(path: &str, token: &[u8], message: &[u8]) -> Vec<u8> {
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         let length = (payload.len() as u32).to_be_bytes();
@@ -86,14 +86,14 @@ async fn send(address: SocketAddr, bytes: &[u8]) {
     .await;
 }
 
-/// Makes what callers send.
+/// Generates client requests.
 struct Caller {
     maker: Maker,
     tokens: Vec<String>,
 }
 
 impl Caller {
-    /// Of a user who may read and write everything, by an access token and by JWTs.
+    /// Creates a user who may read and write everything, with an access token and JWTs.
     async fn new(seed: u64, guarded: &Guarded) -> Caller {
         guarded.change(Change::AddRole("all".to_owned())).await;
         let permissions = vec![v1::Permission::Read.into(), v1::Permission::Write.into()];
@@ -152,7 +152,7 @@ impl Caller {
         self.now_and_then_broken(&encode(&message))
     }
 
-    /// Sends several at the same time.
+    /// Sends `ROUNDS` requests concurrently.
     async fn send(&mut self, address: SocketAddr, make: impl Fn(&mut Caller) -> Vec<u8>) {
         let one = |_| {
             let made = make(self);
@@ -214,7 +214,7 @@ fn nothing_that_a_port_is_sent_harms_its_node() {
                 };
                 caller.send(address, make).await;
             }
-            // What is sent here is understood where it is not broken.
+            // Control: the node accepts an unmutated request with this framing.
             let put = v1::PutRequest {
                 keyspace: "default".to_owned(),
                 key: "framed".into(),

@@ -83,13 +83,13 @@ fn no_request_harms_a_cluster() {
                 let answer = tokio::time::timeout(PATIENCE, asked).await;
                 assert_no_panic(&request);
                 let response = answer
-                    .unwrap_or_else(|_| panic!("no end of {request:?}"))
+                    .unwrap_or_else(|_| panic!("no response to {request:?}"))
                     .ok();
                 served += u64::from(response.is_some());
                 maker.learn(&answer_of(response));
             }
             assert_eq!(maker.missing_tokens(), [""; 0]);
-            assert!(served > REQUESTS / 20, "too few come far: {served}");
+            assert!(served > REQUESTS / 20, "too few requests succeeded: {served}");
             for keyspace in ["default", "strong", "eventual"] {
                 world.put(0, keyspace, "afterwards", "v").await;
                 assert_eq!(
