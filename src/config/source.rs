@@ -321,8 +321,9 @@ mod tests {
 
     #[test]
     fn links_out_of_the_folder_are_refused() {
+        let outside = folder(&[("b", "2")]);
         let folder = folder(&[("a", "1")]);
-        symlink("/etc/hostname", folder.path().join("out")).unwrap();
+        symlink(outside.path().join("b"), folder.path().join("out")).unwrap();
         check(folder.path(), &["out", "a link out of the directory"]);
     }
 

@@ -170,14 +170,18 @@ async fn is_for_its_own_page_alone(node: SocketAddr) {
     check(&format!("GET / HTTP/1.1\r\nhost: {node}"), "200").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_rejects_requests_from_other_origins() {
+    let mut cluster = Cluster::start(1).await;
+    is_for_its_own_page_alone(cluster.node(1).http).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium"]
 async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let node = cluster.node(1).http;
-    is_for_its_own_page_alone(node).await;
-    let Some(chromium) = chromium("the console") else {
-        return;
-    };
+    let chromium = chromium();
     cluster.expect(0, &["put", MARKUP, MARKUP]).await;
     cluster
         .expect(0, &["put", "note", "{\"is\":\"json\"}"])
@@ -219,11 +223,10 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; needs chromium"]
 async fn a_browser_shows_thousands_of_ranges() {
-    let Some(chromium) = chromium("the console with many ranges") else {
-        return;
-    };
-    let mut cluster = Cluster::start_alone(1).await;
+    let chromium = chromium();
+    let mut cluster = Cluster::start(1).await;
     for name in ["a", "b", "c", "d"] {
         let options = [
             "--mode=strong",
@@ -252,10 +255,9 @@ async fn a_browser_shows_thousands_of_ranges() {
 
 /// What the tests above look for would be seen.
 #[test]
+#[ignore = "needs chromium"]
 fn an_error_in_a_page_is_noticed() {
-    let Some(chromium) = chromium("a page with an error") else {
-        return;
-    };
+    let chromium = chromium();
     let mut browser = Browser::start(&chromium);
     // The script comes first: what stands before one may be shown before it has run.
     browser.open("data:text/html,<script>noSuchFunction()</script><p>shown");

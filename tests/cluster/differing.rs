@@ -47,8 +47,9 @@ async fn mislead(dir: &std::path::Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_odd_one_out_is_named_and_replaced() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let odd = cluster.leader().await % 3 + 1;
     cluster.node(odd).terminate().await;
     cluster.expect(0, &["put", "next", "entry"]).await;

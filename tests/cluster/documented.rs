@@ -1,17 +1,18 @@
 //! Every command of `docs/CONFIGURATION.md` and `docs/SQL.md`, in the page's order and against one cluster, as its
 //! reader would type them; what the page shows is what must come.
 //!
-//! A command with `&` runs on, prints what the page shows, and must not end with a failure. A program that is not installed is
-//! skipped, by name. What a reader has of his own (a server, a proxy) is made up here.
+//! A command with `&` runs on, prints what the page shows, and must not end with a failure. A program that is not installed
+//! fails the test. What a reader has of his own (a server, a proxy) is made up here.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
-use crate::harness::{BINARY, Cluster, READY_MAX, finish, program};
+use crate::harness::{BINARY, Cluster, READY_MAX, finish, process_id, program};
 use crate::page::{Shown, Step, masked, named_commands, steps};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIGURATION.md");
@@ -41,7 +42,6 @@ struct Reader<'a> {
     patience: Duration,
     running: Vec<Running>,
     ran: usize,
-    skipped: Vec<String>,
 }
 
 /// A command that runs on.
@@ -55,9 +55,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         // With all that it has started.
         if let Some(pid) = self.child.id() {
-            let group = format!("-{pid}");
-            let kill = ["-KILL", "--", &group];
-            let _ = std::process::Command::new("kill").args(kill).status();
+            let _ = kill_process_group(process_id(pid), Signal::KILL);
         }
     }
 }
@@ -76,7 +74,6 @@ impl<'a> Reader<'a> {
             patience,
             running: Vec::new(),
             ran: 0,
-            skipped: Vec::new(),
         }
     }
 
@@ -104,9 +101,7 @@ impl<'a> Reader<'a> {
 
     async fn step(&mut self, shown: Shown) -> Result<(), String> {
         if let Some(missing) = self.missing_program(&shown).await {
-            eprintln!("SKIPPED: line {}: no {missing}: {}", shown.line, shown.text);
-            self.skipped.push(missing);
-            return Ok(());
+            return Err(format!("line {}: {missing} is not installed", shown.line));
         }
         self.ran += 1;
         if let Some(file) = shown.file()
@@ -254,7 +249,6 @@ async fn every_command_of_the_page_does_what_the_page_shows() {
     let read = reader.read(&page()).await;
     read.unwrap_or_else(|wrong| panic!("{wrong}"));
     assert!(reader.ran > 40, "{} commands were found", reader.ran);
-    assert!(reader.skipped.is_empty(), "{:?}", reader.skipped);
     drop(reader);
 
     // What is wrong with a page is found.
@@ -265,20 +259,18 @@ async fn every_command_of_the_page_does_what_the_page_shows() {
         ("$ quorate watch --from 1 &\nput a b", "line 2: exit status"),
         ("$ quorate watch &", "what does it print?"),
         ("$ quorate watch", "does not end"),
+        ("$ no-such-program get a", "is not installed"),
     ];
     for (at, (text, words)) in wrong.into_iter().enumerate() {
-        let patience = Duration::from_secs(2);
+        let patience = match words {
+            "does not end" => Duration::from_secs(1),
+            _ => STEP_MAX,
+        };
         let mut reader = Reader::new(&mut cluster, &format!("wrong-{at}"), patience);
         let found = reader.read(&format!("```\n{text}\n```\n")).await;
         let found = found.expect_err(text);
         assert!(found.contains(words), "`{found}` lacks `{words}`");
     }
-    let mut reader = Reader::new(&mut cluster, "missing", READY_MAX);
-    reader
-        .read("```\n$ etcdctl-of-nobody get a\n```\n")
-        .await
-        .unwrap();
-    assert_eq!(reader.skipped, ["etcdctl-of-nobody"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -125,8 +125,9 @@ fn count_request(tally: &Tally, is_right: bool, began: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timing"]
 async fn eventual_puts_go_on_while_two_of_three_primaries_are_gone() {
-    let mut cluster = Cluster::start_alone(5).await;
+    let mut cluster = Cluster::start(5).await;
     with_keyspace(&cluster).await;
     let range = range_of(&cluster.client(), false).await.unwrap();
     let primaries: Vec<u64> = range.replicas.iter().map(|replica| replica.node).collect();

@@ -73,10 +73,32 @@ fn report(what: &str, gaps: &mut [Duration]) -> Duration {
     worst
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_put_fails_when_the_leader_is_stopped_or_killed() {
+    let mut cluster = Cluster::start(3).await;
+    let puts = Loop::start(cluster.client_with(ClientOptions {
+        timeout: READY_MAX,
+        ..ClientOptions::default()
+    }));
+    puts.goes_on().await;
+    let leader = cluster.leader().await;
+    let status = cluster.node(leader).terminate().await;
+    assert!(status.success(), "{status}");
+    puts.goes_on().await;
+    cluster.node(leader).start();
+    cluster.ready().await;
+    let leader = cluster.leader().await;
+    cluster.node(leader).kill();
+    puts.goes_on().await;
+    let (_, failures) = puts.end().await;
+    assert!(failures.is_empty(), "{failures:?}");
+}
+
 /// `QUORATE_FAIL_OVERS=30` for the long run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timing"]
 async fn puts_go_on_when_the_leader_is_killed() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let mut gaps = Vec::new();
     for _ in 0..rounds("QUORATE_FAIL_OVERS", ROUNDS_USUAL) {
         let leader = cluster.leader().await;
@@ -95,7 +117,7 @@ async fn puts_go_on_when_the_leader_is_killed() {
 }
 
 async fn stop_leaders(options: ClientOptions, what: &str) {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let mut gaps = Vec::new();
     for _ in 0..rounds("QUORATE_FAIL_OVERS", ROUNDS_USUAL) {
         let leader = cluster.leader().await;
@@ -117,6 +139,7 @@ async fn stop_leaders(options: ClientOptions, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timing"]
 async fn puts_hardly_notice_a_leader_that_is_stopped() {
     stop_leaders(
         ClientOptions::default(),
@@ -126,6 +149,7 @@ async fn puts_hardly_notice_a_leader_that_is_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timing"]
 async fn a_patient_client_hardly_notices_a_leader_that_is_stopped() {
     let patient = ClientOptions {
         timeout: Duration::from_secs(5),

@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use crate::harness::{
-    BINARY, Cluster, READY_MAX, Ran, alone, finish, free_address, program, wait_until,
-};
+use crate::harness::{BINARY, Cluster, READY_MAX, Ran, finish, free_address, program, wait_until};
 
 /// Starts a server that must refuse, by these arguments.
 async fn refuses(arguments: &[String]) -> Ran {
@@ -154,7 +152,6 @@ async fn a_local_cluster_starts_stops_and_keeps_its_data() {
 /// the nodes that the crash has left behind are still stopping.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_local_cluster_starts_again_on_the_same_ports() {
-    let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let ready = dir.path().join("ready.json");
     let port = quorate_lab::ports::free_row(11).unwrap();

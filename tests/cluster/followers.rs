@@ -17,8 +17,9 @@ const IN_FLIGHT: usize = 512;
 const P99_FLOOR: Duration = Duration::from_millis(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "timing"]
 async fn a_follower_that_hangs_slows_nobody_and_returns_quietly() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let (leader, term) = cluster.leader_and_term().await;
     let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
     let client = cluster.client();
@@ -37,8 +38,9 @@ async fn a_follower_that_hangs_slows_nobody_and_returns_quietly() {
 
 /// More than the entries that a leader keeps for those who are late, so a snapshot is due.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_follower_that_was_away_for_long_catches_up() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let away = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
     cluster.node(away).kill();

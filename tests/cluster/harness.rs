@@ -5,11 +5,11 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_lab::ports::free_row;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -25,29 +25,6 @@ const POLL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
 const LOG_SHOWN_BYTES: usize = 6000;
 
-/// Held by each test that has a cluster running; alone by those that judge how long something takes.
-static RUNNING: RwLock<()> = RwLock::new(());
-
-/// A test's right to have a cluster running.
-pub enum Turn {
-    /// Others may have one as well.
-    Beside(#[expect(dead_code, reason = "held, not read")] RwLockReadGuard<'static, ()>),
-    /// It has the right by another cluster: to ask again would wait for one that waits for it.
-    Again,
-    /// No other test has one.
-    Alone(#[expect(dead_code, reason = "held, not read")] RwLockWriteGuard<'static, ()>),
-}
-
-/// Waits until no test has the machine for itself.
-fn beside() -> Turn {
-    Turn::Beside(RUNNING.read().unwrap_or_else(PoisonError::into_inner))
-}
-
-/// Waits until no other test has a cluster running.
-pub fn alone() -> Turn {
-    Turn::Alone(RUNNING.write().unwrap_or_else(PoisonError::into_inner))
-}
-
 /// Some servers, and the folder with all that they keep.
 pub struct Cluster {
     nodes: Vec<Node>,
@@ -55,7 +32,6 @@ pub struct Cluster {
     fault: Option<&'static str>,
     /// Certificates of the clients here; none: they connect without TLS.
     certs: Option<PathBuf>,
-    _turn: Turn,
 }
 
 /// One server process, running or not.
@@ -113,35 +89,28 @@ impl Cluster {
         cluster
     }
 
-    /// As `start`, with the machine for itself: for tests that judge how long something takes.
-    pub async fn start_alone(nodes: u64) -> Cluster {
-        let cluster = Cluster::launch_with(nodes, None, alone());
-        cluster.ready().await;
-        cluster
-    }
-
     /// As `start`, of servers that break a promise: one that is built in by the feature
     /// `planted-faults`.
     #[cfg(feature = "planted-faults")]
     pub async fn start_with_fault(nodes: u64, fault: &'static str) -> Cluster {
-        let cluster = Cluster::launch_with(nodes, Some(fault), beside());
+        let cluster = Cluster::launch_with(nodes, Some(fault));
         cluster.ready().await;
         cluster
     }
 
     /// Starts a cluster, and waits for nothing.
     pub fn launch(nodes: u64) -> Cluster {
-        Cluster::launch_with(nodes, None, beside())
+        Cluster::launch_with(nodes, None)
     }
 
     /// Starts a second cluster for the same test, and waits until it serves.
     pub async fn another(&self, nodes: u64) -> Cluster {
-        let cluster = Cluster::launch_with(nodes, None, Turn::Again);
+        let cluster = Cluster::launch_with(nodes, None);
         cluster.ready().await;
         cluster
     }
 
-    fn launch_with(nodes: u64, fault: Option<&'static str>, turn: Turn) -> Cluster {
+    fn launch_with(nodes: u64, fault: Option<&'static str>) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let addresses: Vec<(u64, SocketAddr)> =
             (1..=nodes).map(|id| (id, free_address())).collect();
@@ -150,7 +119,6 @@ impl Cluster {
             dir,
             fault,
             certs: None,
-            _turn: turn,
         };
         cluster.found(&addresses, |_| Vec::new());
         cluster
@@ -159,7 +127,7 @@ impl Cluster {
     /// Starts a cluster with TLS, and waits until it serves. `certify` fills the folder that it is given with
     /// a node's certificates (its id comes with it), or with those of the clients (0).
     pub async fn start_secure(nodes: u64, certify: impl Fn(u64, &Path)) -> Cluster {
-        let mut cluster = Cluster::launch_with(0, None, beside());
+        let mut cluster = Cluster::launch_with(0, None);
         let folder = |id| cluster.dir.path().join(format!("certs-{id}"));
         (0..=nodes).for_each(|id| certify(id, &folder(id)));
         let certs: Vec<PathBuf> = (0..=nodes).map(folder).collect();
@@ -176,7 +144,7 @@ impl Cluster {
 
     /// As `start`, with more arguments for each node.
     pub async fn start_with(nodes: u64, more: &[String]) -> Cluster {
-        let mut cluster = Cluster::launch_with(0, None, beside());
+        let mut cluster = Cluster::launch_with(0, None);
         let addresses = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
         cluster.found(&addresses, |_| more.to_vec());
         cluster.ready().await;
@@ -492,15 +460,32 @@ impl Node {
 
 /// Sends a signal by name.
 pub fn signal(pid: u32, name: &str) {
-    let sent = Command::new("kill")
-        .args([format!("-{name}"), pid.to_string()])
-        .status();
-    assert!(sent.unwrap().success(), "no signal to {pid}");
+    let signal = match name {
+        "CONT" => Signal::CONT,
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        _ => panic!("unknown signal {name}"),
+    };
+    kill_process(process_id(pid), signal)
+        .unwrap_or_else(|error| panic!("failed to send SIG{name} to {pid}: {error}"));
+}
+
+/// Converts the ID of a child process for `rustix`.
+pub fn process_id(pid: u32) -> Pid {
+    Pid::from_raw(pid.try_into().unwrap()).unwrap()
 }
 
 /// The program without anything of this test's environment that it would heed.
 pub fn program() -> tokio::process::Command {
-    let mut command = tokio::process::Command::new(BINARY);
+    without_settings(BINARY)
+}
+
+/// Returns a command that inherits no `QUORATE_*` variables and is killed when dropped.
+pub fn without_settings(program: &str) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(program);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("QUORATE_") {
             command.env_remove(name);

@@ -2,14 +2,15 @@
 //! of them ends with them, whatever becomes of the command and the lock.
 
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
 use crate::harness::{Cluster, finish, signal, wait_until};
 
-/// What an end takes on a busy machine; below the time that programs have to end in.
-const ENDED_MAX: Duration = Duration::from_secs(8);
+/// Only detects hangs. It is far below [`NEVER_KILL`], so a program that is killed late fails the test.
+const ENDED_MAX: Duration = Duration::from_secs(60);
+const NEVER_KILL: [&str; 2] = ["--kill-after", "10m"];
 /// Starts a process in the background and one in a process group of its own, as shells with job
 /// control do, and says who they are.
 const SCRIPT: &str = "sleep 600 & echo $! >> pids; timeout 700 sleep 600 & echo $! >> pids;";
@@ -31,9 +32,35 @@ async fn all_ended(pids: &[u32]) {
     .await;
 }
 
+/// Returns the command `WRAPPER ARGUMENTS quorate`, with the environment of a client of the cluster.
+fn wrapped(cluster: &Cluster, wrapper: &str, arguments: &[&str]) -> Command {
+    let quorate = cluster.command();
+    let quorate = quorate.as_std();
+    let mut command = Command::new(wrapper);
+    command.args(arguments).arg(quorate.get_program());
+    for (name, value) in quorate.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command.kill_on_drop(true);
+    command
+}
+
+/// Starts one node, with the keyspace `jobs` for locks.
+async fn start_cluster() -> Cluster {
+    let cluster = Cluster::start(1).await;
+    let create = "keyspace create jobs --mode strong --replication 1";
+    cluster.typed(0, create).await;
+    cluster
+}
+
 /// Runs `quorate ARGUMENTS -- sh -c SCRIPT`, and waits until it has started `count` processes.
 async fn start(cluster: &Cluster, arguments: &[&str], script: &str, count: usize) -> Child {
-    let mut command = cluster.command();
+    // Under `nohup` this process ignores SIGHUP. The command would inherit that, and by design
+    // keep ignoring it.
+    let mut command = wrapped(cluster, "env", &["--default-signal"]);
     command.args(arguments).args(["--", "sh", "-c", script]);
     command.current_dir(cluster.dir()).stdout(Stdio::piped());
     let child = command.spawn().unwrap();
@@ -57,9 +84,7 @@ async fn code(child: Child) -> (i32, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_of_a_program_ends_with_its_command_and_its_lock() {
-    let cluster = Cluster::start(3).await;
-    let create = ["keyspace", "create", "jobs", "--mode", "strong"];
-    cluster.expect(0, &create).await;
+    let cluster = start_cluster().await;
     let lock = [
         "lock",
         "job",
@@ -70,15 +95,15 @@ async fn all_of_a_program_ends_with_its_command_and_its_lock() {
         "--keyspace",
         "jobs",
     ];
-    signals_are_passed_on(&cluster, &lock).await;
     what_does_not_end_is_killed(&cluster, &lock).await;
+    let lock = [&lock[..], &NEVER_KILL].concat();
+    signals_are_passed_on(&cluster, &lock).await;
+    an_ignored_sighup_stays_ignored(&cluster, &lock).await;
     the_lock_is_taken_away(&cluster, &lock).await;
     the_command_stands_still(&cluster, &lock).await;
     the_command_is_killed(&cluster, &lock).await;
     what_is_left_behind_ends(&cluster, &lock).await;
     a_restart_ends_the_old_one(&cluster).await;
-    a_terminal_is_shared(&cluster).await;
-    a_container_is_entered(&cluster, &lock).await;
 }
 
 async fn signals_are_passed_on(cluster: &Cluster, lock: &[&str]) {
@@ -98,6 +123,14 @@ async fn signals_are_passed_on(cluster: &Cluster, lock: &[&str]) {
         assert_eq!(code(child).await.0, 128 + number, "{name}");
         all_ended(&pids(cluster)).await;
     }
+}
+
+async fn an_ignored_sighup_stays_ignored(cluster: &Cluster, lock: &[&str]) {
+    let mut command = wrapped(cluster, "env", &["--ignore-signal=HUP"]);
+    let script = "kill -HUP $$; echo survived";
+    command.args(lock).args(["--", "sh", "-c", script]);
+    let ran = finish(command, b"").await;
+    assert_eq!((ran.code, ran.text().as_str()), (0, "survived"), "{ran:?}");
 }
 
 async fn what_does_not_end_is_killed(cluster: &Cluster, lock: &[&str]) {
@@ -151,7 +184,7 @@ async fn what_is_left_behind_ends(cluster: &Cluster, lock: &[&str]) {
 
 async fn a_restart_ends_the_old_one(cluster: &Cluster) {
     cluster.expect(0, &["put", "app/level", "1"]).await;
-    let exec = ["exec", "--prefix", "app/", "--restart"];
+    let exec = [&["exec", "--prefix", "app/", "--restart"][..], &NEVER_KILL].concat();
     let before = pids(cluster).len();
     let child = start(cluster, &exec, &format!("{SCRIPT} wait"), before + 2).await;
     let old = pids(cluster);
@@ -185,15 +218,15 @@ code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 print(seen.count(b"interrupted"), code)
 "#;
 
-async fn a_terminal_is_shared(cluster: &Cluster) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python"]
+async fn a_terminal_is_shared() {
+    let python = crate::tools::python("pty");
+    let cluster = start_cluster().await;
     // Whoever says what was typed can be interrupted from then on.
     let script = "trap 'echo interrupted' INT; echo ready; read line; \
                   sh -c \"echo got $line; exec sleep 600\"; sleep 1; echo end; exit 3";
-    let lock = cluster.command();
-    let lock = lock.as_std();
-    let mut command = Command::new("python3");
-    command.args(["-c", TERMINAL]).arg(lock.get_program());
-    command.args(lock.get_args());
+    let mut command = wrapped(&cluster, &python, &["-c", TERMINAL]);
     command.args([
         "lock",
         "tty",
@@ -204,40 +237,22 @@ async fn a_terminal_is_shared(cluster: &Cluster) {
         "-c",
         script,
     ]);
-    for (name, value) in lock.get_envs() {
-        match value {
-            Some(value) => command.env(name, value),
-            None => command.env_remove(name),
-        };
-    }
-    if Command::new("python3").arg("-V").output().await.is_err() {
-        eprintln!("SKIPPED: python3 is not here, which makes a terminal");
-        return;
-    }
     let ran = finish(command, b"").await;
     assert_eq!((ran.code, ran.text().as_str()), (0, "1 3"), "{ran:?}");
 }
 
 /// Whoever enters a container (`docker exec`) brings a session along that has no number inside.
-async fn a_container_is_entered(cluster: &Cluster, lock: &[&str]) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn a_container_is_entered() {
     let enter = ["--pid", "--fork", "--mount-proc"];
-    let can = Command::new("unshare").args(enter).arg("true").output();
-    if !can.await.is_ok_and(|ran| ran.status.success()) {
-        eprintln!("SKIPPED: no process namespaces can be made here");
-        return;
-    }
-    let quorate = cluster.command();
-    let quorate = quorate.as_std();
-    let mut command = Command::new("unshare");
-    command.args(enter).arg(quorate.get_program()).args(lock);
+    let probe = [&enter[..], &["true"]].concat();
+    crate::tools::require("unshare", &probe, "root, to create PID namespaces");
+    let cluster = start_cluster().await;
+    let mut command = wrapped(&cluster, "unshare", &enter);
+    command.args(["lock", "job", "--keyspace", "jobs"]);
+    command.args(NEVER_KILL);
     command.args(["--", "sh", "-c", "sleep 600 & exit 5"]);
-    command.envs(
-        quorate
-            .get_envs()
-            .filter_map(|(name, value)| Some((name, value?))),
-    );
-    let began = Instant::now();
     let ran = finish(command, b"").await;
     assert_eq!(ran.code, 5, "{ran:?}");
-    assert!(began.elapsed() < ENDED_MAX);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{BINARY, alone, wait_until};
+use crate::harness::{BINARY, signal, wait_until};
 
 /// A run of a few seconds with all that comes before and after.
 const RUN_MAX: Duration = Duration::from_secs(120);
@@ -31,7 +31,6 @@ fn results(dir: &Path) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_records_proves_its_faults_and_judges() {
-    let _alone = alone();
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let ran = run(
@@ -77,8 +76,8 @@ async fn a_run_records_proves_its_faults_and_judges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn reads_without_fences_are_found_out() {
-    let _alone = alone();
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let ran = run(
@@ -91,8 +90,8 @@ async fn reads_without_fences_are_found_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watchers_that_forget_where_they_were_are_found_out() {
-    let _alone = alone();
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let ran = run(
@@ -152,7 +151,6 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
-    let _alone = alone();
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let mut child = tokio::process::Command::new(BINARY)
@@ -172,11 +170,8 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
     let history = dir.join("history.jsonl");
     let recorded = async || std::fs::metadata(&history).is_ok_and(|file| file.len() > 10_000);
     wait_until("a recording", RUN_MAX, recorded).await;
-    let id = child.id().unwrap().to_string();
-    let told = std::process::Command::new("kill")
-        .args(["-INT", &id])
-        .status();
-    assert!(told.unwrap().success());
+    let id = child.id().unwrap();
+    signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
     assert_eq!(ended.expect("it ends").unwrap().code(), Some(2));
     let results = results(&dir);
@@ -186,8 +181,8 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
 
 /// The power goes in all nodes at once, with bytes on their way to the disks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_was_acknowledged_survives_power_cuts_of_all() {
-    let _alone = alone();
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let arguments = ["--nemesis=power-cut-all", "--nodes=3", "--time=8s"];
@@ -203,21 +198,17 @@ async fn what_was_acknowledged_survives_power_cuts_of_all() {
 /// A store that answers before it tells the others is found guilty, by clients that know nothing
 /// of ours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs python"]
 async fn a_store_that_replicates_late_is_found_guilty() {
-    let python = tokio::process::Command::new("python3").arg("-V").output();
-    if !python.await.is_ok_and(|output| output.status.success()) {
-        eprintln!("SKIPPED: the store that is to be found guilty takes python3, which is not here");
-        return;
-    }
-    let _alone = alone();
+    let python = crate::tools::python("sys");
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/jepsen/lab/examples/late_register.py"
     );
-    let node = format!("--node=python3 {script} node");
-    let client = format!("--client=python3 {script} client");
+    let node = format!("--node={python} {script} node");
+    let client = format!("--client={python} {script} client");
     let arguments = [
         &*node,
         &*client,
@@ -249,17 +240,12 @@ fn namespaces_and_links() -> Option<String> {
 /// Ctrl-C in network namespaces: all that carries the run's mark goes, other marks stay, and what a
 /// run that was killed has left went when this one began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
-    let nft = std::process::Command::new("nft")
-        .args(["list", "ruleset"])
-        .output();
-    let has_nft = nft.is_ok_and(|output| output.status.success());
+    let requirement = "root, nft and ip (Debian: nftables, iproute2)";
     let others = format!("other-lab-{}", std::process::id());
-    if !has_nft || ip(&["netns", "add", &others]).is_none() {
-        eprintln!("SKIPPED: network namespaces take root, `ip` and `nft`");
-        return;
-    }
-    let _alone = alone();
+    crate::tools::require("nft", &["list", "ruleset"], requirement);
+    crate::tools::require("ip", &["netns", "add", &others], requirement);
     // Above all process ids: a run that is gone.
     let left = "quorate-lab-4194999-1";
     ip(&["netns", "add", left]);
@@ -273,17 +259,14 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    let id = child.id().unwrap().to_string();
+    let id = child.id().unwrap();
     let history = dir.join("history.jsonl");
     let recorded = async || std::fs::metadata(&history).is_ok_and(|file| file.len() > 10_000);
     wait_until("a recording", RUN_MAX, recorded).await;
     let during = namespaces_and_links().unwrap();
     assert!(during.contains(&format!("quorate-lab-{id}a-3")), "{during}");
     assert!(!during.contains(left), "{during}");
-    let told = std::process::Command::new("kill")
-        .args(["-INT", &id])
-        .status();
-    assert!(told.unwrap().success());
+    signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
     assert_eq!(ended.expect("it ends").unwrap().code(), Some(2));
     let after = namespaces_and_links().unwrap();

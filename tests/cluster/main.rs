@@ -1,7 +1,11 @@
 //! Whole clusters of real processes: what a user types, what a crash leaves, what a client sees.
 //!
 //! The page cache survives a killed process, so these tests prove recovery, not sync; power
-//! cuts are for the simulated disk. One cluster runs at a time (see `harness`).
+//! cuts are for the simulated disk.
+//!
+//! All process tests share this binary, so that they overlap while they wait. The reason of an
+//! ignored test selects its tier: `needs TOOL` fails without that tool, `slow` takes long, and
+//! `timing` measures latency, so it must run alone (`--test-threads 1`).
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 mod browser;
@@ -10,6 +14,14 @@ mod chromium;
 mod harness;
 mod load;
 mod proxy;
+mod tools;
+
+#[path = "../compat/mod.rs"]
+mod compat;
+#[path = "../etcd/mod.rs"]
+mod etcd;
+#[path = "../netns/mod.rs"]
+mod netns;
 
 mod audit;
 mod backups;
@@ -47,6 +59,7 @@ mod python;
 mod quotas;
 mod reasons;
 mod regions;
+mod release;
 mod replacement;
 mod rights;
 mod schemas;

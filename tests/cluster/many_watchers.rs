@@ -25,7 +25,7 @@ async fn many_watch_one_prefix() -> Result<(), Failure> {
     let watchers = rounds("QUORATE_WATCHERS", WATCHERS_USUAL);
     let events = u32::try_from(rounds("QUORATE_EVENTS", EVENTS_USUAL))?;
     let rate = u32::try_from(rounds("QUORATE_RATE", RATE_USUAL))?;
-    let cluster = Cluster::start_alone(3).await;
+    let cluster = Cluster::start(3).await;
     let connect = |connection: usize| {
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(connection % 3);

@@ -2,23 +2,13 @@
 
 use crate::harness::{Cluster, finish};
 
-/// The interpreter; one with `grpcio`, `grpcio-reflection` and `grpcio-status` may be named.
-const INTERPRETER_VARIABLE: &str = "QUORATE_PYTHON";
 const SCRIPT: &str = include_str!("reflection.py");
-const MODULES: &str = "import grpc, grpc_reflection.v1alpha.proto_reflection_descriptor_database";
+const MODULES: &str = "grpc, grpc_reflection.v1alpha.proto_reflection_descriptor_database";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python"]
 async fn python_needs_nothing_but_reflection() {
-    let python = std::env::var(INTERPRETER_VARIABLE).unwrap_or_else(|_| "python3".to_owned());
-    let mut check = tokio::process::Command::new(&python);
-    let has_modules = check.args(["-c", MODULES]).output().await;
-    if !has_modules.is_ok_and(|output| output.status.success()) {
-        eprintln!(
-            "SKIPPED: {python} with grpcio and grpcio-reflection is not here; \
-             {INTERPRETER_VARIABLE} names another interpreter"
-        );
-        return;
-    }
+    let python = crate::tools::python(MODULES);
     let cluster = Cluster::start(3).await;
     let mut command = tokio::process::Command::new(&python);
     command.args(["-c", SCRIPT, &cluster.endpoints()[0]]);

@@ -1,4 +1,4 @@
-//! A real tree of files goes in, comes out, and is the same byte for byte.
+//! A tree of files goes in, comes out, and is the same byte for byte.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -10,24 +10,22 @@ use std::time::{Duration, Instant};
 use crate::harness::{Cluster, Ran, finish, wait_until};
 
 /// Files of the default tree; `QUORATE_TREE=PATH` takes all of another one.
-const FILES_MAX: usize = 2500;
-const FILE_MAX_BYTES: u64 = 1 << 20;
+const FILES: usize = 1200;
 const LARGE_FILE_BYTES: usize = 900 << 10;
-/// What any Debian has, and others may have.
-const TREES: [&str; 3] = ["/etc", "/usr/share/doc", "/usr/include"];
 const SKIPPED_LINKS: u64 = 1;
 
-/// A copy of real files and names that are hard to carry.
+/// Generates nested text and binary files of many sizes, and files with unusual names.
 fn build_tree(dir: &Path) {
-    let files = TREES
-        .iter()
-        .flat_map(|tree| walkdir::WalkDir::new(tree).into_iter().flatten())
-        .filter(|entry| entry.file_type().is_file())
-        .filter(|entry| entry.metadata().is_ok_and(|m| m.len() <= FILE_MAX_BYTES))
-        // What only root reads, others skip.
-        .filter_map(|entry| Some((std::fs::read(entry.path()).ok()?, entry)));
-    for (bytes, entry) in files.take(FILES_MAX) {
-        write(&dir.join(entry.path().strip_prefix("/").unwrap()), &bytes);
+    for number in 0..FILES {
+        let path = format!("d{}/d{}/file-{number}", number % 7, number % 31);
+        let size = if number % 100 == 0 { 100_000 } else { number };
+        let bytes = if number % 3 == 0 {
+            Vec::from_iter((0..=u8::MAX).cycle().skip(number).take(size))
+        } else {
+            let line = format!("setting = {number}\n");
+            Vec::from_iter(line.bytes().cycle().take(size))
+        };
+        write(&dir.join(path), &bytes);
     }
     write(&dir.join("with space/a file"), b"spaces");
     write(&dir.join("ünïcödé/日本語.conf"), "größe=1".as_bytes());

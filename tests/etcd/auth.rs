@@ -4,8 +4,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::plain::send;
-use crate::servers::start_nodes;
+use super::plain::send;
+use super::servers::start_nodes;
 
 #[test]
 fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {

@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::servers::{find, start_etcd, start_quorate};
+use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 /// How a call ends, and what of it is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -277,21 +277,20 @@ fn mask_line(line: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow; needs etcd 3.5"]
 fn etcdctl_sees_no_difference() {
     compare(CALLS);
 }
 
 #[test]
+#[ignore = "slow; needs etcd 3.5"]
 fn etcdctl_sees_no_difference_in_users_and_roles() {
     compare(AUTH_CALLS);
 }
 
 fn compare(calls: &[(&str, Kind)]) {
-    let etcd = find("etcd", "QUORATE_ETCD");
-    let etcdctl = find("etcdctl", "QUORATE_ETCDCTL");
-    let (Some(etcd), Some(etcdctl)) = (etcd, etcdctl) else {
-        return;
-    };
+    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
+    let etcdctl = find("etcdctl", "QUORATE_ETCDCTL", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
     let seen = |endpoints: &[String]| Seen {
         program: &etcdctl,

@@ -18,10 +18,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::PutRequest;
 
-use crate::follow::Follower;
-use crate::generate::{Dice, LEASES, Operation, Place};
-use crate::send::{Store, Told};
-use crate::servers::{find, start_etcd, start_quorate};
+use super::follow::Follower;
+use super::generate::{Dice, LEASES, Operation, Place};
+use super::send::{Store, Told};
+use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 const SEQUENCES_DEFAULT: u64 = 200;
 const OPERATIONS: usize = 50;
@@ -201,10 +201,9 @@ fn show(seed: u64, sequence: &[Operation], difference: &Difference) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs etcd 3.5"]
 async fn differential() {
-    let Some(program) = find("etcd", "QUORATE_ETCD") else {
-        return;
-    };
+    let program = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&program), start_quorate());
     let mut pair = Pair {
         etcd: Store::connect(&etcd.endpoints[0]).await,

@@ -22,9 +22,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::plain::send;
-use crate::servers::{start_cluster, start_node, start_quorate};
-use crate::streamed::connect;
+use super::plain::send;
+use super::servers::{start_cluster, start_node, start_quorate};
+use super::streamed::connect;
 
 /// What does not come by then does not come.
 const WITHIN: Duration = Duration::from_secs(20);

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::send::Told;
+use super::send::Told;
 
 /// What has happened is told by then.
 const TOLD_MAX: Duration = Duration::from_secs(20);

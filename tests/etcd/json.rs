@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::plain::{Answer, answer, begin, more, send};
-use crate::servers::{Server, find, start_etcd, start_quorate};
+use super::plain::{Answer, answer, begin, more, send};
+use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
 
 /// A store serves by then.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -308,10 +308,9 @@ fn seen(mut answer: Answer, kind: Kind) -> std::io::Result<Value> {
 }
 
 #[test]
+#[ignore = "slow; needs etcd 3.5"]
 fn the_json_gateway_answers_as_etcds_does() {
-    let Some(etcd) = find("etcd", "QUORATE_ETCD") else {
-        return;
-    };
+    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
     let sides = [ready(&etcd), ready(&quorate)];
     let calls = CALLS
@@ -388,7 +387,7 @@ fn late(endpoint: &str) -> Value {
 #[test]
 fn a_watch_over_json_is_told_line_by_line_and_a_late_call_ends() {
     let quorate = start_quorate();
-    let mut found = watched(ready(&quorate));
+    let found = watched(ready(&quorate));
     assert_eq!(found.len(), 6, "{found:#?}");
     assert_eq!(
         found[3]["result"]["events"][0]["type"], "DELETE",
@@ -396,7 +395,6 @@ fn a_watch_over_json_is_told_line_by_line_and_a_late_call_ends() {
     );
     let heard = listened(&quorate.endpoints[0]);
     assert_eq!(heard.len(), 3, "{heard:#?}");
-    found.extend(heard);
     let bad = begin(&quorate.endpoints[0], "POST /v3/watch", "{\"create", false).unwrap();
     let bad = answer(bad).unwrap();
     assert_eq!(bad.status, 400);
@@ -407,12 +405,17 @@ fn a_watch_over_json_is_told_line_by_line_and_a_late_call_ends() {
     );
     let ended = late(&quorate.endpoints[0]);
     assert_eq!((&ended[0], &ended[1][1]["code"]), (&504.into(), &4.into()));
-    let Some(etcd) = find("etcd", "QUORATE_ETCD") else {
-        return;
-    };
-    let etcd = start_etcd(&etcd);
+}
+
+#[test]
+#[ignore = "slow; needs etcd 3.5"]
+fn json_watches_and_timeouts_match_etcd() {
+    let etcd = start_etcd(&find("etcd", "QUORATE_ETCD", ETCD_3_5));
+    let quorate = start_quorate();
+    let mut found = watched(ready(&quorate));
+    found.extend(listened(&quorate.endpoints[0]));
     let mut wanted = watched(ready(&etcd));
     wanted.extend(listened(&etcd.endpoints[0]));
     assert_eq!(found, wanted);
-    assert_eq!(ended, late(&etcd.endpoints[0]));
+    assert_eq!(late(&quorate.endpoints[0]), late(&etcd.endpoints[0]));
 }

@@ -15,8 +15,8 @@ use quorate_proto::etcd::mvccpb::KeyValue;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::servers::start_nodes;
-use crate::streamed::connect;
+use super::servers::start_nodes;
+use super::streamed::connect;
 
 /// More than nodes tell each other at a time.
 const ROWS: usize = 40;

@@ -12,8 +12,8 @@ use quorate_types::PrefixQuota;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::servers::start_quorate;
-use crate::streamed::connect;
+use super::servers::start_quorate;
+use super::streamed::connect;
 
 /// Nodes have heard of new options by then.
 const WITHIN: Duration = Duration::from_secs(20);

@@ -15,7 +15,7 @@ use quorate_proto::etcd::v3lockpb::lock_client::LockClient;
 use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::servers::start_quorate;
+use super::servers::start_quorate;
 
 /// What should happen happens by then.
 const WITHIN: Duration = Duration::from_secs(20);

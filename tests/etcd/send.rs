@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-use crate::follow::Follower;
-use crate::generate::Operation;
+use super::follow::Follower;
+use super::generate::Operation;
 
 /// A store that does not answer for so long hangs.
 const ANSWER_MAX: Duration = Duration::from_secs(20);

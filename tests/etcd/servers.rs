@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_lab::ports::free_addresses;
+use quorate_lab::ports::{free_addresses, free_row};
+use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
+
+use crate::harness::process_id;
 
 /// A store that does not serve after so long never will.
 const READY_MAX: Duration = Duration::from_secs(60);
@@ -27,9 +30,7 @@ pub struct Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // Told to stop, `dev` stops its nodes as well.
-        let _ = Command::new("kill")
-            .args(["-TERM", &self.child.id().to_string()])
-            .status();
+        let _ = kill_process(process_id(self.child.id()), Signal::TERM);
         let over = Instant::now() + STOP_MAX;
         while Instant::now() < over {
             if !matches!(self.child.try_wait(), Ok(None)) {
@@ -42,30 +43,29 @@ impl Drop for Server {
     }
 }
 
-/// Finds one of etcd's programs, or says loudly what is skipped for want of it.
-pub fn find(name: &str, variable: &str) -> Option<PathBuf> {
-    let cache = std::env::var_os("HOME").map(|home| {
-        let cache = Path::new(&home).join(".cache/quorate-side-by-side");
-        [cache.join(name), cache.join("bin").join(name)]
-    });
-    let in_path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path: Vec<PathBuf> = std::env::split_paths(&in_path)
-        .map(|dir| dir.join(name))
-        .collect();
-    let named = std::env::var_os(variable).map(PathBuf::from);
-    let found = named
-        .into_iter()
-        .chain(in_path)
-        .chain(cache.into_iter().flatten())
-        .find(|program| program.is_file() && is_new(program));
-    if found.is_none() {
-        eprintln!("SKIPPED: no {name} of 3.5 or newer: ${variable} names one; nothing was tested");
-    }
-    found
+/// The oldest etcd that any test compares with. Debian ships it.
+pub const ETCD_3_4: (u32, u32) = (3, 4);
+/// For comparisons with behavior that changed after 3.4.
+pub const ETCD_3_5: (u32, u32) = (3, 5);
+
+/// Returns the etcd program that `variable` names, or else the first suitable one in PATH.
+///
+/// Panics if there is none of version `oldest` or newer.
+pub fn find(name: &str, variable: &str, oldest: (u32, u32)) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let candidates: Vec<PathBuf> = match std::env::var_os(variable) {
+        Some(named) => vec![named.into()],
+        None => Vec::from_iter(std::env::split_paths(&path).map(|dir| dir.join(name))),
+    };
+    let found = candidates.into_iter().find(|it| is_new(it, oldest));
+    let (major, minor) = oldest;
+    found.unwrap_or_else(|| {
+        panic!("this test needs {name} {major}.{minor} or newer, in PATH or named by {variable}")
+    })
 }
 
-/// Whether the program says that it is 3.5 or newer.
-fn is_new(program: &Path) -> bool {
+/// Whether the program reports version `oldest` or newer.
+fn is_new(program: &Path, oldest: (u32, u32)) -> bool {
     ["--version", "version"].iter().any(|argument| {
         let Ok(output) = Command::new(program).arg(argument).output() else {
             return false;
@@ -76,7 +76,7 @@ fn is_new(program: &Path) -> bool {
             let minor = rest.split('.').next()?;
             Some((major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?))
         });
-        version.is_some_and(|version| version >= (3, 5))
+        version.is_some_and(|version| version >= oldest)
     })
 }
 
@@ -186,11 +186,18 @@ pub fn start_quorate() -> Server {
 
 /// Starts Quorate with so many nodes.
 pub fn start_nodes(nodes: usize) -> Server {
-    let dir = tempfile::tempdir().unwrap();
+    start_in(tempfile::tempdir().unwrap(), nodes)
+}
+
+/// Starts `quorate dev` on free ports with the data directory `dir/data`, which may already exist.
+pub fn start_in(dir: TempDir, nodes: usize) -> Server {
+    // `--port 0` would reuse the ports that an existing data directory has recorded.
+    let port = free_row(u16::try_from(nodes * 2).unwrap()).unwrap();
     let ready = dir.path().join("ready.json");
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .args(["dev", "--nodes", &nodes.to_string(), "--port", "0"])
+        .args(["dev", "--nodes", &nodes.to_string(), "--etcd-port", "0"])
+        .args(["--port", &port.to_string()])
         .arg("--dir")
         .arg(dir.path().join("data"))
         .arg("--ready-file")
@@ -221,12 +228,7 @@ pub fn start_nodes(nodes: usize) -> Server {
         endpoints: endpoints
             .map(|at| format!("http://{}", at.as_str().unwrap()))
             .collect(),
-        own: vec![
-            file["endpoints"].as_array().unwrap()[0]
-                .as_str()
-                .unwrap()
-                .to_owned(),
-        ],
+        own: serde_json::from_value(file["endpoints"].clone()).unwrap(),
         nodes: nodes
             .map(|node| (number(&node["id"]), number(&node["pid"])))
             .collect(),

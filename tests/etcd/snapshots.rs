@@ -14,8 +14,8 @@ use quorate_proto::etcd::etcdserverpb::{
     RangeResponse, SnapshotRequest,
 };
 
-use crate::servers::{Server, find, start_etcd, start_etcd_from, start_nodes};
-use crate::streamed::connect;
+use super::servers::{ETCD_3_4, ETCD_3_5, Server, find, start_etcd, start_etcd_from, start_nodes};
+use super::streamed::connect;
 
 /// A store that has just been started serves by then.
 const READY_MAX: Duration = Duration::from_secs(60);
@@ -77,11 +77,10 @@ async fn save(server: &Server, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs etcd 3.5"]
 async fn etcd_goes_on_where_a_snapshot_of_ours_ends() {
-    let programs = find("etcd", "QUORATE_ETCD").zip(find("etcdutl", "QUORATE_ETCDUTL"));
-    let Some((etcd, etcdutl)) = programs else {
-        return;
-    };
+    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
+    let etcdutl = find("etcdutl", "QUORATE_ETCDUTL", ETCD_3_5);
     let quorate = start_nodes(1);
     fill(&quorate).await;
     let before = all(&quorate).await;
@@ -132,10 +131,12 @@ fn expect(code: i32, server: &Server, arguments: &[&str]) {
     assert_eq!(output.status.code(), Some(code), "{output:?}");
 }
 
-/// etcd, filled; where there is none, Quorate stands in for it.
-async fn source() -> Server {
-    let source =
-        find("etcd", "QUORATE_ETCD").map_or_else(|| start_nodes(1), |etcd| start_etcd(&etcd));
+fn real_etcd() -> Server {
+    start_etcd(&find("etcd", "QUORATE_ETCD", ETCD_3_4))
+}
+
+/// Waits until the source of an import serves, and fills it.
+async fn filled(source: Server) -> Server {
     all(&source).await;
     fill(&source).await;
     source
@@ -153,7 +154,21 @@ async fn put(server: &Server, key: String) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn we_go_on_where_a_snapshot_ends_and_beyond_where_a_backup_does() {
-    let (source, target, dir) = (source().await, start_nodes(1), tempfile::tempdir().unwrap());
+    import_snapshot(start_nodes(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_snapshot_of_etcd_is_imported() {
+    import_snapshot(real_etcd()).await;
+}
+
+async fn import_snapshot(source: Server) {
+    let (source, target, dir) = (
+        filled(source).await,
+        start_nodes(1),
+        tempfile::tempdir().unwrap(),
+    );
     let [copy, cut, backups] =
         ["copy.db", "cut.db", "backups"].map(|name| dir.path().join(name).display().to_string());
     save(&source, copy.as_ref()).await;
@@ -186,7 +201,17 @@ async fn we_go_on_where_a_snapshot_ends_and_beyond_where_a_backup_does() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_living_store_is_followed_until_the_switch() {
-    let (source, target) = (source().await, start_nodes(1));
+    follow_until_switch(start_nodes(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn a_running_etcd_is_followed_until_the_switch() {
+    follow_until_switch(real_etcd()).await;
+}
+
+async fn follow_until_switch(source: Server) {
+    let (source, target) = (filled(source).await, start_nodes(1));
     let mut import = quorate(
         &target,
         &[
@@ -218,10 +243,7 @@ async fn a_living_store_is_followed_until_the_switch() {
         .delete_range(delete)
         .await
         .unwrap();
-    Command::new("kill")
-        .arg(import.id().to_string())
-        .status()
-        .unwrap();
+    crate::harness::signal(import.id(), "TERM");
     assert!(import.wait().unwrap().success(), "{:?}", said.next());
     has_all(&target, &all(&source).await).await;
 }

@@ -10,7 +10,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::servers::{find, start_etcd, start_quorate};
+use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
 
 /// A store serves by then.
 const WITHIN: Duration = Duration::from_secs(20);
@@ -72,10 +72,20 @@ async fn streamed(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_streamed_range_shows_what_a_range_shows() {
+    check_streamed_ranges(None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs etcd 3.5"]
+async fn a_streamed_range_matches_etcd() {
+    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
+    check_streamed_ranges(Some(start_etcd(&etcd))).await;
+}
+
+async fn check_streamed_ranges(etcd: Option<Server>) {
     let quorate = start_quorate();
     let mut client = connect(&quorate.endpoints[0]).await;
     fill(&mut client).await;
-    let etcd = find("etcd", "QUORATE_ETCD").map(|program| start_etcd(&program));
     let mut other = None;
     if let Some(etcd) = &etcd {
         let mut client = connect(&etcd.endpoints[0]).await;

@@ -60,6 +60,8 @@ pub enum Fault {
     RefuseOne(usize, &'static str, &'static str),
     /// The request is served after this delay.
     Delay(Duration),
+    /// Served after a notification.
+    Hold(Arc<tokio::sync::Notify>),
 }
 
 /// A request as a server saw it.
@@ -87,6 +89,7 @@ struct State {
     applied: HashMap<Bytes, u32>,
     faults: VecDeque<Fault>,
     seen: Vec<Seen>,
+    hung_requests: usize,
     admin_calls: Vec<&'static str>,
     admin_faults: VecDeque<Fault>,
     revision: u64,
@@ -211,6 +214,11 @@ impl Cluster {
 
     pub fn seen(&self) -> Vec<Seen> {
         self.world.state.lock().seen.clone()
+    }
+
+    /// The number of key-value requests that reached a hung server.
+    pub fn hung_requests(&self) -> usize {
+        self.world.state.lock().hung_requests
     }
 
     pub fn admin_calls(&self) -> Vec<&'static str> {
@@ -486,6 +494,7 @@ impl Server {
     async fn handle(&self, request: Request) -> End {
         let _place = Place::take(&self.world);
         if self.world.hung[self.index].load(Ordering::SeqCst) {
+            self.world.state.lock().hung_requests += 1;
             std::future::pending::<()>().await;
         }
         let fault = {
@@ -514,6 +523,10 @@ impl Server {
             }
             Fault::Delay(time) => {
                 tokio::time::sleep(time).await;
+                End::Answer(Box::new(self.world.apply(request)))
+            }
+            Fault::Hold(release) => {
+                release.notified().await;
                 End::Answer(Box::new(self.world.apply(request)))
             }
         }

@@ -1,12 +1,14 @@
 //! Many requests on one stream: ordering, stream failures and in-flight limits.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::{join, join_all};
 use quorate_client::limits::PIPELINE_IN_FLIGHT_MAX;
 use quorate_client::{Request, Response};
 use quorate_proto::v1;
 use quorate_types::{Effect, Reason};
+use tokio::sync::Notify;
 
 use crate::cluster::{Cluster, Fault};
 
@@ -22,25 +24,20 @@ fn put(key: &str) -> Request {
 async fn answers_find_their_callers_in_any_order() {
     let cluster = Cluster::start(1);
     let pipeline = cluster.client().pipeline();
-    let late = Duration::from_millis(300);
-    cluster.faults([Fault::Delay(late)]);
-    let started = Instant::now();
-    let slow = async {
-        let answer = pipeline.put("slow", "1").await.unwrap();
-        (answer.revision, started.elapsed())
-    };
+    let release = Arc::new(Notify::new());
+    cluster.faults([Fault::Hold(Arc::clone(&release))]);
+    let slow = async { pipeline.put("slow", "1").await.unwrap().revision };
     let fast = async {
         // Send this request only after the slow one has reached the server.
         while cluster.seen().is_empty() {
             tokio::task::yield_now().await;
         }
         let answer = pipeline.put("fast", "2").await.unwrap();
-        (answer.revision, started.elapsed())
+        release.notify_one();
+        answer.revision
     };
-    let ((slow, slow_time), (fast, fast_time)) = join(slow, fast).await;
+    let (slow, fast) = join(slow, fast).await;
     assert!(fast < slow, "the fast one was applied first");
-    assert!(fast_time < slow_time);
-    assert!(slow_time >= late);
 }
 
 #[tokio::test]

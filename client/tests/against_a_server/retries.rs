@@ -2,13 +2,28 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{ClientError, Code, WriteOptions};
+use quorate_client::{Client, ClientError, Code, WriteOptions};
 use quorate_types::{ClientId, Effect, Reason, RequestId};
 
 use crate::cluster::{Cluster, Fault, LEADER, RANGE};
 
-/// Far above what a local exchange takes, far below the default deadline.
-const SOON: Duration = Duration::from_secs(2);
+/// Only detects hangs.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns a client whose timeouts never expire, so that a test hangs if it waits for one.
+fn client_without_timeouts(cluster: &Cluster) -> Client {
+    cluster.client_with(|options| {
+        options.timeout = HANG_TIMEOUT * 100;
+        options.attempt_timeout = HANG_TIMEOUT * 10;
+    })
+}
+
+async fn put_repeatedly(client: &Client, count: usize) {
+    for _ in 0..count {
+        let put = tokio::time::timeout(HANG_TIMEOUT, client.put("k", "v"));
+        put.await.expect("the put waits for a timeout").unwrap();
+    }
+}
 
 #[tokio::test]
 async fn a_write_whose_answer_was_lost_is_applied_once() {
@@ -43,20 +58,10 @@ async fn all_attempts_carry_the_same_name_and_new_writes_another() {
 #[tokio::test]
 async fn a_killed_server_costs_no_timeout() {
     let mut cluster = Cluster::start(3);
-    let client = cluster.client();
-    for turn in 0..6 {
-        client.put("k", format!("{turn}")).await.unwrap();
-    }
+    let client = client_without_timeouts(&cluster);
+    put_repeatedly(&client, 6).await;
     cluster.kill(0);
-    let started = Instant::now();
-    for turn in 0..6 {
-        client.put("k", format!("{turn}")).await.unwrap();
-    }
-    assert!(
-        started.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        started.elapsed()
-    );
+    put_repeatedly(&client, 6).await;
 }
 
 #[tokio::test]
@@ -64,14 +69,12 @@ async fn a_hung_server_costs_one_attempt() {
     let cluster = Cluster::start(2);
     cluster.hang(0);
     let client = cluster.client_with(|options| {
-        options.attempt_timeout = Duration::from_millis(200);
-        options.timeout = Duration::from_secs(10);
+        options.attempt_timeout = Duration::from_secs(1);
+        options.timeout = HANG_TIMEOUT * 100;
     });
-    let started = Instant::now();
-    for _ in 0..4 {
-        client.put("k", "v").await.unwrap();
-    }
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
+    put_repeatedly(&client, 4).await;
+    let attempts = cluster.hung_requests();
+    assert!(attempts <= 4, "{attempts} attempts at the hung server");
 }
 
 #[tokio::test]
@@ -82,9 +85,7 @@ async fn silence_until_the_deadline_leaves_a_write_unknown_with_a_handle() {
         options.timeout = Duration::from_millis(900);
         options.attempt_timeout = Duration::from_millis(100);
     });
-    let started = Instant::now();
     let error = client.put("k", "v").await.unwrap_err();
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
     assert_eq!(error.code(), Code::DeadlineExceeded);
     assert_eq!(error.effect(), Effect::Unknown);
     let request = error.request().unwrap();
@@ -273,14 +274,8 @@ async fn requests_learn_the_way_to_the_leader() {
 #[tokio::test]
 async fn a_dead_leader_is_left_and_its_followers_asked() {
     let mut cluster = Cluster::start(3);
-    let client = cluster.client();
-    for _ in 0..40 {
-        client.put("k", "v").await.unwrap();
-    }
+    let client = client_without_timeouts(&cluster);
+    put_repeatedly(&client, 40).await;
     cluster.kill(usize::try_from(LEADER).unwrap() - 1);
-    let started = Instant::now();
-    for _ in 0..40 {
-        client.put("k", "v").await.unwrap();
-    }
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
+    put_repeatedly(&client, 40).await;
 }

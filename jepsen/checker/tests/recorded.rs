@@ -1,5 +1,8 @@
-//! Checks recorded histories with known verdicts. They are in the directory `QUORATE_HISTORIES`, outside
-//! this repository. Its `verdicts.tsv` lists each file's model, options and expected verdict.
+//! Recorded histories with declared verdicts. `histories/verdicts.tsv` gives the model, the options
+//! and the expected verdict of each file. `QUORATE_HISTORIES` names another such directory.
+//!
+//! Each file was recorded by `quorate jepsen run --workload NAME`. The `-control` workloads are
+//! incorrect on purpose, so their histories are invalid.
 
 #![allow(clippy::print_stderr)]
 
@@ -22,6 +25,7 @@ fn options(text: &str) -> Options {
         let mut value = || words.next().expect("an option with its value");
         match word {
             "--independent" => options.independent = true,
+            "--closed" => options.closed = true,
             "--negative-balances" => options.negative_balances = true,
             "--consistency" => options.consistency = Some(value().to_owned()),
             "--group-size" => options.group_size_keys = value().parse().expect("a number"),
@@ -42,10 +46,8 @@ fn checked(path: &Path, model: Model, options: &Options) -> Report {
 
 #[test]
 fn declared_verdicts_come_out() {
-    let Some(folder) = std::env::var_os("QUORATE_HISTORIES") else {
-        eprintln!("SKIPPED: QUORATE_HISTORIES is not set to a directory of recorded histories");
-        return;
-    };
+    let bundled = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/histories");
+    let folder = std::env::var_os("QUORATE_HISTORIES").unwrap_or_else(|| bundled.into());
     let folder = Path::new(&folder);
     let verdicts = fs::read_to_string(folder.join("verdicts.tsv")).expect("verdicts.tsv");
     let mut wrong = Vec::new();

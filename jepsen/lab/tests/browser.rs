@@ -1,8 +1,7 @@
 //! Renders a comparison report in Chromium, and checks that there are no console errors and that the
 //! screenshot has the colours of the charts, in both the light and the dark theme.
 //!
-//! The report uses recorded results, so no cluster is needed. Without Chromium, the tests print a
-//! notice and are skipped (see `chromium`).
+//! The report is made of recorded results, so no cluster runs here.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
@@ -137,10 +136,9 @@ fn report() -> String {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_browser_draws_the_report_without_a_complaint() {
-    let Some(chromium) = chromium("the report") else {
-        return;
-    };
+    let chromium = chromium();
     let page = report();
     for (place, dark) in [false, true].into_iter().enumerate() {
         let folder = TempDir::new().unwrap();
@@ -169,10 +167,9 @@ fn a_browser_draws_the_report_without_a_complaint() {
 
 /// Negative control: the checks detect a script error and a blank page.
 #[test]
+#[ignore = "needs chromium"]
 fn a_page_with_an_error_is_noticed() {
-    let Some(chromium) = chromium("the report") else {
-        return;
-    };
+    let chromium = chromium();
     let folder = TempDir::new().unwrap();
     let page = "<!doctype html><script>noSuchFunction()</script>";
     let (png, said) = photograph(&chromium, folder.path(), page, &[]);

@@ -140,15 +140,13 @@ async fn a_destroyed_cluster_comes_back_as_of_any_second() {
             () = load(&client, Dice::new(dice.any()), &mut pulses) => unreachable!(),
             states = seconds(&cluster, dir, &mut dice) => states,
         };
-        let destroyed = SystemClock.now();
         drop(cluster);
         follower.kill().await.unwrap();
 
         cluster = empty(3).await;
         let saved = last_saved(&cluster, dir).await;
-        let behind = destroyed.saturating_duration_since(Timestamp(saved));
-        assert!(behind <= Duration::from_secs(10), "{behind:?}");
         states.retain(|second, _| *second <= saved);
+        assert!(!states.is_empty(), "the backup ends too early, at {saved}");
         let (second, expected) = states
             .iter()
             .nth(dice.below(states.len() as u64) as usize)

@@ -84,17 +84,13 @@ async fn relay(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs rclone"]
 async fn backups_outlast_errors_slow_answers_and_half_uploads() {
     let rclone = std::env::var("QUORATE_RCLONE").unwrap_or("rclone".to_owned());
-    let help = Command::new(&rclone)
-        .args(["serve", "s3", "--help", "--config="])
-        .output()
-        .await;
-    if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
-        return eprintln!(
-            "SKIPPED: no S3 server: rclone 1.65 or newer is one, and QUORATE_RCLONE names it"
-        );
-    }
+    let requirement = "rclone 1.65 or newer (in PATH, or QUORATE_RCLONE)";
+    let help = ["serve", "s3", "--help", "--config="];
+    let help = crate::tools::require(&rclone, &help, requirement);
+    assert!(help.contains("--auth-key"), "this test needs {requirement}");
     let cluster = empty(1).await;
     let (root, key, address) = (
         cluster.dir().join("s3"),

@@ -157,10 +157,9 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python"]
 async fn duckdb_reads_a_parquet_file_of_several_row_groups() {
-    let Some(mut python) = super::python_with("duckdb").await else {
-        return;
-    };
+    let mut python = tokio::process::Command::new(crate::tools::python("duckdb"));
     let cluster = Cluster::start(1).await;
     let query = format!(
         "{NUMBERS} SELECT i, i / 2.0 AS half, iif(i % 3, 'é' || i, NULL) AS text, x'00ff' AS bytes, \

@@ -10,24 +10,7 @@ use quorate_client::{Client, Operation};
 use quorate_sql::{Outcome, QueryReceipt, Row, Session, SqlError, Statement};
 use quorate_types::Revision;
 
-use tokio::process::Command;
-
 use crate::harness::Cluster;
-
-async fn works(program: &str, arguments: &[&str]) -> bool {
-    let output = Command::new(program).args(arguments).output().await;
-    output.is_ok_and(|output| output.status.success())
-}
-
-/// Python, if it has these modules; else it is said that the test is skipped.
-async fn python_with(modules: &str) -> Option<Command> {
-    let python = std::env::var("QUORATE_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    if !works(&python, &["-c", &format!("import {modules}")]).await {
-        eprintln!("SKIPPED: {python} lacks one of {modules}; QUORATE_PYTHON names another");
-        return None;
-    }
-    Some(Command::new(python))
-}
 
 fn session(client: &Client) -> Session {
     Session::new(client.clone(), |text| {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
-use super::{fill, run, works};
+use super::{fill, run};
 use crate::harness::{Cluster, READY_MAX, finish, free_address, wait_until};
 
 const SCRIPT: &str = include_str!("drivers.py");
@@ -43,10 +43,9 @@ async fn start() -> (Cluster, Child, SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs psql"]
 async fn psql_lists_tables_and_reads() {
-    if !works("psql", &["--version"]).await {
-        return eprintln!("SKIPPED: psql is not here");
-    }
+    crate::tools::require("psql", &["--version"], "psql (Debian: postgresql-client)");
     let (_cluster, _port, address) = start().await;
     let psql = async |password: &str, line: &str| {
         let mut psql = Command::new("psql");
@@ -87,10 +86,9 @@ async fn psql_lists_tables_and_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python"]
 async fn drivers_and_an_orm_reflect_and_read() {
-    let Some(mut command) = super::python_with("asyncpg, psycopg, sqlalchemy").await else {
-        return;
-    };
+    let mut command = Command::new(crate::tools::python("asyncpg, psycopg, sqlalchemy"));
     let (_cluster, _port, address) = start().await;
     command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
     let ran = finish(command, b"").await;

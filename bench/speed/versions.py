@@ -1,0 +1,43 @@
+#!/usr/bin/env python3
+"""Single puts and gets of two versions of the program, each with three nodes of its own, in turn.
+
+    cargo build --profile dist
+    python3 bench/speed/versions.py OLD target/dist/quorate [--seconds 4] [--rounds 5]
+
+The cluster that is not measured rests. The medians of the rounds are compared. Both programs must be built alike.
+"""
+
+import argparse
+
+from eventual import Cluster
+from planes import bench, compare
+
+KEYSPACE = "versions"
+LOADS = [("put, 64 unary", "put", 64, 1), ("put, 256 in flight", "put", 4, 64), ("get, 64 unary", "get", 64, 1)]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("old")
+    parser.add_argument("new")
+    parser.add_argument("--seconds", type=int, default=4, help="of each measurement")
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    clusters = {}
+    try:
+        for name in ("old", "new"):
+            clusters[name] = Cluster(getattr(options, name), options.seconds)
+            clusters[name].run(clusters[name].nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong"])
+        for load, workload, clients, depth in LOADS:
+            kinds = {
+                name: lambda cluster=cluster: bench(cluster, KEYSPACE, workload, clients, depth)
+                for name, cluster in clusters.items()
+            }
+            compare(load, options.rounds, kinds)
+    finally:
+        for cluster in clusters.values():
+            cluster.stop()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,43 @@
+//! Compatibility with past releases: their data must open, and programs written for them must work.
+//!
+//! | directory | commit | formats |
+//! | --- | --- | --- |
+//! | `release-1` | 52b5b03 | log 1, engine 1, cluster version 0 |
+//! | `release-2` | cec6700 | log 1, engine 1, backup 1, cluster version 8 |
+//!
+//! Never regenerate these directories or adapt their expected output. Add one for each release.
+
+mod command_line;
+mod data;
+mod examples;
+
+use std::path::{Path, PathBuf};
+
+use tokio::process::Command;
+
+use crate::etcd::servers::Server;
+use crate::harness::{BINARY, Ran, finish, without_settings};
+
+/// Returns the path of a file in `tests/compat`.
+fn fixture(path: &str) -> PathBuf {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat");
+    directory.join(path)
+}
+
+/// Configures a command, or the commands of a script, as a client of the cluster.
+fn connect(command: &mut Command, cluster: &Server) {
+    command
+        .env("QUORATE_ENDPOINTS", cluster.own.join(","))
+        .env("QUORATE_TIMEOUT", "30s");
+}
+
+/// Runs a script of a release in an empty directory.
+async fn run_script(script: &str, cluster: &Server) -> Ran {
+    let directory = tempfile::tempdir().unwrap();
+    let script = fixture(script);
+    let mut command = without_settings("bash");
+    command.arg(script).current_dir(directory.path());
+    command.envs([("QUORATE", BINARY), ("LC_ALL", "C"), ("NO_COLOR", "1")]);
+    connect(&mut command, cluster);
+    finish(command, b"").await
+}

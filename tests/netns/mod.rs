@@ -1,0 +1,27 @@
+//! Nodes far from each other that know each other by name: runs the scripts of `tests/netns`, which say
+//! what they need where they cannot run.
+
+use std::process::Command;
+
+#[test]
+#[ignore = "slow; needs root"]
+fn four_nodes_80_ms_apart_put_get_lose_one_and_replace_it() {
+    check("run", "80");
+}
+
+#[test]
+#[ignore = "slow; needs root"]
+fn certificates_and_the_ca_of_three_hosts_are_replaced_under_load() {
+    check("secure", "2");
+}
+
+fn check(script: &str, round_trip_ms: &str) {
+    let script = format!("{}/tests/netns/{script}", env!("CARGO_MANIFEST_DIR"));
+    let ran = Command::new(script)
+        .args([env!("CARGO_BIN_EXE_quorate"), round_trip_ms])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&ran.stdout);
+    eprintln!("{said}{}", String::from_utf8_lossy(&ran.stderr));
+    assert!(ran.status.success() && said.contains("all is well"));
+}
