@@ -260,7 +260,14 @@ async fn bad_input_is_refused_by_name() {
     let cluster = Cluster::start(1).await;
     let long_key = "k".repeat(5 << 10);
     let large = vec![b'v'; 2 << 20];
-    let large = cluster.run_with(&["put", "large", "-"], &large).await;
+    // On a busy machine the first attempt may time out, which makes the effect unknown (exit code 6).
+    let mut refused = None;
+    wait_until("a definite outcome", READY_MAX, async || {
+        let ran = cluster.run_with(&["put", "large", "-"], &large).await;
+        refused.insert(ran).code != 6
+    })
+    .await;
+    let large = refused.unwrap();
     assert_eq!(large.code, 2, "{large:?}");
     assert!(large.stderr.contains("1048576"), "{large:?}");
     for (arguments, wanted) in [

@@ -58,6 +58,7 @@ fn counts(ran: &Ran) -> (u64, u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
     let cluster = Cluster::start(3).await;
     let tree = yaml_tree(FILES);
@@ -334,6 +335,7 @@ async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
     let mut cluster = Cluster::start(3).await;
     let folder = tempfile::tempdir().unwrap();

@@ -37,12 +37,22 @@ async fn a_node_whose_log_cannot_be_written_serves_and_stops() {
     assert!(cluster.node(1).terminate().await.success());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_writes_survive_one_kill_of_each_kind() {
+    kill_and_check(3).await;
+}
+
 /// `QUORATE_ROUNDS=200` for the long run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn acknowledged_writes_survive_kills() {
+    kill_and_check(rounds("QUORATE_ROUNDS", ROUNDS_USUAL)).await;
+}
+
+async fn kill_and_check(rounds: usize) {
     let mut cluster = Cluster::start(3).await;
     let mut all = Ledger::new();
-    for round in 0..rounds("QUORATE_ROUNDS", ROUNDS_USUAL) {
+    for round in 0..rounds {
         let victim = [Victim::Leader, Victim::Any, Victim::All][round % 3];
         let prefix = format!("round-{round}/");
         let ledger = kill_under_load(&mut cluster, round, victim, &prefix).await;

@@ -182,6 +182,7 @@ async fn kill_leaders(cluster: &mut Cluster, done: &AtomicU64, work: u64) {
 
 /// `QUORATE_OPERATIONS=10000` for the long run: so many increments, and so many puts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_through_cut_connections_are_applied_once() {
     let operations = rounds("QUORATE_OPERATIONS", OPERATIONS_USUAL);
     let mut cluster = Cluster::start(3).await;

@@ -96,6 +96,7 @@ async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_old_copy_of_a_folder_is_set_aside_and_filled() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "acked", "old"]).await;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
-use crate::harness::{BINARY, Cluster, READY_MAX, finish, process_id, program};
+use crate::harness::{BINARY, Cluster, finish, process_id, program};
 use crate::page::{Shown, Step, masked, named_commands, steps};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIGURATION.md");

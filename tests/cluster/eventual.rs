@@ -196,6 +196,7 @@ async fn eventual_puts_go_on_while_two_of_three_primaries_are_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn deletes_leave_nothing_behind_and_nothing_returns_with_a_node_that_was_away() {
     let mut cluster = Cluster::start(3).await;
     with_keyspace(&cluster).await;

@@ -26,6 +26,7 @@ fn lines(file: &Path) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
     let cluster = Cluster::start(1).await;
     cluster

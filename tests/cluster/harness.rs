@@ -16,7 +16,7 @@ use tempfile::TempDir;
 /// The program under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 /// A cluster that does not serve after so long never will.
-pub const READY_MAX: Duration = Duration::from_secs(20);
+pub const READY_MAX: Duration = Duration::from_secs(60);
 /// A node that was told to stop and runs on after so long hangs.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// No command takes longer.

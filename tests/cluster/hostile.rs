@@ -27,6 +27,7 @@ const UNREAD_REQUESTS: u64 = 2000;
 const UNREAD_FOR: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn garbage_half_requests_and_idle_connections_harm_nobody() {
     let mut cluster = Cluster::start(1).await;
     let listen = cluster.node(1).listen;

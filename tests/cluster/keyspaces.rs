@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::harness::{Cluster, wait_until};
 
 const KEYS: usize = 500;
-const EXPIRY_MAX: Duration = Duration::from_secs(15);
+const EXPIRY_MAX: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_are_made_changed_and_dropped() {

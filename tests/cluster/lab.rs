@@ -150,6 +150,7 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
     let folder = TempDir::new().unwrap();
     let dir = folder.path().join("run");

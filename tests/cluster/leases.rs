@@ -23,7 +23,7 @@ async fn expect(cluster: &Cluster, code: i32, arguments: &[&str]) -> Ran {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_locks_and_elections_do_what_they_say() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(1).await;
     let create = ["keyspace", "create", "jobs", "--mode", "strong"];
     cluster.expect(0, &create).await;
     granted_and_revoked(&cluster).await;

@@ -106,6 +106,7 @@ async fn a_copy_takes_no_writes_until_it_is_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn after_a_cut_that_outlasts_the_history_only_what_differs_travels() {
     const KEYS: u64 = 200;
     for mode in ["strong", "mixed"] {

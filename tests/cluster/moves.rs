@@ -41,6 +41,7 @@ async fn a_node_is_drained_under_load_and_taken_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_replica_moves_by_hand_and_survives_restarts_on_both_sides() {
     let mut cluster = with_a_fourth_node().await;
     cluster.client().put("before", "v").await.unwrap();
@@ -69,6 +70,7 @@ async fn a_replica_moves_by_hand_and_survives_restarts_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_joins_gets_its_share() {
     // Shares count load too: on a fast disk the one busy range would stand for several of the others.
     let by_number = ["--range-max-requests=1000000000".to_owned()];

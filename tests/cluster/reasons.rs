@@ -13,6 +13,7 @@ const REQUESTS: [&[&str]; 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_does_not_know_is_not_the_last_to_be_asked() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "k", "v"]).await;

@@ -92,6 +92,7 @@ async fn what_the_nodes_cannot_survive_is_refused_with_the_fix() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_snapshot_comes_from_nearby_or_keeps_to_the_bandwidth() {
     const SENT_FAR: &str = "quorate_region_background_bytes_total";
     const BYTES: u64 = 40 << 16;

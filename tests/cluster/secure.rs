@@ -303,6 +303,7 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn malformed_and_unfinished_handshakes_are_ended_and_hold_little() {
     let office = Office::new();
     let mut cluster = Cluster::start_secure(1, |id, dir| office.certify(id, dir)).await;

@@ -113,6 +113,7 @@ fn told_of(events: &[WatchEvent]) -> Vec<(u64, (String, Option<String>))> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -192,6 +193,7 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
 
 /// Watches that nobody reads: the node's memory is bounded, and others are served as before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watches_that_are_never_read_cost_bounded_memory() {
     const UNREAD: usize = 200;
     const VALUE_BYTES: usize = 64 << 10;

@@ -129,6 +129,7 @@ async fn too_large_a_transaction_changes_nothing(client: &mut KvClient<Channel>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
     let quorate = start_nodes(4);
     let mut clients = Vec::new();

@@ -10,7 +10,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
+use super::servers::{ETCD_3_5, Server, find, start_etcd, start_nodes};
 
 /// A store serves by then.
 const WITHIN: Duration = Duration::from_secs(20);
@@ -83,7 +83,7 @@ async fn a_streamed_range_matches_etcd() {
 }
 
 async fn check_streamed_ranges(etcd: Option<Server>) {
-    let quorate = start_quorate();
+    let quorate = start_nodes(1);
     let mut client = connect(&quorate.endpoints[0]).await;
     fill(&mut client).await;
     let mut other = None;

@@ -185,10 +185,7 @@ async fn a_destroyed_cluster_comes_back_as_of_any_second() {
             (least..=*second).contains(&pulse),
             "round {round}: {pulse}, not from {least} to {second}"
         );
-        eprintln!(
-            "round {round}: {} keys as of {at}, {behind:?} behind",
-            expected.len()
-        );
+        eprintln!("round {round}: {} keys as of {at}", expected.len());
     }
 }
 

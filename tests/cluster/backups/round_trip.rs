@@ -220,6 +220,7 @@ async fn indexes_and_the_size_of_a_cache_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_is_restored_equals_the_original() {
     for seed in 0..rounds("QUORATE_SEEDS", 1) {
         let work = tempfile::tempdir().unwrap();

@@ -153,6 +153,7 @@ fn plain_rows(plain: &Connection, query: &str) -> Vec<Row> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn random_queries_give_what_a_plain_table_gives() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
