@@ -13,7 +13,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a client whose timeouts never expire, so that a test hangs if it waits for one.
 fn client_without_timeouts(cluster: &Cluster) -> Client {
     cluster.client_with(|options| {
-        options.timeout = HANG_TIMEOUT * 100;
+        options.timeout = HANG_TIMEOUT * 20;
         options.attempt_timeout = HANG_TIMEOUT * 10;
     })
 }
@@ -70,7 +70,7 @@ async fn a_hung_server_costs_one_attempt() {
     cluster.hang(0);
     let client = cluster.client_with(|options| {
         options.attempt_timeout = Duration::from_secs(1);
-        options.timeout = HANG_TIMEOUT * 100;
+        options.timeout = HANG_TIMEOUT * 20;
     });
     put_repeatedly(&client, 4).await;
     let attempts = cluster.hung_requests();
