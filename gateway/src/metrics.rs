@@ -73,12 +73,12 @@ const RUNGS: [&str; 5] = ["0", "1", "2", "3", "more"];
 const KEYSPACES_NAMED: u32 = 256;
 
 /// Counts a read that found siblings.
-pub fn conflict_seen(keyspace: &KeyspaceView) {
+pub(crate) fn conflict_seen(keyspace: &KeyspaceView) {
     counter!("quorate_conflicts_seen_total", "keyspace" => named(keyspace)).increment(1);
 }
 
 /// Counts a write whose response reported values concurrent with its own.
-pub fn conflict_made(keyspace: &KeyspaceView) {
+pub(crate) fn conflict_made(keyspace: &KeyspaceView) {
     counter!("quorate_conflicts_made_total", "keyspace" => named(keyspace)).increment(1);
 }
 

@@ -451,7 +451,7 @@ fn serve_etcd(
 
 /// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
 /// addresses.
-pub(crate) async fn listen(
+pub async fn listen(
     address: &HostPort,
     may_be_exposed: bool,
 ) -> Result<TcpListener, ServerError> {

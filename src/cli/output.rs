@@ -19,7 +19,6 @@ use quorate_client::atomic_file;
 use quorate_proto::v1::AdminReceipt;
 use serde_json::{Map, Value};
 
-use self::json;
 use super::error::CliError;
 
 /// Size of the output buffer, in bytes.

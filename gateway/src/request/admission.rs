@@ -12,15 +12,15 @@ use quorate_types::Effect;
 use crate::request::errors::GatewayError;
 
 /// Default limit on the requests in flight on one node.
-pub const REQUESTS_MAX_DEFAULT: usize = 16_384;
+pub(crate) const REQUESTS_MAX_DEFAULT: usize = 16_384;
 /// Default limit on the bytes of requests in flight on one node.
-pub const REQUEST_BYTES_MAX_DEFAULT: usize = 256 << 20;
+pub(crate) const REQUEST_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// Default limit on the bytes of large responses that clients have not received yet.
-pub const ANSWER_BYTES_MAX_DEFAULT: usize = 256 << 20;
+pub(crate) const ANSWER_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// A response that is being assembled is never refused below this size.
 const ASSEMBLING_MIN_BYTES: usize = 1 << 20;
 /// Default limit on the events in one watch message.
-pub const WATCH_EVENTS_MAX_DEFAULT: usize = 1024;
+pub(crate) const WATCH_EVENTS_MAX_DEFAULT: usize = 1024;
 
 /// The limits of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -213,12 +213,12 @@ impl Admission {
     }
 
     /// The bytes of requests in flight.
-    pub fn request_bytes(&self) -> usize {
+    pub(crate) fn request_bytes(&self) -> usize {
         self.counts.request_bytes.load(Ordering::Relaxed)
     }
 
     /// The bytes of large responses that clients have not received yet.
-    pub fn answer_bytes(&self) -> usize {
+    pub(crate) fn answer_bytes(&self) -> usize {
         self.counts.answer_bytes.load(Ordering::Relaxed)
     }
 }

@@ -27,7 +27,7 @@ pub struct ReadRung {
 
 /// The rungs of a read. The usual case has one, and allocates nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadPlan {
+pub(crate) struct ReadPlan {
     first: ReadRung,
     rest: Vec<ReadRung>,
 }
@@ -51,7 +51,12 @@ impl ReadPlan {
 
 /// The deadline of a rung: the end of its budget or the request's deadline, whichever is earlier. A rung
 /// without a budget leaves half of the remaining time to the rungs after it, if there are any.
-pub fn rung_deadline(rung: ReadRung, is_last: bool, now: Instant, deadline: Instant) -> Instant {
+pub(crate) fn rung_deadline(
+    rung: ReadRung,
+    is_last: bool,
+    now: Instant,
+    deadline: Instant,
+) -> Instant {
     match rung.budget {
         Some(budget) => deadline.min(now + budget),
         None if is_last => deadline,
@@ -64,7 +69,7 @@ pub fn rung_deadline(rung: ReadRung, is_last: bool, now: Instant, deadline: Inst
 /// # Errors
 ///
 /// A rung is not a valid level, is not served by the mode, or lacks the session token that it needs.
-pub fn read_plan(
+pub(crate) fn read_plan(
     keyspace: &str,
     mode: Mode,
     operation: Operation,
@@ -128,7 +133,7 @@ impl EventualRung {
 
 /// Which store takes a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WritePlan {
+pub(crate) enum WritePlan {
     /// The range's log, with the sum of the rungs' budgets; `None`: only the request's deadline applies. Such
     /// rungs are all `linearizable`, so they form one attempt.
     Strong(Option<Duration>),
@@ -148,7 +153,7 @@ pub struct EventualPlan {
 
 impl EventualPlan {
     /// The protobuf form of the rung at index `at`, for a receipt.
-    pub fn rung_to_wire(&self, at: usize) -> Option<v1::Rung> {
+    pub(crate) fn rung_to_wire(&self, at: usize) -> Option<v1::Rung> {
         match at.checked_sub(self.strong.len()) {
             None => Some(write_rung_to_wire()),
             Some(at) => self.rungs.get(at).map(|rung| rung.to_wire()),
@@ -161,7 +166,7 @@ impl EventualPlan {
 /// # Errors
 ///
 /// As [`read_plan`].
-pub fn write_plan(
+pub(crate) fn write_plan(
     keyspace: &str,
     mode: Mode,
     operation: Operation,
@@ -234,7 +239,7 @@ pub fn is_eventual(mode: Mode, consistency: Option<&v1::Consistency>) -> bool {
 /// # Errors
 ///
 /// As [`read_plan`].
-pub fn write_budget(
+pub(crate) fn write_budget(
     keyspace: &str,
     mode: Mode,
     operation: Operation,
@@ -390,12 +395,12 @@ fn ack_of(rung: &v1::Rung) -> Ack {
 }
 
 /// The protobuf form of a read level, for a receipt.
-pub fn read_rung_to_wire(level: ReadLevel) -> v1::Rung {
+pub(crate) fn read_rung_to_wire(level: ReadLevel) -> v1::Rung {
     to_wire(Level::from(level))
 }
 
 /// The protobuf form of the level of writes to the log, for a receipt.
-pub fn write_rung_to_wire() -> v1::Rung {
+pub(crate) fn write_rung_to_wire() -> v1::Rung {
     to_wire(Level::from(WriteLevel::Linearizable))
 }
 

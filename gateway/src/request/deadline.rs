@@ -54,7 +54,7 @@ pub fn asked(metadata: &MetadataMap) -> Result<Option<Duration>, GatewayError> {
 /// # Errors
 ///
 /// The timeout exceeds [`TIMEOUT_MAX_SECONDS`].
-pub fn of_pipelined(timeout_ms: u32, now: Instant) -> Result<Instant, GatewayError> {
+pub(crate) fn of_pipelined(timeout_ms: u32, now: Instant) -> Result<Instant, GatewayError> {
     if timeout_ms == 0 {
         return Ok(now + TIMEOUT_DEFAULT);
     }

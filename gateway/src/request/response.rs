@@ -39,7 +39,7 @@ macro_rules! answers {
         })*
 
         /// The receipt of a response of any type, if it has one.
-        pub fn receipt_in(response: &mut Response) -> Option<&mut v1::Receipt> {
+        pub(crate) fn receipt_in(response: &mut Response) -> Option<&mut v1::Receipt> {
             match response {
                 $(Response::$variant(answer) => answer.receipt.as_mut(),)*
                 Response::Error(_) => None,
@@ -180,7 +180,7 @@ impl<G> AsRef<[u8]> for Held<G> {
 
 /// Whether a request is a batch without puts and deletes. The results do not tell: those of writes at
 /// eventual levels have no revision.
-pub fn is_read_only_batch(request: &Request) -> bool {
+pub(crate) fn is_read_only_batch(request: &Request) -> bool {
     matches!(request, Request::Batch(batch) if batch.operations.iter().all(is_get))
 }
 
@@ -204,7 +204,7 @@ pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: boo
 }
 
 /// A request's effect on the data, for the error that replaces a response that is too large to keep.
-pub fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
+pub(crate) fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect {
     match response {
         Response::Get(_)
         | Response::Scan(_)

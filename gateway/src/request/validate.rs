@@ -15,9 +15,9 @@ use quorate_types::{ClientId, KeyspaceOptions, Reason, RequestId, Timestamp, for
 use crate::request::errors::GatewayError;
 
 /// Maximum number of versions in one history response.
-pub const HISTORY_ENTRIES_MAX: usize = 1000;
+pub(crate) const HISTORY_ENTRIES_MAX: usize = 1000;
 /// Maximum bytes of keys and values in one batch or transaction.
-pub const OPERATIONS_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
+pub(crate) const OPERATIONS_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
 fn refused(
     field: impl Into<Cow<'static, str>>,
@@ -98,7 +98,7 @@ pub fn ttl(
 
 /// The TTL of a put in microseconds; zero: none. The keyspace's default does not apply to a key with
 /// a lease (`lease` is not zero), nor to Quorate's own records.
-pub fn put_ttl(
+pub(crate) fn put_ttl(
     field: &'static str,
     ttl_ms: u64,
     key: &[u8],
@@ -172,7 +172,7 @@ pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> 
 }
 
 /// Validates the number of versions in a history request. Zero selects the server's limit.
-pub fn history_limit(limit: u32) -> Result<usize, GatewayError> {
+pub(crate) fn history_limit(limit: u32) -> Result<usize, GatewayError> {
     match limit as usize {
         0 => Ok(HISTORY_ENTRIES_MAX),
         given if given <= HISTORY_ENTRIES_MAX => Ok(given),
@@ -271,7 +271,7 @@ fn one_of(operation: &v1::Operation, options: &KeyspaceOptions) -> Result<(), Ga
 }
 
 /// The key of a valid operation.
-pub fn operation_key(operation: &v1::Operation) -> Bytes {
+pub(crate) fn operation_key(operation: &v1::Operation) -> Bytes {
     use v1::operation::Operation as Op;
     match &operation.operation {
         Some(Op::Put(put)) => put.key.clone(),
@@ -282,7 +282,7 @@ pub fn operation_key(operation: &v1::Operation) -> Bytes {
 }
 
 /// Bytes of key and value that an operation carries.
-pub fn operation_bytes(operation: &v1::Operation) -> usize {
+pub(crate) fn operation_bytes(operation: &v1::Operation) -> usize {
     use v1::operation::Operation as Op;
     match &operation.operation {
         Some(Op::Put(put)) => put.key.len() + put.value.len(),

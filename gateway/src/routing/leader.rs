@@ -43,7 +43,7 @@ impl ReplicaError for GatewayError {
 }
 
 /// The routing parameters of a single-range request.
-pub struct Errand<'a> {
+pub(crate) struct Errand<'a> {
     /// The range whose replicas are tried.
     pub range: &'a RangeView,
     /// Which replica is tried first.

@@ -33,9 +33,9 @@ use crate::request::errors::text::{named, shortened};
 /// The domain of our `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "quorate";
 /// The retry delay for a client that was rejected because of overload.
-pub const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
-pub const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ranges or replicas that one error lists.
 pub const NAMED_MAX: usize = 16;
 
@@ -412,7 +412,7 @@ impl GatewayError {
     }
 
     /// An operation that the eventual store does not implement.
-    pub fn no_eventual_plane(what: impl Into<String>, mode: Mode) -> Self {
+    pub(crate) fn no_eventual_plane(what: impl Into<String>, mode: Mode) -> Self {
         let instead = match mode {
             Mode::Strong | Mode::Mixed => {
                 "available: linearizable writes; linearizable, bounded, session and stale reads"
@@ -722,7 +722,7 @@ impl GatewayError {
     }
 
     /// The probable leader, if this error comes from a node that is not the leader.
-    pub fn leader_hint(&self) -> Option<NodeId> {
+    pub(crate) fn leader_hint(&self) -> Option<NodeId> {
         match self {
             Self::NoLeader { hint, .. } => *hint,
             _ => None,
