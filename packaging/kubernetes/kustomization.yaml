@@ -5,4 +5,4 @@ images:
   # Where your machines get the image that `packaging/build image` has made, and its version.
   - name: quorate
     newName: quorate
-    newTag: 0.1.0
+    newTag: 0.3.0

@@ -451,10 +451,7 @@ fn serve_etcd(
 
 /// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
 /// addresses.
-pub async fn listen(
-    address: &HostPort,
-    may_be_exposed: bool,
-) -> Result<TcpListener, ServerError> {
+pub async fn listen(address: &HostPort, may_be_exposed: bool) -> Result<TcpListener, ServerError> {
     let failed = |source| ServerError::Listen {
         address: address.clone(),
         source,

@@ -3,12 +3,11 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
+use crate::engine_kit;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use engine_kit::{DIR, Model, Opened, bytes, options};
+use crate::engine_kit::{DIR, Model, Opened, bytes, options};
 use quorate_seeds::seeds;
 use quorate_storage::disk::sim::{Dice, Fault, FaultError, Operation};
 use quorate_storage::disk::{Disk, SimDisk};

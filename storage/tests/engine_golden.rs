@@ -1,17 +1,15 @@
 //! The files of every format version, stored in `golden/`, remain readable.
 //!
-//! For a new format version, `cargo test -p quorate-storage --test engine_golden -- --ignored`
+//! For a new format version, `cargo test -p quorate-storage engine_golden:: -- --ignored`
 //! writes its golden files.
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::engine_kit::{DIR, Model, RANGE, bytes, interval, options};
 use bytes::Bytes;
-use engine_kit::{DIR, Model, RANGE, bytes, interval, options};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions, RangeTable, ScanRequest};
 

@@ -3,15 +3,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::engine_kit::{DIR, Model, bytes, interval, options};
 use bytes::Bytes;
-use engine_kit::{DIR, Model, bytes, interval, options};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::engine::{

@@ -3,10 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
+use crate::engine_kit::{DIR, Model, Opened, bytes, options};
 use bytes::Bytes;
-use engine_kit::{DIR, Model, Opened, bytes, options};
 use proptest::prelude::*;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::engine::{EngineError, RangeTable, ScanRequest};

@@ -2,15 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::engine_kit::{ABOVE, DIR, Model, Opened, bytes, interval, options};
 use bytes::Bytes;
-use engine_kit::{ABOVE, DIR, Model, Opened, bytes, interval, options};
 use quorate_storage::disk::{RealDisk, SimDisk};
 use quorate_storage::engine::{
     Change, Engine, EngineError, EngineOptions, Position, RangeTable, ScanRequest, Version,
@@ -326,7 +324,7 @@ fn cpu_time() -> Duration {
     Duration::from_nanos(running.unwrap_or(0))
 }
 
-/// `cargo test --release -p quorate-storage --test engine_running -- --ignored --nocapture`
+/// `cargo test --release -p quorate-storage engine_running:: -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]
@@ -412,7 +410,7 @@ async fn timings() {
 /// Measures the flush throughput of randomly ordered keys as the file grows, and their peak memory
 /// use. `KEYS` sets the number of keys, one million by default.
 ///
-/// `cargo test --release -p quorate-storage --test engine_running random -- --ignored --nocapture`
+/// `cargo test --release -p quorate-storage --test integration random -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]

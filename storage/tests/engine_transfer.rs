@@ -2,10 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod engine_kit;
-
+use crate::engine_kit;
+use crate::engine_kit::{ABOVE, Model, Opened, RANGE, bytes, interval, options};
 use bytes::Bytes;
-use engine_kit::{ABOVE, Model, Opened, RANGE, bytes, interval, options};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::engine::{

@@ -3,14 +3,12 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use log_support::{IDENTITY, append, entry};
+use crate::log_support::{IDENTITY, append, entry};
 use quorate_storage::disk::fault::tally_path;
 use quorate_storage::disk::{Disk, DiskFile, FaultDisk, OpenMode, RealDisk};
 use quorate_storage::log::{LogOptions, NodeLog};

@@ -3,11 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::sync::{Arc, Mutex};
 
-use log_support::{append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{append, entry, finish, folder, open, shared, simulate};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::{Fault, FaultError, Operation};
 use quorate_storage::log::{LogError, LogId, LogOptions, Vote};

@@ -4,11 +4,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::path::{Path, PathBuf};
 
-use log_support::{IDENTITY, append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{IDENTITY, append, entry, finish, folder, open, shared, simulate};
 use quorate_storage::disk::{Disk, OpenMode, RealDisk, SimDisk};
 use quorate_storage::log::{
     FORMAT_VERSION, LogError, LogId, LogIdentity, LogOptions, NodeLog, Vote, inspect,

@@ -3,13 +3,11 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use log_support::{Change, Model, open, simulate};
+use crate::log_support::{Change, Model, open, simulate};
 use quorate_seeds::seeds;
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::Dice;
@@ -255,7 +253,7 @@ fn acknowledged_changes_survive_power_cuts() {
         if let Err(error) = run(seed, false) {
             panic!(
                 "seed {seed}: {error}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 \
-                 cargo test -p quorate-storage --test log_power acknowledged"
+                 cargo test -p quorate-storage --test integration acknowledged"
             );
         }
     }

@@ -2,11 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::path::Path;
 
-use log_support::{IDENTITY, append, entry, finish};
+use crate::log_support::{IDENTITY, append, entry, finish};
 use quorate_storage::disk::RealDisk;
 use quorate_storage::log::{LogError, LogId, LogOptions, NodeLog};
 

@@ -3,11 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::time::Duration;
 
-use log_support::{append, entry, finish, folder, open, simulate};
+use crate::log_support::{append, entry, finish, folder, open, simulate};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::log::{LogId, LogOptions, NodeLog, Vote};
 

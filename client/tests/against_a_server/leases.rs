@@ -59,7 +59,10 @@ async fn a_lease_that_nobody_answers_for_is_lost_by_the_clients_own_clock() {
 #[ignore = "timing"]
 async fn the_loss_of_a_lease_is_reported_when_it_expires() {
     let late = lose_lease().await;
-    assert!(late < Duration::from_millis(500), "{late:?} after the lease expired");
+    assert!(
+        late < Duration::from_millis(500),
+        "{late:?} after the lease expired"
+    );
 }
 
 /// Refuses all renewals of a lease. Returns how long after its expiry the loss was reported.

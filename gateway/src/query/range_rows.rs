@@ -17,7 +17,7 @@ use quorate_types::causal::KeyState;
 use quorate_types::limits::SCAN_BYTES_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
-use quorate_types::{Copies, KeyInterval, Revision, boxed_future};
+use quorate_types::{Copies, KeyInterval, Revision};
 
 use crate::eventual::key_view::KeyView;
 use crate::gateway::Gateway;
@@ -235,7 +235,7 @@ impl Gateway {
     ) -> Result<v1::QueryResponse, GatewayError> {
         let answering = || Answering::new(scan, lookup, range, from, limit);
         if let Some(copies) = scan.copies() {
-            return self.rows_of_views(answering(), copies).await;
+            return Box::pin(self.rows_of_views(answering(), copies)).await;
         }
         let here = |group: Arc<Group>| async move {
             let standing = self.stand_for_page(scan, &group, at).await?;
@@ -306,7 +306,6 @@ impl Gateway {
 
     /// Reads rows from the eventual store. An entry on any of the queried replicas selects a key, whose value
     /// is the merge of their states.
-    #[boxed_future]
     async fn rows_of_views(
         &self,
         mut answering: Answering<'_>,

@@ -440,7 +440,11 @@ impl Fault {
             } => format!("per 1000 messages: {lost} lost, {slow} delayed, {doubled} duplicated"),
             Fault::Pause(node) => format!("node {} is paused", name(node)),
             Fault::Break(one, other) => {
-                format!("connections from node {} to {} break", name(one), name(other))
+                format!(
+                    "connections from node {} to {} break",
+                    name(one),
+                    name(other)
+                )
             }
             Fault::Kill(node) => format!("node {} is killed", name(node)),
             Fault::PowerCut(node) => format!("node {} loses power", name(node)),

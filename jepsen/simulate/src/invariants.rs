@@ -69,7 +69,10 @@ impl Inspector {
         };
         match *self.leaders.entry((range, term)).or_insert(at) {
             known if known == at => Ok(()),
-            other => Err(format!("term {term} has a second leader: node {}", other + 1)),
+            other => Err(format!(
+                "term {term} has a second leader: node {}",
+                other + 1
+            )),
         }
     }
 
@@ -98,7 +101,9 @@ impl Inspector {
                 return Err(format!("entry {index} of term {term} has another payload"));
             }
             if before.is_some() && *known_before != before {
-                return Err(format!("entry {index} of term {term} has a different predecessor"));
+                return Err(format!(
+                    "entry {index} of term {term} has a different predecessor"
+                ));
             }
             before = Some(entry.term);
         }

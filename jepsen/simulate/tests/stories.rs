@@ -40,8 +40,7 @@ fn stories_come_to_pass_as_they_are_told() {
             Err(problem) => wrong.push(format!("{}: {problem}", story.name)),
         }
     }
-    let how =
-        "run `UPDATE_GOLDEN=1 cargo test -p quorate-simulate --test stories` to accept the output";
+    let how = "run `UPDATE_GOLDEN=1 cargo test -p quorate-simulate stories::` to accept the output";
     assert!(wrong.is_empty(), "{}\n{how}", wrong.join("\n"));
 }
 

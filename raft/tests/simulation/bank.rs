@@ -19,8 +19,8 @@ use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::{KeyspaceOptions, Partitioning, Revision, stable_hash};
 use tokio::time::Instant;
 
-use crate::clients::within;
-use crate::world::{PATIENCE, Shared};
+use crate::simulation::clients::within;
+use crate::simulation::world::{PATIENCE, Shared};
 
 const BANK: &str = "bank";
 pub const RANGES: u16 = 16;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, run_all};
 
 const PUTS: u64 = 20;
 

@@ -14,7 +14,7 @@ use quorate_storage::engine::{EngineError, ScanRequest};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::world::{PATIENCE, Shared, World};
+use crate::simulation::world::{PATIENCE, Shared, World};
 
 const WITHIN: Duration = Duration::from_millis(400);
 /// Request timeouts lie between this and [`WITHIN`], so that some clients quickly retry on another node.

@@ -9,8 +9,8 @@ use quorate_proto::internal::{Command, Write, command};
 use quorate_types::Revision;
 use tokio::time::Instant;
 
-use crate::clients::within;
-use crate::world::{PATIENCE, Settings, Shared, id_of, run};
+use crate::simulation::clients::within;
+use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run};
 
 const HOUR_MICROSECONDS: i64 = 3_600_000_000;
 /// A range's default history retention.

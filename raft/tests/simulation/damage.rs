@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_storage::disk::Disk;
 
-use crate::clients::Clients;
-use crate::world::{Settings, Shared, folder, run_all};
+use crate::simulation::clients::Clients;
+use crate::simulation::world::{Settings, Shared, folder, run_all};
 
 const FLIPS_MAX: u64 = 12;
 

@@ -22,8 +22,8 @@ use quorate_raft::machine::etcd::{EtcdOutcome, Revisions, key_value};
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
-use crate::clients::within;
-use crate::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
+use crate::simulation::clients::within;
+use crate::simulation::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
 
 const WRITERS: u64 = 6;
 const KEYS: u64 = 8;

@@ -6,8 +6,8 @@ use futures::future::join_all;
 use quorate_types::Revision;
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 /// Allowance on top of the round trip, for disks and up to 2 ms per message.
 const WORK: Duration = Duration::from_millis(12);

@@ -17,8 +17,8 @@ use quorate_storage::engine::Position;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, folder, id_of, run};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, folder, id_of, run};
 
 const WITHIN: Duration = Duration::from_secs(2);
 /// Latency of a slow disk sync.

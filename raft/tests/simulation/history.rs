@@ -6,8 +6,8 @@ use quorate_storage::engine::EngineError;
 use quorate_types::KeyspaceOptions;
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, run_all};
 
 const KEYS: u64 = 20;
 const ROUNDS: u64 = 10;

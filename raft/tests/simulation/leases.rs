@@ -15,8 +15,8 @@ use quorate_types::LeaseId;
 use quorate_types::planted::{Bug, Bugs};
 use tokio::time::Instant;
 
-use crate::clients::within;
-use crate::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
+use crate::simulation::clients::within;
+use crate::simulation::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
 
 const HOLDERS: usize = 24;
 const WITHIN: Duration = Duration::from_millis(500);

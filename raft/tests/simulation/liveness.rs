@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_cluster::failure_detector::PeerLiveness;
 use tokio::time::Instant;
 
-use crate::clients::{Clients, within};
-use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
+use crate::simulation::clients::{Clients, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 /// Longer than the failure detector tolerates from a peer with regular heartbeats.
 const PAUSE: Duration = Duration::from_secs(1);

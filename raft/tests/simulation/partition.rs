@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::clients::Clients;
-use crate::world::{Settings, Shared, run, run_all};
+use crate::simulation::clients::Clients;
+use crate::simulation::world::{Settings, Shared, run, run_all};
 
 /// Creates and heals partitions while clients write and read.
 async fn partitions(world: Shared) {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_types::planted::Bug;
 
-use crate::clients::Clients;
-use crate::world::{Settings, Shared, Syncs, must_be_found, run_all};
+use crate::simulation::clients::Clients;
+use crate::simulation::world::{Settings, Shared, Syncs, must_be_found, run_all};
 
 /// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 40;

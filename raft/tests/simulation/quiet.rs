@@ -6,8 +6,8 @@ use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 const TIMES: usize = 31;
 /// The longest round trip of the simulated network: a message takes up to 2 ms.

@@ -6,8 +6,8 @@ use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, id_of, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run_all};
 
 const RESTARTS: usize = 3;
 /// Writes after each restart.

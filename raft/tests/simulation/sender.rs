@@ -13,8 +13,8 @@ use quorate_proto::v1::{Expect, expect::State};
 use quorate_raft::machine::{Applied, ApplyOutcome};
 use quorate_raft::{ProposeError, Proposed};
 
-use crate::clients::{put, within};
-use crate::world::Shared;
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::Shared;
 
 /// Puts that one client has in flight at once.
 const PIPELINE: u64 = 12;

@@ -6,8 +6,8 @@ use quorate_cluster::transport::Class;
 use quorate_storage::disk::Disk;
 use tokio::time::Instant;
 
-use crate::clients::{put, within};
-use crate::world::{PATIENCE, Settings, Shared, folder, id_of, run_all};
+use crate::simulation::clients::{put, within};
+use crate::simulation::world::{PATIENCE, Settings, Shared, folder, id_of, run_all};
 
 const WITHIN: Duration = Duration::from_millis(400);
 const VALUE_BYTES: usize = 2_000;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_types::planted::{Bug, Bugs};
 
-use crate::clients::Clients;
-use crate::world::{Settings, Shared, must_be_found, run_all};
+use crate::simulation::clients::Clients;
+use crate::simulation::world::{Settings, Shared, must_be_found, run_all};
 
 async fn pause(world: &Shared, from: u64, to: u64) {
     let time = from + world.roll(to - from);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_seeds::number_from;
 
-use crate::bank::{Bank, RANGES};
-use crate::world::{Settings, Shared, id_of, run_all};
+use crate::simulation::bank::{Bank, RANGES};
+use crate::simulation::world::{Settings, Shared, id_of, run_all};
 
 /// Maximum skew between clocks.
 const OFFSET_MAX_MICROSECONDS: u64 = 400_000;

@@ -9,9 +9,9 @@ use quorate_seeds::number_from;
 
 use tokio::time::Instant;
 
-use crate::clients::within;
-use crate::sender::{Fate, Progress, Sender};
-use crate::world::{PATIENCE, Settings, Shared, run_all};
+use crate::simulation::clients::within;
+use crate::simulation::sender::{Fate, Progress, Sender};
+use crate::simulation::world::{PATIENCE, Settings, Shared, run_all};
 
 const WINDOW: u32 = 100;
 const WITHIN: Duration = Duration::from_millis(250);

@@ -455,7 +455,7 @@ pub fn run_all<Test>(
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
-    let arguments = format!("-p quorate-raft --test simulation {name}");
+    let arguments = format!("-p quorate-raft --test integration {name}");
     let answered = run_seeds_in_parallel(selected, &arguments, |seed| {
         let shown = run(seed, settings.clone(), &test);
         assert!(

@@ -12,9 +12,9 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, ConflictPolicy, Dot, Revision, Timestamp};
 
-use crate::course::{Course, Kind, Mistake};
-use crate::exact::{DotSet, Exact, ExactState};
-use crate::table::{Absorb, Disk, Entry, Item, KEYS, Message, Seen, Table, name};
+use crate::causal_mixed::course::{Course, Kind, Mistake};
+use crate::causal_mixed::exact::{DotSet, Exact, ExactState};
+use crate::causal_mixed::table::{Absorb, Disk, Entry, Item, KEYS, Message, Seen, Table, name};
 
 /// Maximum keys per absorption in a random schedule. Small, so that several absorptions are needed.
 const ABSORB_KEYS: usize = 1;
@@ -130,7 +130,7 @@ impl Primary {
             return committed;
         }
         let row = overlay.rows.state(key);
-        let mut live = crate::exact::Live::new();
+        let mut live = crate::causal_mixed::exact::Live::new();
         for (mine, other) in [(&row, &committed), (&committed, &row)] {
             let kept = mine
                 .0

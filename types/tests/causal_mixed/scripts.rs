@@ -6,10 +6,10 @@
 use quorate_types::causal::{Clock, Delta, Dots};
 use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
-use crate::course::{Course, Kind, Mistake};
-use crate::exact::{DotSet, ExactDelta};
-use crate::primary::Primary;
-use crate::table::{Closed, Disk, Entry, Message};
+use crate::causal_mixed::course::{Course, Kind, Mistake};
+use crate::causal_mixed::exact::{DotSet, ExactDelta};
+use crate::causal_mixed::primary::Primary;
+use crate::causal_mixed::table::{Closed, Disk, Entry, Message};
 
 const KEY: usize = 0;
 

@@ -6,10 +6,10 @@
 use quorate_types::causal::{Binding, Clock, Context, Delta, KeyState};
 use quorate_types::{Author, Revision, Timestamp};
 
-use crate::course::{Course, Kind};
-use crate::exact::{DotSet, ExactDelta};
-use crate::primary::Primary;
-use crate::table::{Closed, Disk, Entry, Message, Put};
+use crate::causal_mixed::course::{Course, Kind};
+use crate::causal_mixed::exact::{DotSet, ExactDelta};
+use crate::causal_mixed::primary::Primary;
+use crate::causal_mixed::table::{Closed, Disk, Entry, Message, Put};
 
 const WRITES: u64 = 1_000_000;
 const KEYS: u64 = 1_000;

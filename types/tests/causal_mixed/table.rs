@@ -9,8 +9,8 @@ use bytes::Bytes;
 use quorate_types::causal::{Clock, Committed, Delta, Dots, KeyState, Stored, Value, log_dot};
 use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
-use crate::course::{Course, Mistake};
-use crate::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
+use crate::causal_mixed::course::{Course, Mistake};
+use crate::causal_mixed::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
 
 pub const KEYS: usize = 2;
 /// Number of request IDs kept to deduplicate retries.

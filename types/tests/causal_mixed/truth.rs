@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Actor, Dot, Revision, Timestamp};
 
-use crate::course::Kind;
-use crate::exact::DotSet;
-use crate::primary::Primary;
-use crate::table::KEYS;
+use crate::causal_mixed::course::Kind;
+use crate::causal_mixed::exact::DotSet;
+use crate::causal_mixed::primary::Primary;
+use crate::causal_mixed::table::KEYS;
 
 pub struct Write {
     pub key: usize,

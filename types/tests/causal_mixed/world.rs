@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use quorate_types::causal::{Dots, log_dot};
 use quorate_types::{Dot, Revision, Timestamp};
 
-use crate::course::{Course, Kind, Mistake};
-use crate::primary::{Names, Primary};
-use crate::random::Random;
-use crate::table::{Disk, Entry, KEYS, Message, Seen, Table};
-use crate::truth::{Truth, Write};
+use crate::causal_mixed::course::{Course, Kind, Mistake};
+use crate::causal_mixed::primary::{Names, Primary};
+use crate::causal_mixed::random::Random;
+use crate::causal_mixed::table::{Disk, Entry, KEYS, Message, Seen, Table};
+use crate::causal_mixed::truth::{Truth, Write};
 use repairs::{Closing, Repair};
 
 pub const PRIMARIES: usize = 3;
@@ -361,7 +361,7 @@ impl World {
     ) -> Result<(), String> {
         let undone = |key: usize| {
             let left: Dots = self.head.live(key).iter().map(|(dot, _)| *dot).collect();
-            crate::exact::explicit(&before[key].without(&left))
+            crate::causal_mixed::exact::explicit(&before[key].without(&left))
         };
         match entry {
             Entry::Put(put) if repeated && !undone(put.key).is_empty() => {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quorate_types::causal::{Clock, Delta, Dots, KeyState, RangeImage, RangeStore};
 use quorate_types::{Actor, Author, Dot, Timestamp};
 
-use crate::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
-use crate::random::Random;
+use crate::causal_model::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
+use crate::causal_model::random::Random;
 
 const PRIMARIES: usize = 3;
 const STAND_INS: usize = 2;

@@ -8,8 +8,8 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision, Timestamp};
 
-use crate::random::Random;
-use crate::{CASES_DEFAULT, NOW, source};
+use crate::causal_policies::random::Random;
+use crate::causal_policies::{CASES_DEFAULT, NOW, source};
 
 fn any_dot(random: &mut Random) -> Dot {
     let actor = Actor {

@@ -7,7 +7,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
-use crate::{KEY, NOW, source};
+use crate::causal_policies::{KEY, NOW, source};
 
 const LIMITS: Limits = Limits {
     siblings_max: 3,

@@ -7,7 +7,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
-use crate::KEY;
+use crate::causal_policies::KEY;
 
 const TTL_MICROSECONDS: u64 = 100;
 

@@ -8,9 +8,9 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, Dot};
 
-use crate::for_all;
-use crate::joins::{deltas, store_of};
-use crate::random::Random;
+use crate::causal_properties::for_all;
+use crate::causal_properties::joins::{deltas, store_of};
+use crate::causal_properties::random::Random;
 
 const BINDING: Binding<'_> = Binding {
     cluster: b"cluster",

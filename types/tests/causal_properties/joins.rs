@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_types::causal::{Delta, Dots, KeyState, RangeStore};
 use quorate_types::{Actor, Author, Dot, Timestamp};
 
-use crate::for_all;
-use crate::random::Random;
+use crate::causal_properties::for_all;
+use crate::causal_properties::random::Random;
 
 const KEYS: [&[u8]; 2] = [b"a", b"b"];
 const DELTAS_MAX: usize = 10;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use quorate_types::causal::{Dots, Intervals};
 use quorate_types::{Actor, Dot};
 
-use crate::for_all;
-use crate::random::Random;
+use crate::causal_properties::for_all;
+use crate::causal_properties::random::Random;
 
 fn numbers(random: &mut Random) -> BTreeSet<u64> {
     let count = random.below(14);

@@ -3,7 +3,7 @@
 use quorate_jepsen::history::{Event, Kind, Name, Operation, Outcome, Pairing, Process};
 use quorate_jepsen::value::Value;
 
-use crate::dice::Dice;
+use crate::brute_force::dice::Dice;
 
 /// One operation of a schedule.
 #[derive(Clone, Debug)]

@@ -4,8 +4,8 @@ use quorate_jepsen::history::Outcome;
 use quorate_jepsen::value::Value;
 use quorate_jepsen::{Budget, Model, Options, Verdict, check};
 
-use crate::dice::Dice;
-use crate::recording::{Slot, operations, schedule};
+use crate::brute_force::dice::Dice;
+use crate::brute_force::recording::{Slot, operations, schedule};
 
 /// A register call. A read holds the value that it returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ fn agree(seed: u64, unique: bool) -> bool {
 
 #[test]
 fn registers_agree_with_all_linearizations() {
-    let seeds = crate::seeds();
+    let seeds = crate::brute_force::seeds();
     let count = seeds.end - seeds.start;
     let valid = seeds.filter(|seed| agree(*seed, seed % 3 == 0)).count() as u64;
     assert!(

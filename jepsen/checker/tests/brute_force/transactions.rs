@@ -6,8 +6,8 @@ use quorate_jepsen::history::Outcome;
 use quorate_jepsen::value::Value;
 use quorate_jepsen::{Budget, Model, Options, Verdict, check};
 
-use crate::dice::Dice;
-use crate::recording::{Slot, operations, schedule};
+use crate::brute_force::dice::Dice;
+use crate::brute_force::recording::{Slot, operations, schedule};
 
 const KEYS: u64 = 3;
 
@@ -237,7 +237,7 @@ fn agree(seed: u64, lists: bool) -> bool {
 }
 
 fn all_agree(lists: bool) {
-    let seeds = crate::seeds();
+    let seeds = crate::brute_force::seeds();
     let count = seeds.end - seeds.start;
     let valid = seeds.filter(|seed| agree(*seed, lists)).count() as u64;
     assert!(

@@ -178,7 +178,11 @@ fn large_or_busy_ranges_of_one_node_spread_and_stay() {
             }
             let until = Instant::now() + 20 * PATIENCE;
             while holders().len() < if by_load { 2 } else { 3 } {
-                assert!(Instant::now() < until, "the ranges are still on {:?}", holders());
+                assert!(
+                    Instant::now() < until,
+                    "the ranges are still on {:?}",
+                    holders()
+                );
                 for key in keys.iter().cycle().take(if by_load { 1_000 } else { 0 }) {
                     read(&world, "one", key).await;
                 }

@@ -55,7 +55,10 @@ fn a_write_whose_answer_is_lost_is_sent_again_soon() {
         let (answer, ()) = tokio::join!(world.put(through, "default", "k", "second"), heals);
         let took = began.elapsed();
         assert!(took < Duration::from_secs(3), "it took {took:?}");
-        assert!(answer.receipt.unwrap().replayed, "the first attempt was applied");
+        assert!(
+            answer.receipt.unwrap().replayed,
+            "the first attempt was applied"
+        );
         assert!(answer.revision > first);
     });
 }
@@ -158,7 +161,10 @@ fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
         let error = loop {
             match asked().await {
                 Err(error) => break error,
-                Ok(_) => assert!(Instant::now() < deadline, "the clock offset was never detected"),
+                Ok(_) => assert!(
+                    Instant::now() < deadline,
+                    "the clock offset was never detected"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };

@@ -461,7 +461,10 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             assert!(began.elapsed() < Duration::from_secs(1_800));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(began.elapsed() > Duration::from_secs(60), "merged too early");
+        assert!(
+            began.elapsed() > Duration::from_secs(60),
+            "merged too early"
+        );
         for key in [0, 100, 200, 300] {
             let found = world.value(0, KEYSPACE, &format!("{key:03}")).await;
             assert_eq!(found.as_ref(), Some(&value), "{key}");

@@ -105,5 +105,8 @@ fn a_fence_misses_nothing_that_a_majority_acknowledged() {
     let (fenced, plain) = (counts.fenced.get(), counts.plain.get());
     let missed = counts.plain_missed.get();
     println!("{fenced} fenced reads missed nothing; {missed} of {plain} without a fence did");
-    assert!(missed > 0, "control failed: no unfenced read missed a write");
+    assert!(
+        missed > 0,
+        "control failed: no unfenced read missed a write"
+    );
 }

@@ -73,9 +73,8 @@ impl World {
             }
             if began.elapsed() > EQUAL_WITHIN {
                 let (hints, rows) = (self.hints(), self.overlay_rows());
-                return self.report_violation(format!(
-                    "{hints} hints and rows {rows:?} never drained"
-                ));
+                return self
+                    .report_violation(format!("{hints} hints and rows {rows:?} never drained"));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -399,9 +398,7 @@ impl Trial<'_> {
         }
         for dot in self.live {
             if let Some(by) = self.is_replaced(*dot) {
-                problems.push(format!(
-                    "{dot} reappeared after being replaced by {by:?}"
-                ));
+                problems.push(format!("{dot} reappeared after being replaced by {by:?}"));
             }
         }
         let last = self.history.last().map(|(_, live)| live.clone());

@@ -62,7 +62,7 @@ pub fn run_all<Test>(
     for seed in first..first + seeds {
         println!(
             "seed {seed}; replay: QUORATE_SEED={seed} \
-             QUORATE_SEEDS=1 cargo test -p quorate-gateway --test mixed {name}"
+             QUORATE_SEEDS=1 cargo test -p quorate-server --test nodes {name}"
         );
         let shown = run(seed, settings.clone(), &test);
         if !shown.violations.is_empty() {

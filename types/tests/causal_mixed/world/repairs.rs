@@ -7,10 +7,10 @@ use quorate_types::Actor;
 use quorate_types::causal::{Clock, KeyState};
 
 use super::{PRIMARIES, World};
-use crate::course::Mistake;
-use crate::exact::ExactState;
-use crate::primary::explicit_among;
-use crate::table::{Closed, Entry, KEYS, Seen};
+use crate::causal_mixed::course::Mistake;
+use crate::causal_mixed::exact::ExactState;
+use crate::causal_mixed::primary::explicit_among;
+use crate::causal_mixed::table::{Closed, Entry, KEYS, Seen};
 
 /// Maximum number of concurrent repairs.
 const REPAIRS_MAX: usize = 2;

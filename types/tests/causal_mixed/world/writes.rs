@@ -11,11 +11,11 @@ use quorate_types::causal::{
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision};
 
 use super::{CLIENTS, Hint, PRIMARIES, STAND_INS, W, World};
-use crate::course::{Kind, Mistake};
-use crate::exact::ExactDelta;
-use crate::primary::explicit_among;
-use crate::table::{Entry, Message, Put, Seen};
-use crate::truth::Write;
+use crate::causal_mixed::course::{Kind, Mistake};
+use crate::causal_mixed::exact::ExactDelta;
+use crate::causal_mixed::primary::explicit_among;
+use crate::causal_mixed::table::{Entry, Message, Put, Seen};
+use crate::causal_mixed::truth::Write;
 
 /// Largest amount of one increment.
 const AMOUNT_MAX: usize = 3;

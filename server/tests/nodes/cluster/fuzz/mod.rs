@@ -34,7 +34,7 @@ fn each_seed(play: impl Fn(u64)) {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
     let first = number("QUORATE_SEED", 0);
     for seed in first..first + number("QUORATE_FUZZ", 1) {
-        println!("QUORATE_SEED={seed} cargo test -p quorate-gateway --test cluster fuzz");
+        println!("QUORATE_SEED={seed} cargo test -p quorate-server --test nodes fuzz");
         play(seed);
     }
 }

@@ -89,7 +89,10 @@ fn no_request_harms_a_cluster() {
                 maker.learn(&answer_of(response));
             }
             assert_eq!(maker.missing_tokens(), [""; 0]);
-            assert!(served > REQUESTS / 20, "too few requests succeeded: {served}");
+            assert!(
+                served > REQUESTS / 20,
+                "too few requests succeeded: {served}"
+            );
             for keyspace in ["default", "strong", "eventual"] {
                 world.put(0, keyspace, "afterwards", "v").await;
                 assert_eq!(

@@ -45,9 +45,7 @@ fn passes(kind: Kind) {
             kind,
         };
         if let Err(why) = World::new(seed, course).run() {
-            panic!(
-                "{why}\nreplay: QUORATE_SEED={seed} cargo test -p quorate-types --test causal_mixed"
-            );
+            panic!("{why}\nreplay: QUORATE_SEED={seed} cargo test -p quorate-types causal_mixed::");
         }
     }
 }

@@ -3,11 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod log_support;
-
 use std::time::Duration;
 
-use log_support::{Model, append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{Model, append, entry, finish, folder, open, shared, simulate};
 use quorate_seeds::seeds;
 use quorate_storage::disk::sim::Dice;
 use quorate_storage::disk::{Disk, OpenMode, SimDisk};
